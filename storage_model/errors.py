@@ -28,6 +28,7 @@ class ErrorCode(StrEnum):
     NEEDS_FORCE = auto()
     PEER_UNAVAILABLE = auto()
     UNFINISHED = auto()
+    DAMAGED = auto()
     BUSY = auto()
     CANCELLED = auto()
     UNAUTHORIZED = auto()

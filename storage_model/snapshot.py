@@ -5,6 +5,7 @@ from enum import Enum
 
 from storage_model.errors import UserError
 from storage_model.formats import Message, Stored, Unsigned, required
+from storage_model.pair.extents import Extents
 
 MAX_SNAPSHOTS = 64
 """The limit for the snapshots that operators take of one volume."""
@@ -14,6 +15,7 @@ RESYNC_IMAGE_NAME = "resync-image"
 TRANSFER_NAME = "backup-transfer"
 RESERVE_FRACTION = 0.05
 MAX_RESERVE_BYTES = 4 << 30
+_MAX_NAMED_RANGES = 8
 
 
 def compute_reserve_bytes(total_bytes: int) -> int:
@@ -35,9 +37,7 @@ class SnapshotKind(Enum):
     """A resync image: the last consistent state of a replica that a resync is overwriting."""
     SCHEDULED = "scheduled"
     TRANSFER = "transfer"
-    """The data of a running transfer to or from a vault. A restart deletes it."""
-    RECOVERY_POINT = "recovery point"
-    """A backup at a vault. A write fails instead of invalidating it."""
+    """The data of a running transfer to a vault. A restart deletes it."""
 
     @property
     def is_temporary(self) -> bool:
@@ -109,21 +109,21 @@ class RestoreIntent(Stored, frozen=True):
     """True once the markers of all volumes are durable. A missing marker then means that the restore has finished."""
 
 
-class PointOrigin(Stored, frozen=True):
-    """The transfer that has produced a recovery point, and the source's ``volume`` in one of its snapshots."""
+class PointRestore(Stored, frozen=True):
+    """The unfinished restore of one volume to the recovery point ``point``. The command has named it ``scope``."""
 
     id: str
-    site: str
-    started_at: float
-    every_seconds: Unsigned
-    """The interval after which the next point is due, or 0 if none is expected."""
-    sent_bytes: Unsigned
-    volume_count: Unsigned
-    volume: str
-    block: Unsigned
-    checksum: str
-    """The checksum that the source has computed (``target.backup.copier``)."""
-    is_damaged: bool = False
+    """A random value that all volumes of one restore share."""
+    scope: str
+    point: str
+    wwid: str = ""
+    """The WWID of the restored data, or "" if the volume keeps its WWID."""
+    marker_offset_bytes: int | None = None
+    """The block that marks the volume as half restored (``target.snapshots.write_back``), once that is durable."""
+    can_lapse: bool = False
+    """True for a replica that the restore has not written, and whose own state keeps hosts out until a takeover."""
+    volume_id: str = ""
+    """The ID of the store that the restore writes, if known. The record follows it if the volume is renamed."""
 
 
 class SnapshotRecord(Stored, frozen=True):
@@ -144,15 +144,10 @@ class SnapshotRecord(Stored, frozen=True):
     size_bytes: int
     problem: str = ""
     export: SnapshotExport | None = required(None)
+    lost: Extents = ()
+    """Byte ranges that cover the regions which the volume could not read when they were overwritten."""
     restore: RestoreIntent | None = None
     """Set while the volume may be a mix of this snapshot and later data, also if the snapshot has become INVALID."""
-    point: PointOrigin | None = None
-    """Set for the kind RECOVERY_POINT."""
-
-    @property
-    def source_volume(self) -> str:
-        """The name by which the operator knows the volume. At a vault, ``volume`` is an internal name."""
-        return self.volume if self.point is None else self.point.volume
 
     @property
     def is_usable(self) -> bool:
@@ -165,12 +160,12 @@ class SnapshotRecord(Stored, frozen=True):
         return self.state is SnapshotState.INVALID and self.restore is not None
 
 
-def find_problem(records: Sequence[SnapshotRecord]) -> str:
-    """Return the reason why the snapshot or recovery point that consists of ``records`` cannot be restored, or ""."""
-    for each in records:
-        if each.point is not None and (each.problem or each.point.is_damaged):
-            return f"volume {each.point.volume}: {each.problem or 'wrong checksum'}"
-        if each.problem:
-            return each.problem
-    origin = records[0].point
-    return "one of its volumes was removed at the vault" if origin and len(records) < origin.volume_count else ""
+def describe_lost_regions(records: Sequence[SnapshotRecord]) -> str:
+    """Return the ranges that the usable snapshot with ``records`` has lost to bad blocks, or ""."""
+    ranges = [
+        f"{end - start} bytes at offset {start} of volume {each.volume}"
+        for each in records
+        for start, end in (each.lost if each.is_usable else ())
+    ]
+    hidden = len(ranges[_MAX_NAMED_RANGES:])
+    return ", ".join(ranges[:_MAX_NAMED_RANGES]) + (f" and {hidden} more ranges" if hidden else "")

@@ -7,6 +7,7 @@ import argparse
 import asyncio
 import fcntl
 import os
+import random
 import select
 import struct
 import sys
@@ -24,9 +25,13 @@ from scripts.harness.managed_sites import ManagedSite
 from storage_model.options.sizes import format_bytes, parse_size
 from storage_model.options.token import VaultToken
 from storage_model.pair.dirty_bitmap import REGION_BYTES
+from target.backup.images import VaultImage
+from target.backup.packs import MAX_CACHED_NODES
 from target.harness.processes import running
+from target.management.backup.transport import VaultClient
 from target.management.setup import commands
 from target.management.setup.options import VAULT_PORT
+from target.model.backup.protocol import BATCH_REGIONS, BEGIN, COMMIT, BeginRequest, PointRequest, VolumeShape
 
 _HOST = f"{INITIATOR}-0"  # the first session of the load generator
 _NEAR = "192.0.2.1"
@@ -37,6 +42,7 @@ _TUNSETIFF = 0x400454CA
 _IFF_TUN_NO_PI = 0x1001
 _ROUNDS = 3
 _IOPS_ROUNDS = 31
+_POINTS = 90
 
 
 async def _start_long_link(port: int) -> None:
@@ -72,11 +78,17 @@ def _count_loopback_bytes() -> int:
     return int(Path("/proc/net/dev").read_text().partition("lo:")[2].split()[0])
 
 
+def _measure_memory(site: ManagedSite) -> int:
+    """Return the resident bytes of an array."""
+    return int(Path(f"/proc/{site.process.pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+
+
 @dataclass(frozen=True)
 class _Bench:
     directory: Path
     programs: Programs
     source: ManagedSite
+    vault: ManagedSite
     token: VaultToken
     size_bytes: int
 
@@ -136,6 +148,26 @@ class _Bench:
             share = changed_bytes / seconds / _LINK_BYTES_PER_SECOND
             print(f"{format_bytes(changed_bytes)} over 100 ms and 200 Mbit/s: {seconds:.1f} s, {share:.0%} of the link")
 
+    async def memory(self) -> None:
+        """Measure the vault with 90 points of a 1 TiB volume, whose tree has more nodes than the vault caches."""
+        shape = VolumeShape("huge", 1024 * GIB, 512)
+        region_count = shape.size_bytes // REGION_BYTES
+        empty_bytes = _measure_memory(self.vault)
+        with VaultClient(self.token) as client:
+            for number in range(_POINTS):
+                regions = sorted(random.sample(range(region_count), BATCH_REGIONS if number else MAX_CACHED_NODES))
+                begun = await client.call(BEGIN, BeginRequest(shape.name, "berlin", 3600, (shape,), {}))
+                image = VaultImage(client, shape.name, begun.id, shape.name)
+                for first in range(0, len(regions), BATCH_REGIONS):
+                    await image.write(regions[first : first + BATCH_REGIONS], os.urandom(BATCH_REGIONS * REGION_BYTES))
+                await client.call(COMMIT, PointRequest(shape.name, begun.id))
+        await self.vault.stop()
+        await self.vault.start()
+        started_bytes = _measure_memory(self.vault)
+        points = (await self.vault.manage("backup verify", name=shape.name))["points"]
+        sizes = map(format_bytes, (empty_bytes, started_bytes, _measure_memory(self.vault)))
+        print("memory: {} empty, {} with {count} points of 1 TiB, {} after a scrub".format(*sizes, count=len(points)))
+
     async def tracking(self) -> None:
         """Compare the write IOPS of one volume with and without a backup, between transfers."""
         load = Load(write_percent=100)
@@ -157,16 +189,16 @@ async def _run(directory: Path, size_bytes: int, experiments: list[str]) -> None
     vault = ManagedSite(directory, "oslo", host=_NEAR)
     await _start_long_link(VAULT_PORT)
     source.init()
-    token = VaultToken.decode(commands.init_vault(vault.state, vault.options, None, "400s")["vault_token"])
+    token = VaultToken.decode(commands.init_vault(vault.state, vault.options, None, "100")["vault_token"])
     async with running(source), running(vault):
-        bench = _Bench(directory, await Programs.build(directory), source, token, size_bytes)
+        bench = _Bench(directory, await Programs.build(directory), source, vault, token, size_bytes)
         for name in experiments:
             await getattr(bench, name)()
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    names = ["tracking", "distant", "incremental"]
+    names = ["memory", "tracking", "distant", "incremental"]
     parser.add_argument("--size", default="32GiB", help="of the large volume, which needs twice that in /var/tmp")
     parser.add_argument("--only", nargs="+", choices=names, default=names)
     options = parser.parse_args()

@@ -57,7 +57,7 @@ class ManagedSite(SiteProcess):
         self.settings = commands.init(self.state, self.options, WitnessSettings(witness) if witness else None)
         return str(self.settings["token"])
 
-    def init_vault(self, keep: str) -> str:
+    def init_vault(self, keep: str | None) -> str:
         """Do the work of ``pairvol init --vault`` in this process, and return the vault's token."""
         self.settings = commands.init_vault(self.state, self.options, free_port(), keep)
         return str(self.settings["vault_token"])

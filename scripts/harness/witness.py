@@ -15,8 +15,8 @@ from target.harness.waiting import wait_until
 from target.management.setup.witness_service import WitnessDirectory
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials
-from target.replication.witness.registers import StoreUnreachable, WitnessEndpoint
 from target.replication.witness.server import USER
+from target.replication.witness.store import StoreUnreachable, WitnessEndpoint
 
 _DATA_DIRECTORY = "witness"
 """The subdirectory in which either kind of witness persists its keys."""

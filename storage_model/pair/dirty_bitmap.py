@@ -176,6 +176,8 @@ class DirtyBitmap:
 
     def next_dirty(self, start: int, stop: int | None = None) -> int | None:
         """Return the first dirty region at or after ``start`` and before ``stop``, or None."""
+        if not self._pages:
+            return None
         stop = self.region_count if stop is None else stop
         first = start // PAGE_REGIONS
         for page in filter(self._pages.__contains__, range(first, -(-stop // PAGE_REGIONS))):

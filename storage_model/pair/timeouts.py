@@ -107,7 +107,7 @@ assert 2 * HEARTBEAT_INTERVAL_SECONDS < LEASE_SECONDS, "renewing a lease takes u
 assert 2 * HEARTBEAT_INTERVAL_SECONDS < MAX_FORWARD_AGE_SECONDS, "a command's age is measured from an earlier heartbeat"
 assert MAX_FORWARD_AGE_SECONDS < HOST_PATH_TIMEOUT_SECONDS, "a forwarded write must expire before its host retries it"
 
-# Witness (active/active pairs)
+# Witness
 
 WITNESS_RESOLVE_TIMEOUT_SECONDS: Final = 6.0
 """Time that the first connection to a witness endpoint waits for its host name to be resolved. A later result is still
@@ -132,6 +132,12 @@ WITNESS_MAX_FAILED_POLLS: Final = 2
 WITNESS_POLLS_PER_GENERATION: Final = 10
 """Number of polls between increments of an array's witness generation. A restore of the witness goes undetected if the
 backup was taken after the last increment."""
+WITNESS_RETURN_POLLS: Final = 5
+"""Number of successful polls after a start or an outage of the witness before an array that has not heard from its peer
+claims a register. In that time, a peer that has won the register restores it at a witness that was rolled back."""
+STALENESS_POLL_SECONDS: Final = 0.5
+"""Interval at which an array without a link records at the witness, and reads, which active/passive replicas are stale.
+"""
 WITNESS_MAX_BLOCKED_ENROLMENTS: Final = 5
 """Number of polls for which a pair that does not connect may keep an array from enrolling at a replaced witness. The
 pair is then fenced at this array, so that the other pairs can use the witness."""
@@ -144,12 +150,19 @@ the P-VOL's array becomes the arbiter, and the pair does not survive the loss of
 FIRST_CONTACT_SECONDS: Final = 3.0
 """Time for which an array with a new state directory waits for its peer before it serves volumes that are configured
 for a pair. If the site was rebuilt, the peer or the witness reports in this time that the pairs exist."""
+ROLLBACK_LINK_WAIT_SECONDS: Final = 4.0
+"""Time for which a starting array waits for the link if the witness shows that it was rolled back. Without the link, it
+then marks its replicas as rolled back, which only a full resync or a forced takeover ends."""
 TAKEOVER_PUBLISH_RETRY_SECONDS: Final = 0.5
 """Interval between attempts to record a forced takeover at the witness."""
 TAKEOVER_RETRIES_PER_POLL: Final = 10
 """Number of ``TAKEOVER_PUBLISH_RETRY_SECONDS`` intervals between checks by a standalone array for a forced takeover at
 its peer. Until the next check, both arrays may accept writes."""
 
+assert (
+    WITNESS_POLL_INTERVAL_SECONDS + WITNESS_CONNECT_TIMEOUT_SECONDS
+    <= (WITNESS_RETURN_POLLS - 1) * WITNESS_POLL_INTERVAL_SECONDS
+), "a winner whose connection attempt has just been lost must have time for its next poll"
 assert WITNESS_POLL_INTERVAL_SECONDS + HEARTBEAT_INTERVAL_SECONDS < ARBITER_MAX_FAILED_POLLS * ARBITER_POLL_SECONDS, (
     "the peer must have time to reach the witness and to report that"
 )

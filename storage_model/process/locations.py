@@ -15,6 +15,7 @@ ISCSI_SOCKET = "iscsi.sock"
 SYSTEM_STATE_DIR = Path("/var/lib/pairvol")
 LOCK_FILE = "lock"
 """The file that an array locks, because NFS cannot lock directories. It names the configuration file, if any."""
+VAULT_DIRECTORY = "vault"
 SECRETS_DIRECTORY = "secrets"
 SITE_RECORD_FILE = "site.json"
 """The site record, in the directory of secrets, because it has the private key of the link."""

@@ -137,6 +137,8 @@ class FrameType(IntEnum):
     """A host has reset the logical unit or changed its parameters. Answered once the receiver has applied that."""
     UNIT_STATE = 37
     """Notification of the logical unit's parameters at the sender, sent when the replicas connect."""
+    ATTACHMENTS = 57
+    """Notification of the hosts that are attached to the sender's replica. Payload: ``AttachmentReport``."""
     FORWARD = 38
     """A host command other than WRITE, forwarded to an active/active P-VOL's array, with ``heartbeat_ack`` and
     ``data_in_length``. Payload and answer: ``forward_frames``.
@@ -197,6 +199,8 @@ class WriteFlag(IntFlag):
     """The write of a WRITE ATOMIC. The receiver applies all of it or none, if its volume supports that."""
     ALLOCATE = 32
     """With ZEROS: write zeros, which take space, instead of unmapping the range."""
+    PRESERVED = 64
+    """Of a READ for the S-VOL's snapshots: the P-VOL repairs nothing, and refuses unless the range is in sync."""
 
 
 class StateFlag(IntFlag):

@@ -186,7 +186,7 @@ class PairStatus:
     - ``is_isolated``: the array has dropped the link, because it cannot write to its state directory.
     - ``is_armed_mirror``: the quorum disk has armed itself, so ``state`` is PSUS although its writes are mirrored.
     - ``stale_lun_sessions``: the number of sessions that still know the LUN by its previous WWID. Their commands are
-      rejected until they rescan.
+      rejected until an operator reattaches their hosts.
     - ``is_name_shared``: the pair's name also selects other pairs. It is not encoded; see :func:`mark_shared_names`.
     """
 

@@ -1,15 +1,21 @@
-"""Payloads of UNIT_CHANGE and UNIT_STATE, which replicate the host-settable parameters of a pair's logical unit.
+"""Payloads of UNIT_CHANGE, UNIT_STATE and ATTACHMENTS, which replicate the state of a pair's logical unit.
 
-The receiver leaves omitted settings unchanged.
+The receiver leaves omitted settings and hosts unchanged.
 """
 
 from collections.abc import Mapping
+from typing import Annotated
 
-from msgspec import field
+from msgspec import Meta, field
 
 from storage_model.formats import Message, Uint32
+from storage_model.nexus import MAX_NAME_BYTES
 from storage_model.protocol.link_frames import Payload
 from storage_model.standards.scsi_sense import AscAscq
+
+_MAX_HOSTS = 8192
+_HostName = Annotated[str, Meta(min_length=1, max_length=MAX_NAME_BYTES)]
+_Wwid = Annotated[str, Meta(max_length=512)]
 
 
 class UnitParameters(Message, frozen=True):
@@ -41,3 +47,11 @@ class UnitState(Payload, frozen=True):
 
     parameters: UnitParameters
     is_current: bool
+
+
+class AttachmentReport(Payload, frozen=True):
+    """The WWID that each host may have cached, by initiator name. It is "" for a host that has detached the disk."""
+
+    label = "ATTACHMENTS"
+
+    wwids: Annotated[dict[_HostName, _Wwid], Meta(max_length=_MAX_HOSTS)]

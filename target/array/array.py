@@ -18,6 +18,7 @@ from target.array.remote_sites import RemoteSites
 from target.array.report import build_array_report
 from target.array.snapshots.restore import Restores
 from target.array.storage import Storage
+from target.array.verify_schedule import VerifySchedule
 from target.array.volumes import ServedVolumes
 from target.checks.results import CheckResults
 from target.checks.scsi import describe_disk
@@ -36,11 +37,11 @@ from target.model.array_report import ArrayReport
 from target.model.health.report import Health
 from target.replication.data_path.status_report import build_pair_status
 from target.replication.link.rpc import RpcConnection, RpcHandler, reject_call
-from target.replication.witness.registers import WitnessClient
+from target.replication.witness.store import WitnessClient
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.snapshots.array_snapshots import ArraySnapshots
-from target.state.lun_identity_store import LunIdentityStore
+from target.state.attachment_store import AttachmentStore
 from target.state.metadata_store import MetadataStore
 from target.volumes.shutdown import flush_all, run_unless_stalled
 
@@ -95,8 +96,8 @@ class Array:
             self.remote.create_peer(config.remote_copy, secrets.link)
             if witness is not None:
                 self.remote.set_witness(witness, config.witness)
-        identities = self.server.lun_identities
-        self._lun_identity_store = LunIdentityStore(storage.metadata, identities) if storage.is_durable else None
+        attachments = self.server.attachments
+        self._attachment_store = AttachmentStore(storage.metadata, attachments) if storage.is_durable else None
         access = AccessControl(random_bytes=os.urandom)
         access.rules = secrets.access_rules
         access.discovery = secrets.discovery_rule
@@ -115,6 +116,7 @@ class Array:
         self.server.transports.append(self.portal)
         list_hosts = partial(list_quorum_hosts, self.portal)
         self._health = HealthMonitor(self.volumes, self.remote, access, self.list_initiators, list_hosts)
+        self._verify_schedule = VerifySchedule(self.volumes, storage.verifications, self._health.decode_peer_facts)
         self._management: RpcHandler = reject_call
         self._started_at = time.time()
         self._has_crashed = False
@@ -165,7 +167,7 @@ class Array:
 
     def list_initiators(self, lun: int) -> list[str]:
         """Return the initiator name of each session that has used or identified ``lun``, and can still see it."""
-        nexuses = self.server.lun_identities.list_users(self.units[lun])
+        nexuses = self.server.attachments.list_users(self.units[lun])
         return [nexus.initiator_name for nexus in nexuses if lun in self.server.visible_units(nexus)]
 
     def is_health_due(self, number: int) -> bool:
@@ -210,6 +212,7 @@ class Array:
             await self.volumes.revoke_exports(self.portal.access.rules)
             await self._listen()
             self._health.start()
+            self._verify_schedule.start()
         except BaseException as error:
             await self.history.close(error)
             await self.stop()
@@ -253,6 +256,7 @@ class Array:
         """
         self.history.make_current()
         await self._health.stop()
+        await self._verify_schedule.stop()
         await self.restores.stop()
         await self.portal.stop(gracefully=gracefully)
         for volume in list(self.volumes.values()):
@@ -266,8 +270,8 @@ class Array:
             await self.events.stop()
         if await self.volumes.close(has_crashed=self._has_crashed) and not self._has_crashed:
             self.metadata.record_clean_shutdown()
-        if self._lun_identity_store is not None:
-            await self._lun_identity_store.stop()
+        if self._attachment_store is not None:
+            await self._attachment_store.stop()
         await self.history.close()
         self.storage.close()
 

@@ -20,6 +20,7 @@ from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
 from target.snapshots.interfaces import SideFileStore
 from target.volumes.block_device import is_block_device
+from target.volumes.content_samples import Comparison
 from target.volumes.encrypted_volume import EncryptableVolume, EncryptedVolume, KeyFile, MemoryKey, check_has_no_key
 from target.volumes.file_opening import probe_file
 from target.volumes.file_volume import FileVolume
@@ -31,6 +32,7 @@ from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, access_store
 from target.volumes.volume_identity import PairMarker, generate_volume_id
 
 if TYPE_CHECKING:
+    from target.backup.backed_volume import BackedVolume
     from target.ceph.connection import ImageName
     from target.ceph.gateway import Gateway
     from target.ceph.rbd_volume import RbdVolume
@@ -60,6 +62,10 @@ class Backend:
     """The storage for the snapshots, which ``open_store`` adds."""
     marker: PairMarker | None = None
     """The mark of a replica, if the store is a file or block device."""
+    content: Comparison | None = None
+    """Set if the store can have content samples. ``open_store`` replaces it with the result of comparing them."""
+    backed: BackedVolume | None = None
+    """The store over its recovery point, which ``open_store`` adds if the store lacks regions."""
 
     @property
     def persistent_id(self) -> str:

@@ -23,16 +23,16 @@ from storage_model.pair.replica_state import DataState
 from storage_model.pair.states import PairRole, PairState
 from storage_model.process.version import VERSION
 from storage_model.protocol.hello_frames import VERSIONS
-from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name
 from storage_model.protocol.pair_status import HostService, PairStatus
 from storage_model.release import Release
-from storage_model.snapshot import SnapshotKind, SnapshotRecord, find_problem
+from storage_model.snapshot import SnapshotKind, SnapshotRecord, describe_lost_regions
 from target.array.offline_volumes import OfflineCause
 from target.array.remote_sites import RemoteSites
 from target.array.served_volume import ServedVolume
 from target.array.snapshots.exports import SnapshotExports
+from target.array.snapshots.sources import find_unfinished
 from target.array.volumes import ServedVolumes
-from target.configuration.volumes import RESTORING, VolumeConfig
+from target.configuration.volumes import Pending, VolumeConfig
 from target.iscsi.access import AccessControl, AccessRule
 from target.model.health.evaluate import evaluate_health
 from target.model.health.facts import (
@@ -47,6 +47,7 @@ from target.model.health.facts import (
     Service,
     SiteFacts,
     SnapshotFacts,
+    UnfinishedPoint,
     VolumeFacts,
     WitnessFacts,
     name_volume,
@@ -93,6 +94,13 @@ _SERVICES = {
     HostService.HELD: Service.HELD,
     HostService.NONE: Service.REFUSED,
 }
+
+
+def _observe_point(volume: ServedVolume) -> UnfinishedPoint | None:
+    point = volume.config.source_point
+    if point is None or not volume.point_problem:
+        return None
+    return UnfinishedPoint(point.describe(), volume.point_problem, is_hidden=volume.config.pending is not None)
 
 
 def measure_file_systems(
@@ -186,12 +194,12 @@ def list_snapshot_facts(snapshots: ArraySnapshots, exports: SnapshotExports) -> 
             records[0].created_at,
             sum(map(snapshots.get_used_bytes, records)),
             is_resync_image=records[0].kind is SnapshotKind.RESYNC,
-            problem=find_problem(records),
+            problem=next((each.problem for each in records if each.problem), ""),
+            lost=describe_lost_regions(records),
             exported_to=next((each.export.host for each in records if each.export), ""),
             export_problem=_find_export_problem(snapshots, exports, records),
             is_restore_failed=any(each.is_restore_failed for each in records),
             volumes=tuple(each.volume for each in records),
-            is_recovery_point=records[0].kind is SnapshotKind.RECOVERY_POINT,
         )
 
 
@@ -256,7 +264,7 @@ class HealthMonitor:
 
     def evaluate(self, luns: Collection[int] | None = None) -> Health:
         """Return the health of both sites or, for an initiator that sees only ``luns``, of those volumes."""
-        peer = self._decode_peer_facts()
+        peer = self.decode_peer_facts()
         local = self._gather(peer)
         statuses = {status.pair_name: status for status in self._list_statuses()}
         if luns is not None:
@@ -274,7 +282,8 @@ class HealthMonitor:
             protection = group.replicas.get_protection()  # once, because it examines every pair of the group
             yield from (build_pair_status(replica, protection) for replica in group.replicas.values())
 
-    def _decode_peer_facts(self) -> SiteFacts | None:
+    def decode_peer_facts(self) -> SiteFacts | None:
+        """Return the latest report of the peer, or None unless that is connected."""
         peer = self._remote.peer
         if peer is None or not peer.received_facts or not peer.link.is_up:
             return None
@@ -287,7 +296,7 @@ class HealthMonitor:
 
     def publish(self) -> None:
         """Gather this array's facts, and send them to the peer if they have changed."""
-        facts = self._gather(self._decode_peer_facts())
+        facts = self._gather(self.decode_peer_facts())
         peer = self._remote.peer
         if peer is not None and self._published != (peer, facts):
             self._published = peer, facts
@@ -384,6 +393,7 @@ class HealthMonitor:
         facts = replace(facts, catalog_problems=self._remote.catalog_problems, conflicts=self._remote.conflicts)
         facts = replace(facts, snapshots=tuple(list_snapshot_facts(served.snapshots, served.exports)))
         facts = replace(facts, release=Release(VERSION, VERSIONS), schedules=self._remote.schedules)
+        facts = replace(facts, vault=self._remote.vault)
         if peer is None:
             return facts
         at_peer = {} if peer_facts is None else {volume.pair: volume for volume in peer_facts.volumes}
@@ -412,7 +422,8 @@ class HealthMonitor:
             cause_kind = offline.kind
         elif unit.is_restoring:
             service = Service.REFUSED
-            cause = "the restore of a snapshot has not finished"
+            is_point = name in self._volumes.point_restores.by_volume
+            cause = f"the restore of a {'recovery point' if is_point else 'snapshot'} has not finished"
             cause_kind = CauseKind.RESTORE
         else:
             service, cause = self._find_service(unit, control)
@@ -426,7 +437,7 @@ class HealthMonitor:
         pair = control.replica.identity.name if control else stored.pair_name if stored else ""
         mismatch = "" if control is None else control.pair.handshake.difference
         advertised = control and control.pair.handshake.peer_pair
-        restore = self._volumes.snapshots.find_unfinished_restore(name) if unit.is_restoring else None
+        restore = find_unfinished(self._volumes, name) if unit.is_restoring else None
         serial = self._volumes.config.serial
         has_catalog_problem = any(each.subject == name_volume(name) for each in self._remote.catalog_problems)
         is_won_by_claim = control is not None and control.replica.identity.is_won_by_claim
@@ -444,19 +455,20 @@ class HealthMonitor:
             self._history.since(("disk", name), disk, now),
             is_current=offline is None and (control is None or control.replica.current.data is DataState.UP_TO_DATE),
             mismatch=mismatch,
+            verification=self._volumes.verifications.get(pair),
             peer_size_bytes=advertised.size_bytes if advertised else None,
             growth_problem="" if control is None else control.growth.problem,
-            stale_lun_sessions=_count_stale_hosts(unit),
+            stale_hosts=tuple(sorted({nexus.initiator_name for nexus in unit.stale_nexuses})),
             unfinished_command=None
-            if config.pending is None or config.pending in RESTORING or has_catalog_problem
+            if config.pending in (None, Pending.RESTORE) or has_catalog_problem
             else config.pending.command,
             image_problem="" if control is None else control.replica.record.image_problem,
             has_snapshots=has_snapshots,
-            restore_command="" if restore is None else f"pairvol snapshot restore {restore.scope} {restore.name}",
-            can_continue_restore=restore is None or not restore.is_restore_failed,
+            restore_command="" if restore is None else f"pairvol {restore.command}",
+            can_continue_restore=restore is None or restore.can_continue,
             has_taken_over=control is not None and control.replica.record.committed.superseded not in ("", serial),
-            backup=config.backup or "",
             is_managed=config.is_managed,
+            unfinished_point=None if volume is None else _observe_point(volume),
             missing_backup=self._find_missing_backup(config, group),
             quorum_hosts=self._list_quorum_hosts(config.lun) if is_won_by_claim else (),
             has_registrations=is_won_by_claim and bool(unit.reservation.persistent.registrations),
@@ -479,7 +491,7 @@ class HealthMonitor:
         is_forwarding = volume.control.replica.role is PairRole.S_VOL and facts.service is Service.READ_WRITE
         if is_forwarding and at_peer is not None and at_peer.cause_kind is CauseKind.RESTORE:
             facts = replace(facts, service=Service.REFUSED, cause=f"{at_peer.cause} at the other site")
-        hosts = set(self._list_initiators(facts.lun)) - {ADMIN_INITIATOR_NAME}
+        hosts = set(self._list_initiators(facts.lun))
         if not hosts:
             return facts
         is_in_sync = volume.control.replica.state is PairState.PAIR
@@ -528,7 +540,8 @@ class HealthMonitor:
         )
         is_needed = any(replica.identity.is_active_active for replica in peer.replicas)
         since = self._history.since("witness", peer.is_witness_responding, now)
-        return WitnessFacts(is_needed, peer.is_witness_responding, peer.witness_unusable_reason, since, endpoints)
+        reason = peer.witness_unusable_reason if is_needed or endpoints else ""
+        return WitnessFacts(is_needed, peer.is_witness_responding, reason, since, endpoints, peer.witness.false_key)
 
 
 def _observe_certificates(certificates: Mapping[str, Sequence[bytes]]) -> tuple[CertificateFacts, ...]:
@@ -543,11 +556,6 @@ def _describe_rule(rule: AccessRule) -> AccessFacts:
 
 def _is_blocked(volume: ServedVolume) -> bool:
     return volume.is_stalled or (volume.control is not None and volume.control.replica.watched_disk.is_slow)
-
-
-def _count_stale_hosts(unit: LogicalUnit) -> int:
-    """Count the sessions with a stale LUN mapping, except those of shims, whose pair control is not affected."""
-    return sum(not is_shim_name(nexus.initiator_name) for nexus in unit.stale_nexuses)
 
 
 def _get_service(replica: Replica) -> Service:

@@ -17,7 +17,7 @@ from storage_model.standards.scsi_sense import AscAscq
 from storage_model.volume import Buffer, NotReady
 from target.array.emulation import make_features, make_identity
 from target.array.storage import Storage
-from target.array.store_identity import ForeignFileOfOtherSize, ForeignStore
+from target.array.store_identity import ChangedStore, ForeignFileOfOtherSize, ForeignStore
 from target.configuration.config import ArrayConfig
 from target.configuration.pair_parameters import PairParameters, StoredPair
 from target.configuration.volumes import VolumeConfig
@@ -30,6 +30,7 @@ from target.volumes.volume_identity import generate_volume_id
 
 DOUBTS: dict[type[Exception], CauseKind] = {
     ForeignStore: CauseKind.FOREIGN_STORE,
+    ChangedStore: CauseKind.FOREIGN_STORE,
     ForeignFileOfOtherSize: CauseKind.OTHER,
     SnapshotsUnavailable: CauseKind.SIDE_FILES,
 }
@@ -61,6 +62,12 @@ class OfflineSet:
     def volume_names(self) -> set[str]:
         """The names of the offline volumes."""
         return {volume.name for volume in self.volumes}
+
+    def list_pairs_without_store(self) -> list[str]:
+        """Return the names of the pairs whose own store did not open. It could change unseen until it does."""
+        kinds = CauseKind.OTHER, CauseKind.FOREIGN_STORE
+        names = {volume.name for volume, cause in self.volumes.items() if cause.kind in kinds}
+        return [pair for pair, volume in self.pairs.items() if volume in names]
 
     def list_problems(self) -> list[str]:
         """Return a message for the operator about each offline volume and each pair without a volume."""

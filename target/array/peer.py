@@ -13,7 +13,11 @@ from storage_model.errors import UserError
 from storage_model.pair.generation import Generation
 from storage_model.pair.record import with_rolled_back
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole
-from storage_model.pair.timeouts import RESTART_LINK_DELAY_SECONDS, WRITE_INTENT_PERIOD_SECONDS
+from storage_model.pair.timeouts import (
+    RESTART_LINK_DELAY_SECONDS,
+    ROLLBACK_LINK_WAIT_SECONDS,
+    WRITE_INTENT_PERIOD_SECONDS,
+)
 from storage_model.process.version import VERSION
 from storage_model.protocol.hello_frames import VERSIONS, AdvertisedPair, Hello, PairsUpdate
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
@@ -25,12 +29,14 @@ from target.configuration.remote_copy import RemoteCopyConfig
 from target.model.health.facts import GreetingFacts
 from target.replication.control.alua_sync import AluaSync
 from target.replication.control.control import PairControl
-from target.replication.control.first_contact import FirstContact
+from target.replication.control.first_contact import FirstContact, Hold
 from target.replication.control.group import PairGroup
 from target.replication.control.replacement import Replacement
 from target.replication.failover.enrolment import EnrolmentCheck
 from target.replication.failover.monitor import FailoverMonitor
 from target.replication.failover.self_fencing import SelfFencing
+from target.replication.failover.staleness import StalenessExchange
+from target.replication.failover.tiebreak import list_won_registers
 from target.replication.link.event_barrier import EventBarrier
 from target.replication.link.generation_exchange import GenerationExchange
 from target.replication.link.heartbeat import Heartbeat
@@ -39,7 +45,9 @@ from target.replication.link.tls import LinkTls
 from target.replication.link.transport import LinkTransport
 from target.replication.replica.replica import Replica
 from target.replication.resync.resync_queue import ResyncQueue
-from target.replication.witness.registers import KeyValueStore, StoreUnreachable, WitnessRegisters
+from target.replication.witness.registers import WitnessRegisters
+from target.replication.witness.signed_store import SignedStore
+from target.replication.witness.store import KeyValueStore, StoreUnreachable
 from target.runtime.machine_identity import read_boot_id
 from target.scsi.unit.alua import TargetPortGroups
 from target.state.metadata_store import MetadataStore
@@ -47,6 +55,7 @@ from target.state.metadata_store import MetadataStore
 log = logging.getLogger("pairvol.array")
 
 STOP_CHECKPOINT_TIMEOUT_SECONDS = 1.0  # how long a shutdown waits for the write-intent logs to be cleared
+_WITNESS = "the witness"
 _NO_ARRAY = "none"
 """An expected identity that no array has."""
 
@@ -128,16 +137,15 @@ class Peer:
         self._generations = GenerationExchange(store, (sites.serial, config.peer_serial), self.link, asyncio.sleep)
         self._alua_sync = AluaSync(ports, peer_ports, self.link.send)
         self._witness_timer = PollTimer()
+        self.witness = SignedStore(witness, store.signer, self._peer_identity or "")
+        self._has_witness = False
+        self._is_running = False
+        self._witness_tasks: tuple[asyncio.Task[None], ...] = ()
+        self._enrolment = EnrolmentCheck(self.controls, lambda: self.is_linked)
         self._registers = WitnessRegisters(
-            witness,
-            store,
-            (store.identity, self._peer_identity or ""),
-            sites,
-            lambda: uuid.uuid4().hex,
-            self._witness_timer.sleep,
-            EnrolmentCheck(self.controls, lambda: self._peer_pairs is not None).confirm_mirroring,
-            self.replacement,
+            self.witness, store, self, sites, lambda: uuid.uuid4().hex, self._witness_timer.sleep
         )
+        self._staleness = StalenessExchange(self, self.witness, asyncio.sleep)
         self._self_fencing = SelfFencing(
             store.watchdog, store.probe, self.link, self.controls, sites, asyncio.sleep, self._registers.read
         )
@@ -286,8 +294,9 @@ class Peer:
     async def enable_failover(self) -> None:
         """Enable automatic failover for newly added groups of active/active pairs.
 
-        Call this after adding the pairs and before starting them.
+        Call this after adding pairs of either mode and before starting them.
         """
+        self._follow_witness_use()
         await self._failover.watch(self.groups, self._config.peer_serial)
 
     async def on_regrouped(self) -> None:
@@ -308,6 +317,8 @@ class Peer:
 
     async def start(self) -> None:
         """Start the replication link after :meth:`prepare`, by listening or by connecting in the background."""
+        self._is_running = True
+        self._follow_witness_use()
         self._intent_timer = asyncio.create_task(self._time_intent_periods())
         if any(each.role is PairRole.P_VOL and each.current.arbiter is Arbiter.WITNESS for each in self.replicas):
             self._delayed_start = asyncio.create_task(self._start_link(RESTART_LINK_DELAY_SECONDS))
@@ -346,6 +357,8 @@ class Peer:
     def set_witness_endpoints(self, endpoints: frozenset[str]) -> None:
         """Record the URLs to which the witness client now sends its requests."""
         self._registers.set_endpoints(endpoints)
+        self._has_witness = bool(endpoints)
+        self._follow_witness_use()
         self.first_contact.on_witness_changed()
         self._failover.send_heartbeat()  # so that the peer stops reporting its pairs as protected
 
@@ -354,14 +367,74 @@ class Peer:
         """True if both arrays can use the witness, so that it becomes the arbiter of a pair that reaches PAIR."""
         return self._registers.is_usable and self._registers.is_usable_by_peer
 
-    async def exchange_retirements(self) -> None:
-        """Learn of this array's retirement at the witness, and publish those of its peers. Raises VolumeError.
+    def _follow_witness_use(self) -> None:
+        """Start or stop the polls of the witness. An active/active pair needs them also to report a missing one."""
+        if not self._is_running:
+            return
+        has_pairs = bool(self.controls or self.offline_pairs)
+        is_used = (self._has_witness and has_pairs) or any(each.identity.is_active_active for each in self.replicas)
+        if is_used and not self._witness_tasks:
+            self._witness_tasks = tuple(
+                map(asyncio.create_task, (self._registers.poll_forever(), self._staleness.watch()))
+            )
+        elif not is_used:
+            self._stop_witness_tasks()
 
-        The polls of the witness do so too, but only an array with active/active pairs runs them.
+    def _stop_witness_tasks(self) -> None:
+        for task in self._witness_tasks:
+            task.cancel()
+        self._witness_tasks = ()
+
+    async def check_witness(self) -> None:
+        """Learn at the witness whether this array is outdated, and publish its retired peers. Raises VolumeError.
+
+        The polls do so too, but an array without pairs runs none, and a starting array cannot wait for them.
         """
-        if self.replacement.retired_peers or not self.link.is_up:
+        if self.retired_peers or not self.link.is_up:
             with suppress(StoreUnreachable):
-                await self._registers.exchange_retirements()
+                if await self._registers.check_own_state():
+                    self.first_contact.on_outdated(_WITNESS)
+        if self.first_contact.hold is Hold.RESTARTING:
+            await self._staleness.exchange()
+
+    @property
+    def is_linked(self) -> bool:
+        """True while the link is up, and the handshakes of the pairs have started."""
+        return self._peer_pairs is not None
+
+    @property
+    def retired_peers(self) -> Sequence[str]:
+        """The identities of the peers that were replaced, oldest first."""
+        return self.replacement.retired_peers
+
+    def list_won_registers(self) -> Mapping[str, str]:
+        """Implement ``LocalArray``."""
+        return list_won_registers(self.replicas)
+
+    async def confirm_mirroring(self) -> bool:
+        """Implement ``LocalArray``."""
+        return await self._enrolment.confirm_mirroring()
+
+    async def on_retired(self) -> None:
+        """Implement ``LocalArray``."""
+        await self.replacement.on_retired()
+
+    async def on_rolled_back(self) -> bool:
+        """Mark the replicas as rolled back, because the witness has seen a later state of this array.
+
+        A starting array first waits for the link, with its replicas on hold. Return False if it has opened: the peer
+        knows whether it has relied on that state. Raises VolumeError.
+        """
+        self.first_contact.on_outdated(_WITNESS)
+        if self.first_contact.hold is Hold.OUTDATED:
+            await asyncio.sleep(ROLLBACK_LINK_WAIT_SECONDS)
+            if self.first_contact.hold is not Hold.OUTDATED:
+                return False
+        if self.link.is_up:
+            return False
+        await self._save_rollback(frozenset({self.sites.serial}))
+        self.first_contact.on_rollback_saved()
+        return True
 
     def poll_witness_now(self) -> None:
         """Poll the witness, send a heartbeat and select the first arbiter without waiting for their intervals.
@@ -390,6 +463,8 @@ class Peer:
         await self.first_contact.stop()
         await self._generations.stop()
         await self._failover.stop(() if self._has_crashed else self.groups)
+        self._is_running = False
+        self._stop_witness_tasks()
         if self._intent_timer is not None:
             self._intent_timer.cancel()
             controls = () if self._has_crashed else self.controls.values()
@@ -486,6 +561,11 @@ class Peer:
         durable first, because the generation numbers that revealed the rollback will look consistent at the next
         connection.
         """
+        await self._save_rollback(serials)
+        self._start_handshakes(hello)
+
+    async def _save_rollback(self, serials: frozenset[str]) -> None:
+        serial = self.sites.serial
         replicas = [replica for replica in self.replicas if replica.role is not PairRole.SMPL]
         if replicas:
             log.error(
@@ -494,22 +574,20 @@ class Peer:
                 " and ".join(map(self.sites.of, sorted(serials))),
                 ", ".join(replica.identity.name for replica in replicas),
             )
-        if hello.peer_serial in serials:
+        if serial in serials:
             await self._on_rolled_back()
         for replica in replicas:
-            if replica.identity.serial in serials:
+            if serial in serials:
                 await replica.save_state_rollback()
             await replica.save_rolled_back(serials)
-        if hello.peer_serial in serials and self.offline_pairs:  # the peer marks its own offline replicas
+        if serial in serials and self.offline_pairs:  # the peer marks its own offline replicas
             records = {name: self._store.load_pair(name) for name in self.offline_pairs}
-            await self._store.save_pairs(
-                {name: with_rolled_back(record, hello.peer_serial) for name, record in records.items()}
-            )
-        self._start_handshakes(hello)
+            await self._store.save_pairs({name: with_rolled_back(record, serial) for name, record in records.items()})
 
     def _start_handshakes(self, hello: Hello) -> None:
         self.greeting = None
         self.first_contact.on_contact()
+        self._registers.on_connected()
         self.rpc = RpcConnection(self.link.send, self._rpc_handler)
         self._on_rpc_opened()
         self._peer_pairs = {pair.name: pair for pair in hello.pairs}

@@ -47,7 +47,7 @@ from target.configuration.volume_files import keep_equivalent_paths
 from target.configuration.volumes import VolumeConfig
 from target.model.management.catalog import Catalog
 from target.replication.link.tls import LinkTls
-from target.replication.witness.registers import NoWitness, WitnessClient
+from target.replication.witness.store import NoWitness, WitnessClient
 from target.runtime.background_tasks import gather_all
 from target.runtime.worker_threads import WorkerThreads
 from target.state.site_files import SiteFiles

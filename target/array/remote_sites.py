@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING
 from target.array.volumes import ServedVolumes
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.witness import WitnessConfig
-from target.model.health.facts import CatalogProblem, Conflict
+from target.model.health.facts import CatalogProblem, Conflict, VaultFacts
 from target.model.management.backup import ScheduleStatus
 from target.model.management.catalog import Catalog
 from target.model.management.groups import Groups
 from target.model.management.rules import SiteInventory, find_conflicts
 from target.replication.link.rpc import RpcHandler
 from target.replication.link.tls import LinkTls
-from target.replication.witness.registers import NoWitness, ReplaceableWitness, WitnessClient
+from target.replication.witness.store import NoWitness, ReplaceableWitness, WitnessClient
 from target.scsi.device_server import DeviceServer
 from target.state.metadata_store import MetadataStore
 
@@ -50,6 +50,8 @@ class RemoteSites:
         self._conflicts: tuple[Catalog, Groups, tuple[Conflict, ...]] | None = None
         self.schedules: tuple[ScheduleStatus, ...] = ()
         """The state of the scheduled snapshots and backups, at most a second old."""
+        self.vault: VaultFacts | None = None
+        """None unless the array is a vault."""
         self.has_connected = asyncio.Event()
         """Set whenever ``peer.rpc`` has opened. Its one waiter clears it."""
 
@@ -137,6 +139,7 @@ class RemoteSites:
         before = self.witness.endpoints
         endpoints = frozenset(() if config is None else config.urls)
         self.witness.replace(client, endpoints)
+        self.peer.witness.clear_report()
         if endpoints != before:
             self.peer.set_witness_endpoints(endpoints)
 

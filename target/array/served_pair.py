@@ -22,6 +22,7 @@ from target.array.backends import (
 )
 from target.array.peer import Peer
 from target.array.storage import Storage
+from target.backup.backed_volume import find_store
 from target.configuration.config import ArrayConfig
 from target.configuration.pair_parameters import (
     configured_parameters,
@@ -66,7 +67,7 @@ def _may_have_lost_writes(replica: Replica) -> bool:
 
     Until that flush, acknowledged writes may turn out to be lost locally and to exist only on the peer.
     """
-    volume = cast(SnapshotVolume, replica.volume).backing
+    volume = find_store(cast(SnapshotVolume, replica.volume).backing)
     return replica.state is PairState.PSUE and isinstance(volume, FileVolume) and volume.needs_first_flush
 
 
@@ -106,6 +107,8 @@ def make_assembly(storage: Storage, server: DeviceServer, snapshots: ArraySnapsh
         run_in_thread=asyncio.to_thread,
         find_group=peer.find_group,
         on_regrouped=peer.on_regrouped,
+        is_doubted=lambda pair: storage.verifications.get(pair).doubted_at is not None,
+        end_doubt=storage.verifications.end_doubt,
     )
 
 
@@ -218,7 +221,7 @@ class ServedPair:
         if hold is Hold.NONE or not is_affected or replica.is_rolled_back or (was_served and hold is Hold.STARTING):
             return None
         if hold.is_brief:
-            return Offline(AscAscq.LOGICAL_UNIT_IS_IN_PROCESS_OF_BECOMING_READY, wait=contact.started.wait)
+            return Offline(AscAscq.LOGICAL_UNIT_NOT_READY_OPERATION_IN_PROGRESS, wait=contact.started.wait)
         return Offline(AscAscq.LOGICAL_UNIT_NOT_READY_MANUAL_INTERVENTION_REQUIRED)
 
     async def configure(self, config: PairConfig) -> None:

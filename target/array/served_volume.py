@@ -5,6 +5,7 @@ Host I/O passes through these parts, from top to bottom::
     unit      the SCSI logical unit (LU)
     pair      the local replica, if the volume is paired; otherwise encryption and a test's write cache, if any
     filter    copy-before-write for snapshots
+    backed    copy-on-write over a recovery point, while the store of a promoted volume lacks regions
     backend   the backing store: memory, a file, a block device, NBD or RBD
 
 A volume comes into service in steps, so that a start or a reload can check all volumes before hosts see any:
@@ -36,12 +37,13 @@ from storage_model.volume import VolumeError
 from target.array.backends import Backend, BackingStore, grow_to_configured_size, has_atomic_writes, is_stalled
 from target.array.emulation import list_missing_features, make_features, make_identity
 from target.array.storage import Storage
+from target.array.store_content import StoreContent, contradicts_snapshots
 from target.array.store_identity import StoreIdentity
 from target.configuration.config import ArrayConfig
 from target.configuration.pair_parameters import StoredPair, check_backing_store
 from target.configuration.pairs import PairConfig
-from target.configuration.volume_files import base_directory, check_not_misplaced
-from target.configuration.volumes import VolumeConfig
+from target.configuration.volume_files import base_directory, check_not_misplaced, check_not_reserved
+from target.configuration.volumes import Pending, VolumeConfig
 from target.faults.write_cache import add_write_cache
 from target.replication.replica.throttle import Throttle
 from target.runtime.background_tasks import BackgroundTasks
@@ -62,6 +64,7 @@ from target.volumes.volume_identity import generate_volume_id, read_volume_id
 if TYPE_CHECKING:
     from target.array.peer import Peer
     from target.array.served_pair import ServedPair
+    from target.model.management.progress import Progress
     from target.replication.control.control import PairControl
     from target.replication.replica.replica import Replica
 
@@ -111,11 +114,19 @@ class ServedVolume:
         self.side_files = side_files
         """The directory of the snapshots' side files, or None if they are in memory."""
         self.unit = self._make_unit()
+        self.content = self._watch_content()
+        """The content samples of the store, if it has any."""
         self.pair: ServedPair | None = None
         self.is_reloading = False
         """True while a reload changes the volume's pair, which then reports busy, so that it cannot be created."""
         self.predates_peer = False
         """True if hosts could use the volume before the array had a peer."""
+        self.has_foreign_writes = False
+        """True if its store was changed while the array did not serve it, until its backup has noted that."""
+        self.point_problem = "it was interrupted" if config.pending is Pending.RESTORE else ""
+        """The reason why the store does not get the remaining data of its ``source_point``."""
+        self.flattening: Progress | None = None
+        """The progress while the array copies that data in the background."""
         self._was_replica = was_replica
 
     @classmethod
@@ -130,34 +141,51 @@ class ServedVolume:
         """Build an unpaired volume on the result of :func:`open_store`. Raises UserError or VolumeError.
 
         ``stored`` is the metadata of its ``pair``, if that has been created. The volume owns ``backend`` once
-        this returns. Call ``ClosedVolumes.clear`` before its first write.
+        this returns. Before its first write, call ``ClosedVolumes.clear`` and store the record of its ``content``.
         """
-        compare = partial(context.storage.closed_volumes.has_changed, backend.volume_id, backend.regular_file)
-        has_changed = backend.regular_file is not None and await access_store(backend.regular_file, compare)
-        if has_changed and pair and stored and _save_rolled_back(context.storage, pair, stored):
-            log.error(
-                "pair %s: %s was modified or restored from a backup while the array was stopped; the replica rejects"
-                " host I/O until you choose the resync source (see pairvol status)",
-                pair.name,
-                backend.regular_file,
-            )
-        problem = "the volume file was modified or restored while the array did not serve it" if has_changed else ""
-        snapshot_filter, side_files = await _open_filter(context, config, backend, problem)
+        has_file_changed = await context.storage.has_file_changed(backend)
+        problem = "the volume file was modified or restored while the array did not serve it"
+        snapshot_filter, side_files = await _open_filter(context, config, backend, problem if has_file_changed else "")
         try:
             volume = cls(context, config, backend, snapshot_filter, side_files, was_replica=stored is not None)
-            if has_changed and stored is None and volume._is_old_data_known():
-                log.warning("volume %s: %s; it gets a new WWID, and its hosts must rescan", config.name, problem)
-                await volume.set_wwid(generate_volume_id())
+            if has_file_changed:
+                await volume._on_data_changed(problem, pair, stored)
+            elif contradicts_snapshots(backend, snapshot_filter, context.snapshots, config.name):
+                problem = "the backing store was rolled back or written while the array did not serve it"
+                await volume._on_data_changed(problem, pair, stored)
+                await context.snapshots.invalidate(config.name, problem)  # last, because they are the evidence
+            elif pair and stored and backend.content is not None and backend.content.is_doubtful:
+                await context.storage.verifications.doubt(pair.name)
             return volume
         except BaseException:
             await _close_filter(context, config, side_files)
             raise
 
+    async def _on_data_changed(self, problem: str, pair: PairConfig | None, stored: StoredPair | None) -> None:
+        """Durably mark a replica as rolled back, or give a local volume a new WWID. ``problem`` is the cause."""
+        self.has_foreign_writes = True
+        if pair and stored and _save_rolled_back(self._context.storage, pair, stored):
+            log.error(
+                "pair %s: %s was modified or restored from a backup while the array was stopped; the replica rejects"
+                " host I/O until you choose the resync source (see pairvol status)",
+                pair.name,
+                self.backend.path or self.config.remote_url,
+            )
+        elif stored is None and self._is_old_data_known():
+            log.warning("volume %s: %s; it gets a new WWID, and its hosts must be reattached", self.name, problem)
+            await self.set_wwid(generate_volume_id())
+
+    def _watch_content(self) -> StoreContent | None:
+        if self.backend.content is None or self.backend.backed is not None:  # flattening writes below the filter
+            return None
+        context = self._context
+        return StoreContent(self.name, self.backend, self.filter, context.snapshots, context.storage.metadata)
+
     def _is_old_data_known(self) -> bool:
         """Return True if the volume has snapshots, or a host has not logged out since it used the volume."""
-        identities = self._context.server.lun_identities
+        attachments = self._context.server.attachments
         records = self._context.snapshots.list_records(volume=self.name)
-        return bool(records or identities.list_users(self.unit) or identities.list_lost_users(self.unit))
+        return bool(records or attachments.list_users(self.unit) or attachments.list_lost_users(self.unit))
 
     def _make_unit(self) -> LogicalUnit:
         """Return the unpaired LU with its persistent reservations. It accepts APTPL only if they can persist."""
@@ -188,12 +216,25 @@ class ServedVolume:
                 missing,
             )
         unit.reservation.apply(reservations.load())
-        unit.is_restoring = snapshots.find_unfinished_restore(config.name) is not None  # before its pair can resync
+        restore = snapshots.find_unfinished_restore(config.name) or storage.point_restores.by_volume.get(config.name)
+        unit.is_restoring = restore is not None  # before its pair can resync
         return unit
 
     @property
     def name(self) -> str:
         return self.config.name
+
+    @property
+    def shared_name(self) -> str:
+        """The name that is the same at both sites. The volumes of a hand-written pair may have different names."""
+        return self.name if self.pair is None else self.pair.config.name
+
+    @property
+    def wwid(self) -> str:
+        """The WWID from which the identifiers of the LU follow."""
+        if self.control is not None:
+            return self.control.replica.wwid
+        return self._context.storage.metadata.wwid_for(self.backend.volume_id)
 
     @property
     def store(self) -> BackingStore:
@@ -291,20 +332,22 @@ class ServedVolume:
             self.unit.volume = add_write_cache(self.unit.volume)
 
     async def flush_and_stamp(self, *, should_flush: bool) -> None:
-        """Flush the store if ``should_flush``, and advance the stamp of its file. Raises VolumeError.
+        """Flush the store if ``should_flush``, and renew its content samples and its stamp. Raises VolumeError.
 
         If the flush fails, the replica has lost writes, and both arrays must know that before a resync copies from it.
         """
         if should_flush:
             await (self.store if self.control is None else self.control.replica).flush()
-        if (path := self.stamped_file) is not None and isinstance(store := self.store, FileVolume):
+        if self.content is not None:
+            await self.content.update()
+        path = self.backend.regular_file
+        if self.backend.content is not None and path is not None and isinstance(store := self.store, FileVolume):
             await self._context.storage.closed_volumes.stamp(self.backend.volume_id, path, store.inode)
 
     @property
-    def stamped_file(self) -> Path | None:
-        """The volume's file, if it can have a stamp (``target.state.closed_volumes``)."""
-        can_stamp = self._context.storage.is_durable and not self.config.write_protected
-        return self.backend.regular_file if can_stamp else None
+    def is_stamp_due(self) -> bool:
+        """True if the store may have changed since :meth:`flush_and_stamp`. That is always so until it is flattened."""
+        return self.backend.content is not None and (self.content is None or self.content.is_outdated)
 
     @property
     def has_inherited_writes(self) -> bool:
@@ -329,8 +372,17 @@ class ServedVolume:
             self.unit.on_capacity_changed()
         log.info("volume %s has grown to %d bytes", self.name, size_bytes)
 
+    async def drop_backing(self) -> None:
+        """Use the flattened store directly, and delete its map. The site record must no longer have the point."""
+        if (backed := self.backend.backed) is not None:
+            self.backend = replace(self.backend, backed=None)
+            self.filter.bypass(self.store)
+            self.content = self._watch_content()
+            await backed.close_map()
+            await self._context.storage.delete_region_map(self.backend)
+
     async def set_wwid(self, wwid: str) -> None:
-        """Durably start a new data generation: hosts that know the old WWID must rescan. Raises MediumFailure."""
+        """Durably start a new data generation: the hosts of the old WWID become stale. Raises MediumFailure."""
         if self.pair is not None and await self.pair.try_set_wwid(wwid):
             return
         await self._context.storage.metadata.save_wwid(self.backend.volume_id, wwid)
@@ -359,6 +411,8 @@ class ServedVolume:
         try:
             async with guard:
                 await context.storage.closed_volumes.clear({config.name: backend.volume_id})
+                if backend.content is not None:
+                    await metadata.save_contents({backend.volume_id: backend.content.record})
                 self.filter, self.side_files = await _open_filter(
                     context, config, backend, "the backing store of the volume was replaced"
                 )
@@ -367,6 +421,9 @@ class ServedVolume:
                 old_pair.abandon()
                 self.config = config
                 self.backend = backend
+                if self.content is not None:
+                    self.content.stop()
+                self.content = self._watch_content()
                 self.unit.identity = UnitIdentity(metadata.wwid_for(backend.volume_id))
                 self.unit.aptpl.store = VolumeReservationStore(metadata, backend.volume_id)
                 self.attach_pair(old_pair.config, array, old_pair.peer)
@@ -383,12 +440,16 @@ class ServedVolume:
         """
         context = self._context
         backend = self.backend
+        samples = None
         try:
+            samples = None if self.content is None else await self.content.read_final()
             await _close_filter(context, self.config, self.side_files)
         finally:
             await context.storage.close_backend(backend)
         if has_crashed:
             return
+        if self.content is not None:
+            await self.content.save_final(samples)
         has_snapshots = bool(context.snapshots.list_records(volume=self.name))
         # A start or reload that fails can close a replica before it has attached the pair.
         is_replica = self._was_replica if self.control is None else self.control.replica.role is not PairRole.SMPL
@@ -443,7 +504,21 @@ async def open_store(
             await identity.separate_wwid(found_id)
         elif was_served and found_id is None and backend.path is not None:  # the operator has created an empty file
             await storage.served_files.confirm(config, backend.volume_id)
-        return replace(backend, side_files=await _open_side_files(context, config, backend, was_served=was_served))
+        is_known = was_served or (not is_new and bool(context.snapshots.list_records(volume=config.name)))
+        is_backed = config.source_point is not None and config.source_point.is_backing
+        if backend.content is not None and is_known and not is_backed:
+            async with asyncio.timeout(OPEN_TIMEOUT_SECONDS):
+                backend = replace(backend, content=await identity.examine_content(backend))
+        backend = replace(backend, side_files=await _open_side_files(context, config, backend, was_served=was_served))
+        if not is_backed:
+            return backend
+        from target.array.backing_point import open_backed_volume  # see import_deferred_modules
+
+        return replace(backend, backed=await open_backed_volume(storage, config, backend))
+    except TimeoutError:
+        context.tasks.add(asyncio.create_task(close_unused_store(storage, backend)))  # it waits for the reads
+        location = backend.path or config.remote_url
+        raise StoreUnresponsive(f"{location} does not respond", fix="repair the disk, and reload") from None
     except (UserError, VolumeError):
         await close_unused_store(storage, backend)
         raise
@@ -488,6 +563,7 @@ def _check_file(
     served: tuple[VolumeConfig, ...],
 ) -> None:
     """Raise UserError if the file ``path`` must not be opened or created. Blocks."""
+    check_not_reserved(array, config.name, path)
     pair = array.find_pair(config)
     try:
         if pair is not None and pair.name in stored:
@@ -563,6 +639,7 @@ async def _open_filter(
         await snapshots.forget(name)  # the data of its snapshots ended with the previous process
     if old_name := _find_former_name(context, name, backend):
         await snapshots.rename(old_name, name)
+    await context.storage.point_restores.follow(backend.volume_id, name)
     files = backend.side_files
     native = None
     assert files is not None
@@ -573,10 +650,15 @@ async def _open_filter(
         from target.ceph.rbd_volume import RbdVolume
 
         assert isinstance(store, RbdVolume)
-        native = RbdSnapshots(store, files, has_durable_catalog=context.storage.is_durable)
+        native = RbdSnapshots(
+            store,
+            files,
+            has_durable_catalog=context.storage.is_durable,
+            is_complete=lambda: backend.backed is None or backend.backed.is_complete,
+        )
     snapshot_filter = await snapshots.attach(
         name,
-        store,
+        backend.backed or store,
         files,
         native=native,
         problem=problem,

@@ -4,29 +4,39 @@ import asyncio
 import logging
 import tempfile
 from collections.abc import Callable
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, nullcontext, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import DirtyBitmap
+from storage_model.volume import Volume
 from target.array.backends import Backend, create_image, open_backend
 from target.configuration.array_identity import choose_serial
 from target.configuration.config import ArrayConfig
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
+from target.model.backup.protocol import VaultAccess
 from target.snapshots.file_store import SideFileDirectory, TemporarySideFiles, directory_beside
 from target.snapshots.interfaces import SideFileStore
 from target.snapshots.memory_store import MemorySideFiles
 from target.state.closed_volumes import ClosedVolumes
+from target.state.lost_writes import LostWrites
 from target.state.metadata_store import METADATA_FILE, MetadataStore
-from target.state.reserve import fill_reserve
+from target.state.point_restores import PointRestores
+from target.state.reserve import fill_reserve, lending_reserve
 from target.state.sanitize_store import SanitizeStore
 from target.state.served_files import ServedFiles
 from target.state.state_directory import StateDirectory
+from target.state.verifications import Verifications
 from target.volumes.bitmap_file import BitmapFile
+from target.volumes.companion_files import REGION_MAP_SUFFIX
+from target.volumes.content_samples import Comparison, ContentRecord
 from target.volumes.file_volume import FileVolume
-from target.volumes.store_access import access_store
-from target.volumes.unflushed_writes import UnflushedWrites
+from target.volumes.region_map import open_region_map
+from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, access_store
+from target.volumes.unflushed_writes import merge_ranges
 from target.volumes.volume_identity import write_volume_id
 
 log = logging.getLogger("pairvol.array")
@@ -44,9 +54,15 @@ class Storage:
         """True if the metadata survives a restart."""
         self.served_files = ServedFiles(metadata, base_directory(config))
         self.closed_volumes = ClosedVolumes(metadata)
+        self.point_restores = PointRestores(metadata)
+        self.verifications = Verifications(metadata)
+        self.lost_writes = LostWrites(metadata)
+        for pair in metadata.load_known_pairs().values():  # its record says whether the replica has lost writes
+            self.lost_writes.forget(pair.parameters.volume)
         self.sanitize = SanitizeStore(metadata, config.background_rate)
+        self.vault: VaultAccess | None = None
+        """The array's own vault, from which promoted volumes read, once that has started."""
         self._directory = directory
-        self._lost_writes: dict[Path, UnflushedWrites] = {}  # of closed files
 
     @classmethod
     def open(cls, config: ArrayConfig) -> "Storage":
@@ -56,10 +72,10 @@ class Storage:
             if directory is not None:
                 opened.callback(directory.close)
             path = None if directory is None else directory.path / METADATA_FILE
-            metadata = opened.enter_context(MetadataStore(path, choose_serial(config), given=bool(config.serial)))
+            with nullcontext() if directory is None else lending_reserve(directory.path):
+                metadata = opened.enter_context(MetadataStore(path, choose_serial(config), given=bool(config.serial)))
             if directory is not None:
                 directory.record_config_file(config.source)
-                fill_reserve(directory.path, should_create=True)
             storage = cls(config, metadata, directory)
             opened.pop_all()
         return storage
@@ -77,21 +93,29 @@ class Storage:
         if config.rbd is not None and config.size_bytes is not None and not (served and served.is_configured):
             await create_image(config, array)  # but never again, because hosts would read zeros instead of their data
         backend = await open_backend(config, array, old_size_bytes, free_space)
-        if self._lost_writes and isinstance(store := backend.store, FileVolume):
-            store.unflushed = self._lost_writes.pop(store.real_path, store.unflushed)
-        return backend
+        if isinstance(backend.store, FileVolume) and not config.write_protected:
+            unflushed = backend.store.unflushed
+            unflushed.on_lost_changed = partial(self.lost_writes.update, backend.volume_id)
+            unflushed.set_lost(merge_ranges([*unflushed.lost_ranges, *self.lost_writes.get(backend.volume_id)]))
+        has_other_writers = config.write_protected or backend.gateway is not None
+        is_sampled = self.is_durable and backend.persistent_id and not has_other_writers
+        return replace(backend, content=Comparison(ContentRecord())) if is_sampled else backend
 
     async def close_backend(self, backend: Backend) -> None:
         """Close a backing store. Raises VolumeError.
 
-        The ranges that a file has lost to writeback errors still count as lost if a reload opens it again.
+        The ranges that a file has lost to writeback errors still count as lost when it is opened again.
         """
-        store = backend.store
         try:
-            await store.close()
+            await (backend.backed or backend.store).close()
         finally:
-            if isinstance(store, FileVolume) and store.has_lost_writes:
-                self._lost_writes[store.real_path] = store.unflushed
+            await self.lost_writes.wait_until_saved()
+
+    async def has_file_changed(self, backend: Backend) -> bool:
+        """Return True if the mtime or the stamp of a regular file shows a change. Raises StoreUnresponsive."""
+        file = backend.regular_file
+        compare = partial(self.closed_volumes.has_changed, backend.volume_id, file)
+        return file is not None and await access_store(file, compare)
 
     async def open_side_files(self, config: VolumeConfig, backend: Backend) -> SideFileStore:
         """Return the storage for the side files of a volume's snapshots, not yet scanned. Raises UserError."""
@@ -102,7 +126,24 @@ class Storage:
         if self.state_dir is None:
             return TemporarySideFiles(Path(tempfile.gettempdir()) if beside is None else beside.parent)
         directory = beside or self.state_dir / "snapshots" / backend.volume_id
-        return SideFileDirectory(directory, f"{self.metadata.identity[:8]}-{backend.volume_id}")
+        return SideFileDirectory(directory, f"{self.metadata.file_tag}-{backend.volume_id}")
+
+    async def open_region_map(self, backend: Backend, size_bytes: int, *, is_new: bool) -> Volume | None:
+        """Open or create the map of a promoted volume. Return None if nothing will read it. Raises OSError."""
+        path = self._locate_region_map(backend)
+        opening = partial(open_region_map, path, size_bytes, is_new=is_new)
+        return await access_store(path, opening, CHANGE_TIMEOUT_SECONDS, discard=FileVolume.close_now)
+
+    async def delete_region_map(self, backend: Backend) -> None:
+        """Delete the map of a volume whose record no longer has a point, if that is possible."""
+        path = self._locate_region_map(backend)
+        with suppress(OSError, UserError):  # it only wastes space
+            await access_store(path, path.unlink, CHANGE_TIMEOUT_SECONDS)
+
+    def _locate_region_map(self, backend: Backend) -> Path:
+        """Return a path beside the volume's file, so that a rollback of the state directory cannot hide writes."""
+        assert self.state_dir is not None, "a vault has a state directory"
+        return Path(f"{backend.regular_file or self.state_dir / backend.volume_id}{REGION_MAP_SUFFIX}")
 
     def restore_volume_id(self, path: Path, volume_id: str) -> None:
         """Give a file the ID that it has lost. Blocks; raises UserError."""
@@ -123,4 +164,5 @@ class Storage:
         """Close the metadata, and unlock the state directory."""
         self.metadata.close()
         if self._directory is not None:
+            fill_reserve(self._directory.path)  # with the space of SQLite's log, before another program takes it
             self._directory.close()

@@ -3,6 +3,8 @@
 The metadata has the ID that each path had, and that of each replica. A store with another ID is *foreign*: it stays
 untouched and its volume offline until ``pairvol volume accept`` or ``volume move`` records it. A file without an ID
 is the recorded one if it still has the size and mtime with which the array closed it, as after ``tar`` or ``rsync -a``.
+
+A store with the right ID is foreign too if its content samples show that it has other data.
 """
 
 import logging
@@ -15,10 +17,12 @@ from pathlib import Path
 from storage_model.errors import UserError
 from target.array.backends import Backend
 from target.array.storage import Storage
+from target.array.store_content import is_emptied
 from target.configuration.config import ArrayConfig
 from target.configuration.pair_parameters import StoredPair
 from target.configuration.volumes import VolumeConfig
 from target.volumes.block_device import device_volume_id
+from target.volumes.content_samples import Comparison, ContentRecord, compare_samples
 from target.volumes.file_system import has_allocated_data
 from target.volumes.volume_identity import generate_volume_id, read_volume_id
 
@@ -36,6 +40,16 @@ class ForeignStore(UserError):
 
 class ForeignFileOfOtherSize(ForeignStore):
     """A foreign file that cannot be accepted until its size is that of the volume."""
+
+
+class ChangedStore(ForeignStore):
+    """A store with the recorded ID that has lost its data, or differs from the samples of a clean close."""
+
+    def __init__(self, problem: str, volume_id: str, *, is_certain: bool, is_empty: bool, fix: str) -> None:
+        super().__init__(problem, volume_id, volume_id, fix=fix)
+        self.is_empty = is_empty
+        self.is_certain = is_certain
+        """False after a crash, before which hosts could have overwritten all data with zeros."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +118,32 @@ class StoreIdentity:
         is_own_image = self.volume.rbd is not None and self.volume.is_managed
         if await has_data(backend.store) if self.pair else is_own_image:
             raise self._describe(str(self.volume.remote_url), backend.volume_id, recorded[0])
+
+    async def examine_content(self, backend: Backend) -> Comparison:
+        """Compare an open store with its samples. Raises ChangedStore or VolumeError.
+
+        A file whose mtime or stamp shows a change has its own consequences, unless it is an emptied local volume.
+        """
+        record = self.storage.metadata.load_content(backend.volume_id)
+        comparison = await compare_samples(backend.store, record)
+        if not comparison.differing:
+            return comparison
+        is_empty = await is_emptied(backend.store, comparison)
+        if (self.pair or not is_empty) and await self.storage.has_file_changed(backend):
+            return Comparison(ContentRecord())
+        if not (is_empty or comparison.is_wiped or record.is_closed):
+            return comparison
+        name = self.volume.name
+        location = backend.path or self.volume.remote_url
+        state = "is empty" if is_empty else "has older or other data"
+        accept = f"at {self.array.site_name}: pairvol volume accept {name}"
+        fix = "put the original back"
+        if not record.is_closed:
+            fix += f". If hosts had erased the volume, run {accept} --same-data --force"
+        elif self.pair:
+            fix += f". To let a resync overwrite it, run {accept} --force"
+        problem = f"{location} {state}: it was recreated, rolled back or written while the array did not serve it"
+        raise ChangedStore(problem, backend.volume_id, is_certain=record.is_closed, is_empty=is_empty, fix=fix)
 
     async def separate_wwid(self, volume_id: str) -> None:
         """Give a file that arrives with an ID a WWID of its own, if the array has a peer. Raises MediumFailure.

@@ -55,6 +55,7 @@ from target.runtime.background_tasks import BackgroundTasks, RunningTasks, gathe
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.snapshots.array_snapshots import ArraySnapshots
+from target.snapshots.eviction import Eviction
 from target.snapshots.file_store import SideFileDirectory
 from target.state.metadata_store import ServedFile
 from target.volumes.file_system import count_allocated_bytes
@@ -99,6 +100,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         """The configuration in effect. After :meth:`start`, it lacks the offline volumes and their pairs."""
         self._login_keys = config.login  # a reload does not change them
         self.offline = OfflineSet()
+        self.verifications = storage.verifications
         self.units: dict[int, LogicalUnit] = {}
         """The LU of each volume, by LUN. This includes pending volumes and the placeholders of offline ones."""
         self._served: dict[str, ServedVolume] = {}
@@ -110,9 +112,12 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             asyncio.sleep,
             on_changed=lambda: self.exports.update(),
             is_sanitizing=self._is_sanitizing,
-            free_space=lambda volume: self.exports.discard_overlays(volume),
+            free_space=self._free_snapshot_space,
+            is_overwritten=lambda volume: volume in storage.point_restores.by_volume,
         )
+        self.point_restores = storage.point_restores
         self.exports: SnapshotExports = SnapshotExports(self._served, self.units, self.snapshots, server, visible_units)
+        self.eviction = Eviction(self.snapshots, time.monotonic, self.exports.shares_space)
         self._unexports = RunningTasks()  # at most one for each snapshot
         self._stamping = BackgroundTasks("volume stamps")
         self.copy_throttle = make_throttle(config.copy_rate)
@@ -186,11 +191,13 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         for volume in self.values():
             self._show_to_hosts(volume)
         await fence_offline_pairs(self._context.storage.metadata, offline.pairs)
+        for name in offline.list_pairs_without_store():
+            await self.verifications.doubt(name)
         self.set_offline(offline, peer)
         await self.record_files()
         await self.start_pairs(config.pairs, peer)
         await self.flush_after_crash(self.values())
-        self._stamping.add(asyncio.create_task(self._stamp_written_files()))
+        self._stamping.add(asyncio.create_task(self._stamp_written_stores()))
 
     async def check(self) -> None:
         """Open and close the stores, and raise UserError unless :meth:`start` would serve all volumes and pairs."""
@@ -392,11 +399,16 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         storage = self._context.storage
         stored = storage.metadata.load_known_pairs()
         volume_ids = {}
+        contents = {}
         for volume, backend in list(backends.items()):
             pair = config.find_pair(volume)
             known = None if pair is None else stored.get(pair.name)
             self._served[volume.name] = await ServedVolume.create(self._context, volume, backend, pair, known)
             volume_ids[volume.name] = backends.pop(volume).volume_id
+            content = self[volume.name].content
+            if content is not None and content.record != storage.metadata.load_content(backend.volume_id):
+                contents[backend.volume_id] = content.record
+        await storage.metadata.save_contents(contents)
         await storage.closed_volumes.clear(volume_ids)
 
     def attach_pairs(self, pairs: Sequence[PairConfig], peer: Peer | None) -> None:
@@ -419,13 +431,13 @@ class ServedVolumes(Mapping[str, ServedVolume]):
                 self._context.on_pair_changed(control.replica)
 
     async def flush_after_crash(self, volumes: Iterable[ServedVolume]) -> None:
-        """Flush the writes that a crashed process has left in the page cache, and stamp the files. Waits briefly."""
-        due = [each for each in volumes if each.has_inherited_writes or each.stamped_file is not None]
+        """Flush the writes that a crashed process has left in the page cache, and stamp the stores. Waits briefly."""
+        due = [each for each in volumes if each.has_inherited_writes or each.backend.content is not None]
         if tasks := [self._start_stamp(each, should_flush=each.has_inherited_writes) for each in due]:
             await asyncio.wait(tasks, timeout=START_FLUSH_TIMEOUT_SECONDS)
 
     async def stamp(self, names: Iterable[str]) -> None:
-        """Stamp the files of volumes that have just been flushed. Waits briefly."""
+        """Renew the samples and stamps of volumes that have just been flushed. Waits briefly."""
         if tasks := [self._start_stamp(self[name], should_flush=False) for name in names if name in self]:
             await asyncio.wait(tasks, timeout=START_FLUSH_TIMEOUT_SECONDS)
 
@@ -437,15 +449,12 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         self._stamping.add(task := asyncio.create_task(run()))
         return task
 
-    async def _stamp_written_files(self) -> None:
-        """Periodically stamp the files that were written, one at a time, until cancelled."""
-        closed_volumes = self._context.storage.closed_volumes
+    async def _stamp_written_stores(self) -> None:
+        """Periodically renew the samples and stamps of the stores that were written, one at a time, until cancelled."""
         while True:
             await asyncio.sleep(STAMP_INTERVAL_SECONDS)
             for volume in list(self.values()):
-                path = None if volume.is_stalled else volume.stamped_file
-                is_due = path is not None and await closed_volumes.needs_stamp(volume.backend.volume_id, path)
-                if is_due and self.get(volume.name) is volume:
+                if volume.is_stamp_due and not volume.is_stalled and self.get(volume.name) is volume:
                     await asyncio.wait([self._start_stamp(volume, should_flush=True)], timeout=STAMP_INTERVAL_SECONDS)
 
     def add(self, volume: ServedVolume) -> None:
@@ -504,9 +513,9 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             self.update_visibility(volume)
 
     def update_visibility(self, volume: VolumeConfig) -> None:
-        """Show the volume's LU to hosts, or hide it if the volume is pending, is a vault's or has no LU any more."""
+        """Show the volume's LU to hosts, or hide it if the volume is pending or has no LU any more."""
         server = self._context.server
-        unit = None if volume.pending or volume.backup else self.units.get(volume.lun)
+        unit = None if volume.pending else self.units.get(volume.lun)
         self.exports.update()
         if self._visible_units.get(volume.lun) is not unit and volume.lun not in server.private_luns:
             self._visible_units.pop(volume.lun, None)
@@ -625,6 +634,13 @@ class ServedVolumes(Mapping[str, ServedVolume]):
     def _is_sanitizing(self, name: str) -> bool:
         running = self[name].unit.operation if name in self else None
         return running is not None and running.operation.is_sanitize
+
+    async def _free_snapshot_space(self, volume: str, missing_bytes: int) -> bool:
+        """Free space for a copy to a side file of ``volume``. Return False if only invalidation is left."""
+        with suppress(VolumeError):
+            if await self.exports.discard_overlays(volume):
+                return True
+        return await self.eviction.free_space(volume, missing_bytes)
 
     def _drop_resync_images(self, loop: asyncio.AbstractEventLoop, device: int) -> None:
         """Free the space of the temporary snapshots on a full file system. Blocks, in the failed write's thread.

@@ -30,9 +30,11 @@ DEFERRED_MODULES = (
     "target.management.services.join_service",
     "target.management.commands.other_site",
     "target.management.commands.table",
+    "target.array.backing_point",
     "target.array.served_pair",
     "target.array.snapshots.pairs",
     "target.array.peer",
+    "target.replication.witness.signing_key",
 )
 
 log = logging.getLogger("pairvol.array")

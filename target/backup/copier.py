@@ -2,19 +2,13 @@
 
 Backups, their resumption, restores and promotions are all this one copy, and differ only in the images and in the
 regions that it compares.
-
-The *checksum* of a set of regions is the XOR of a hash of each region's number and digest, in which zeros do not count.
-The checksum of a volume can therefore be updated from the changed regions alone. It detects damage, not forgery.
 """
 
 from asyncio import FIRST_COMPLETED, Task, create_task, gather, wait
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
-from hashlib import sha256
-from typing import NamedTuple
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 
-from storage_model.pair.digests import DIGEST_BYTES, compute_digests
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
-from target.backup.images import Image
+from target.backup.images import Image, SourceImage
 from target.model.backup.protocol import BATCH_REGIONS, MAX_SCAN_REGIONS
 from target.replication.replica.throttle import Throttle
 
@@ -22,17 +16,7 @@ MAX_BATCHES = 16
 """The batches in progress. Some compare their digests while the others send, so that the link does not idle."""
 _MIN_SCAN_REGIONS = 1024
 """A shorter run is hashed sooner than a round trip could show its holes."""
-
-
-class Checksums(NamedTuple):
-    """The checksums of the compared regions at the target, before and after a copy."""
-
-    old: int
-    new: int
-
-
-def format_checksum(checksum: int) -> str:
-    return f"{checksum:0{2 * DIGEST_BYTES}x}"
+_ZERO_REGION = bytes(REGION_BYTES)
 
 
 def select_all(size_bytes: int) -> DirtyBitmap:
@@ -50,45 +34,41 @@ class Copier:
         self.done_bytes = 0
 
     async def copy(
-        self, source: Image, target: Image, regions: DirtyBitmap, *, should_verify: bool = False
-    ) -> Checksums:
+        self, source: SourceImage, target: Image, regions: DirtyBitmap, *, is_source_local: bool = False
+    ) -> None:
         """Make ``regions`` of ``target`` equal to those of ``source``. Neither may change otherwise meanwhile.
 
-        With ``should_verify``, the new checksum covers the data that was written, and not the digests of ``source``.
+        The digests of a local source cost more than its data, so they are omitted if the target has none to compare.
         """
-        old = new = 0
 
         async def copy_batch(batch: list[int]) -> None:
-            nonlocal old, new
             present = await target.hash(batch)
+            if is_source_local and not present:
+                await self._write_unless_zeros(target, batch, await source.read(batch))
+                return
             wanted = await source.hash(batch)
             if zeros := [each for each in batch if each in present and each not in wanted]:
                 await target.write(zeros, None)
             if changed := [each for each in batch if each in wanted and wanted[each] != present.get(each)]:
                 await self._throttle.acquire(len(changed) * REGION_BYTES)
-                await target.write(changed, data := await source.read(changed))
-                if should_verify:
-                    digests = compute_digests([(0, data)], REGION_BYTES)
-                    wanted |= {each: digests.get(index * REGION_BYTES, b"") for index, each in enumerate(changed)}
-            old = old ^ _combine(present)
-            new = new ^ _combine(wanted)
+                await target.write(changed, await source.read(changed))
 
         await self._run_batches(copy_batch, (source, target), regions)
-        return Checksums(old, new)
 
-    async def compute_checksum(self, image: Image, regions: DirtyBitmap) -> int:
-        checksum = 0
-
-        async def add_batch(batch: list[int]) -> None:
-            nonlocal checksum
-            digests = await image.hash(batch)
-            checksum ^= _combine(digests)
-
-        await self._run_batches(add_batch, (image,), regions)
-        return checksum
+    async def _write_unless_zeros(self, target: Image, regions: list[int], data: bytes) -> None:
+        offsets = {region: index * REGION_BYTES for index, region in enumerate(regions)}
+        offsets = {region: each for region, each in offsets.items() if not data.startswith(_ZERO_REGION, each)}
+        if len(offsets) < len(regions):
+            data = b"".join(data[each : each + REGION_BYTES] for each in offsets.values())
+        if offsets:
+            await self._throttle.acquire(len(data))
+            await target.write(list(offsets), data)
 
     async def _run_batches(
-        self, work: Callable[[list[int]], Coroutine[None, None, None]], images: Sequence[Image], regions: DirtyBitmap
+        self,
+        work: Callable[[list[int]], Coroutine[None, None, None]],
+        images: Sequence[SourceImage],
+        regions: DirtyBitmap,
     ) -> None:
         """Run ``work`` on several batches at a time. The first error cancels the others."""
         running: dict[Task[None], int] = {}  # with the number of regions
@@ -111,7 +91,7 @@ class Copier:
                 task.cancel()
             await gather(*running, return_exceptions=True)
 
-    async def _list_batches(self, images: Sequence[Image], regions: DirtyBitmap) -> AsyncIterator[list[int]]:
+    async def _list_batches(self, images: Sequence[SourceImage], regions: DirtyBitmap) -> AsyncIterator[list[int]]:
         """Yield ``regions`` in batches, without the long holes that all ``images`` have."""
         batch: list[int] = []
         run = range(0)
@@ -127,23 +107,16 @@ class Copier:
             yield batch
 
 
-async def measure_data(image: Image, size_bytes: int) -> int:
+async def measure_data(image: SourceImage, size_bytes: int) -> int:
     """Return an upper limit for the bytes of ``image`` that are not holes."""
     regions = range(DirtyBitmap(size_bytes).region_count)
     runs = (regions[first : first + MAX_SCAN_REGIONS] for first in regions[::MAX_SCAN_REGIONS])
     return REGION_BYTES * sum([len(await _find_data([image], run)) for run in runs])
 
 
-async def _find_data(images: Sequence[Image], run: range) -> DirtyBitmap:
+async def _find_data(images: Sequence[SourceImage], run: range) -> DirtyBitmap:
     mapped = DirtyBitmap(run.stop * REGION_BYTES)
     for image in images:
         for first, end in await image.scan(run):
             mapped.set_range(range(max(first, run.start), min(end, run.stop)))
     return mapped
-
-
-def _combine(digests: Mapping[int, bytes]) -> int:
-    checksum = 0
-    for region, digest in digests.items():
-        checksum ^= int.from_bytes(sha256(region.to_bytes(8) + digest).digest()[:DIGEST_BYTES])
-    return checksum

@@ -3,14 +3,17 @@
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Protocol
 
+from storage_model.errors import ErrorCode, UserError
 from storage_model.pair.digests import compute_digests
-from storage_model.pair.dirty_bitmap import REGION_BYTES
-from storage_model.volume import Buffer, Extent
+from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
+from storage_model.volume import Buffer, Extent, MediumFailure
 from target.model.backup.protocol import (
+    BATCH_REGIONS,
     HASH,
+    MAX_UNREADABLE_REGIONS,
     READ,
     SCAN,
     WRITE,
@@ -20,17 +23,19 @@ from target.model.backup.protocol import (
     WriteRequest,
 )
 from target.runtime.background_tasks import gather_all
-from target.snapshots.chain import SnapshotChain
 from target.snapshots.interfaces import VolumeSnapshots
 from target.snapshots.side_file import count_regions, list_runs, locate_run
 from target.snapshots.snapshot_volume import SnapshotVolume
+from target.snapshots.write_back import read_with_zeros
 from target.volumes.scattered_reads import read_ranges
 
 _MIN_DATA_REGIONS = 16
 """The regions that a scan skips once it has found data, which limits its time on a fragmented file."""
+_HASHED_PER_TURN = 8
+"""The regions (512 KiB) that an image hashes in one iteration of the event loop, which also serves the hosts."""
 
 
-class Image(Protocol):
+class SourceImage(Protocol):
     """Data that reads as zeros beyond its end. ``regions`` ascend. The methods raise VolumeError or UserError."""
 
     async def scan(self, regions: range) -> list[tuple[int, int]]:
@@ -43,6 +48,10 @@ class Image(Protocol):
 
     async def read(self, regions: list[int]) -> bytes: ...
 
+
+class Image(SourceImage, Protocol):
+    """A ``SourceImage`` that can be the target of a copy."""
+
     async def write(self, regions: list[int], data: bytes | None) -> None:
         """Write ``data`` to ``regions``, or deallocate them if it is None."""
         ...
@@ -51,6 +60,7 @@ class Image(Protocol):
 @dataclass(frozen=True)
 class _LocalImage(ABC):
     size_bytes: int
+    _hashing: asyncio.Lock = field(default_factory=asyncio.Lock, init=False, compare=False)
 
     @abstractmethod
     async def _read(self, ranges: list[tuple[int, int]]) -> list[Buffer]: ...
@@ -74,7 +84,15 @@ class _LocalImage(ABC):
         return runs
 
     async def hash(self, regions: list[int]) -> dict[int, bytes]:
-        digests = compute_digests((await self._read_runs(regions)).items(), REGION_BYTES)
+        pieces = []
+        for start, data in (await self._read_runs(regions)).items():
+            offsets = range(0, len(data), REGION_BYTES)
+            pieces += [(start + each, memoryview(data)[each : each + REGION_BYTES]) for each in offsets]
+        digests: dict[int, bytes] = {}
+        async with self._hashing:
+            for first in range(0, len(pieces), _HASHED_PER_TURN):
+                digests |= compute_digests(pieces[first : first + _HASHED_PER_TURN], REGION_BYTES)
+                await asyncio.sleep(0)
         return {offset // REGION_BYTES: digest for offset, digest in digests.items()}
 
     async def read(self, regions: list[int]) -> bytes:
@@ -124,7 +142,7 @@ class VolumeImage(_LocalImage):
 
 @dataclass(frozen=True)
 class SnapshotImage(_LocalImage):
-    """The ``Image`` of the snapshot ``number``. Only a snapshot of the kind TRANSFER can be written."""
+    """The ``SourceImage`` of the snapshot ``number``."""
 
     chain: VolumeSnapshots
     number: int
@@ -133,21 +151,34 @@ class SnapshotImage(_LocalImage):
         found: list[Buffer] = [b""] * len(ranges)
 
         async def read(index: int) -> None:
-            found[index] = await self.chain.read(self.number, *ranges[index])
+            found[index] = await self._read_range(*ranges[index])
 
         await gather_all(read(index) for index, (_, length) in enumerate(ranges) if length)
         return found
 
+    async def _read_range(self, offset_bytes: int, length_bytes: int) -> Buffer:
+        return await self.chain.read(self.number, offset_bytes, length_bytes)
+
     async def _block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
         return await self.chain.block_status(self.number, offset_bytes, length_bytes)
 
-    async def write(self, regions: list[int], data: bytes | None) -> None:
-        assert isinstance(self.chain, SnapshotChain), "RBD volumes have no backups"
-        view = memoryview(data or bytes(len(regions) * REGION_BYTES))
-        pieces = {region: view[index * REGION_BYTES :][:REGION_BYTES] for index, region in enumerate(regions)}
-        task = asyncio.create_task(self.chain.overwrite(self.number, pieces))
-        task.add_done_callback(lambda done: done.cancelled() or done.exception())  # the caller may have been cancelled
-        await asyncio.shield(task)  # it also writes to an older snapshot's file
+
+@dataclass(frozen=True)
+class SalvagedSnapshotImage(SnapshotImage):
+    """A ``SnapshotImage`` whose lost regions read as zeros. It adds them to ``lost``.
+
+    It raises MediumFailure if they are so many that the whole disk seems to have failed.
+    """
+
+    lost: DirtyBitmap
+
+    async def _read_range(self, offset_bytes: int, length_bytes: int) -> Buffer:
+        return await read_with_zeros(self.chain, self.number, offset_bytes, length_bytes, self._add_lost)
+
+    def _add_lost(self, region: int) -> None:
+        self.lost.set_each([region])
+        if len(self.lost) > min(MAX_UNREADABLE_REGIONS, self.lost.region_count // 2):
+            raise MediumFailure(f"the disk cannot read {len(self.lost)} regions, so it seems to have failed")
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,3 +201,27 @@ class VaultImage:
 
     async def write(self, regions: list[int], data: bytes | None) -> None:
         await self.vault.call(WRITE, WriteRequest(self.name, self.id, self.volume, regions, data))
+
+    async def mark_missing(self, regions: list[int]) -> None:
+        """List ``regions`` of the running transfer as damaged, because the source cannot read them."""
+        for first in range(0, len(regions), BATCH_REGIONS):
+            batch = regions[first : first + BATCH_REGIONS]
+            await self.vault.call(WRITE, WriteRequest(self.name, self.id, self.volume, batch, None, is_missing=True))
+
+
+@dataclass(frozen=True, slots=True)
+class SalvagedImage(VaultImage):
+    """A ``VaultImage`` whose damaged regions read as zeros. It adds them to ``lost``."""
+
+    lost: DirtyBitmap
+
+    async def read(self, regions: list[int]) -> bytes:
+        try:
+            return await VaultImage.read(self, regions)
+        except UserError as error:
+            if error.code is not ErrorCode.DAMAGED:
+                raise
+        if middle := len(regions) // 2:
+            return await self.read(regions[:middle]) + await self.read(regions[middle:])
+        self.lost.set_each(regions)
+        return bytes(REGION_BYTES)

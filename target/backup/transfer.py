@@ -1,54 +1,56 @@
 """The source's side of a transfer: the backup of a group to a vault, and the download of a recovery point. [C]
 
-1. BEGIN ends any earlier transfer of the group, from either site. For each volume, the vault returns a recovery point
-   as the *base*, and the regions that it has overwritten since, such as those of an interrupted transfer.
+1. BEGIN ends any earlier transfer of the group, from either site. The new one starts with the newest data at the vault,
+   which includes that of an interrupted transfer. For each volume, the source names the *base*, which is the point
+   since which it has tracked changes. The vault returns the regions that differ from that point, or are damaged.
 2. The source takes a snapshot of the group. At the same instant, each ``ChangeTracker`` returns its changed regions.
-3. The source compares and copies the overwritten and the changed regions. If it has not tracked the changes since
-   exactly that base, it compares all regions.
-4. COMMIT makes the vault take its own snapshot, which is the recovery point. The source deletes its snapshot.
+3. The source compares and copies both sets of regions. Without a base that the vault has, it compares all regions.
+   The vault has the digests in its trees, so it reads no data. A region that neither replica can read becomes damage
+   of the new point.
+4. COMMIT makes the vault write a manifest, which is the recovery point. The source deletes its snapshot.
 
-Neither side stores anything about a transfer, so a crash, a failover and a restored vault need no recovery.
+The source stores nothing about a transfer, so a crash, a failover and a restored vault need no recovery.
 """
 
-import logging
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field, replace
 
-from storage_model.errors import UserError
+from storage_model.errors import ErrorCode, UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.snapshot import TRANSFER_NAME, SnapshotKind, SnapshotState
-from storage_model.volume import VolumeError
-from target.backup.copier import Copier, format_checksum, select_all
-from target.backup.images import SnapshotImage, VaultImage, VolumeImage
+from target.backup.copier import Copier, select_all
+from target.backup.images import SalvagedImage, SalvagedSnapshotImage, VaultImage, VolumeImage
+from target.model.backup.damage import with_damage
 from target.model.backup.protocol import (
     BEGIN,
     COMMIT,
+    LEASE,
+    LIST,
     VERIFY,
-    Base,
     BeginRequest,
     Begun,
-    CommitRequest,
+    ListRequest,
     PointRequest,
+    Provenance,
     RecoveryPoint,
     VaultAccess,
+    VerifyRequest,
     VolumeShape,
 )
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.change_tracker import ChangeTracker
 from target.snapshots.interfaces import SnapshotLost
 
-log = logging.getLogger("pairvol.backup")
-
 FULL_COMPARISON_SECONDS = 7 * 86400
-"""The time after which a transfer compares all regions, and so finds and repairs silent damage at the vault."""
+"""The time after which a transfer compares all regions, and so finds any change that the tracking has missed."""
 
 
 @asynccontextmanager
 async def temporary_snapshot(
     snapshots: ArraySnapshots, volumes: Sequence[str], scope: str, check: Callable[[], None]
 ) -> AsyncIterator[int]:
-    """Yield the number of a new snapshot of the kind TRANSFER. Delete it afterwards, unless its kind has changed."""
+    """Yield the number of a new snapshot of the kind TRANSFER. Delete it afterwards."""
     number = await snapshots.create(volumes, scope, TRANSFER_NAME, SnapshotKind.TRANSFER, check)
     try:
         yield number
@@ -57,20 +59,17 @@ async def temporary_snapshot(
             f"the transfer has lost its snapshot: {error}", fix="check the free space, and see the log"
         ) from None
     finally:
-        snapshots.discard(each for each in snapshots.list_records(number=number) if each.kind.is_temporary)
+        snapshots.discard(snapshots.list_records(number=number))
 
 
 @dataclass(frozen=True, slots=True)
 class _VolumePlan:
-    """The regions of one volume to compare. ``others`` are equal to the base at the vault."""
+    """The ``regions`` of one volume to compare. All others are equal at the vault."""
 
     volume: str
     shape: VolumeShape
     tracker: ChangeTracker
-    base: Base | None
-    is_incremental: bool
-    overwritten: DirtyBitmap
-    others: DirtyBitmap
+    regions: DirtyBitmap
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,13 +86,16 @@ class Upload:
     site: str
     every_seconds: int
     list_volumes: Callable[[], Mapping[str, VolumeShape]]
+    provenance: Provenance = field(default_factory=Provenance)
 
     async def run(self, now: float) -> RecoveryPoint:
         """Add a recovery point, and return it. ``now`` is a monotonic time. Raises UserError or VolumeError."""
         shapes = self.list_volumes()
         plans: list[_VolumePlan] = []
         tracked = {each.name: self._find_tracker(volume, now).base for volume, each in shapes.items()}
-        request = BeginRequest(self.name, self.site, self.every_seconds, tuple(shapes.values()), tracked)
+        request = BeginRequest(
+            self.name, self.site, self.every_seconds, tuple(shapes.values()), tracked, self.provenance
+        )
         begun = await self.vault.call(BEGIN, request)
 
         def on_snapshot_point() -> None:
@@ -102,13 +104,23 @@ class Upload:
             plans.extend(self._plan(volume, shape, begun, now) for volume, shape in shapes.items())
 
         async with temporary_snapshot(self.snapshots, list(shapes), self.name, on_snapshot_point) as number:
-            self.copier.total_bytes = REGION_BYTES * sum(len(each.overwritten) + len(each.others) for each in plans)
-            checksums = {each.shape.name: format_checksum(await self._send(each, number, begun.id)) for each in plans}
+            self.copier.total_bytes = REGION_BYTES * sum(len(each.regions) for each in plans)
+            for plan in plans:
+                await self._send(plan, number, begun.id)
             self.snapshots.require_state(number, SnapshotState.VALID)
-        point = await self.vault.call(COMMIT, CommitRequest(self.name, begun.id, checksums))
+        point = await self.vault.call(COMMIT, PointRequest(self.name, begun.id))
         for plan in plans:
             plan.tracker.on_committed(point.id)
         return point
+
+    async def _send(self, plan: _VolumePlan, number: int, transfer: str) -> None:
+        """Make one volume of ``transfer`` equal to the snapshot ``number``, or list its regions as missing."""
+        size_bytes = plan.shape.size_bytes
+        chain = self.snapshots.get_snapshots(plan.volume)
+        source = SalvagedSnapshotImage(size_bytes, chain, number, DirtyBitmap(size_bytes))
+        target = VaultImage(self.vault, self.name, transfer, plan.shape.name)
+        await self.copier.copy(source, target, plan.regions, is_source_local=True)
+        await target.mark_missing(list(source.lost))
 
     def _find_tracker(self, name: str, now: float) -> ChangeTracker:
         """Return the volume's tracker. Start a new one if it has none that can be trusted."""
@@ -121,51 +133,75 @@ class Upload:
     def _plan(self, volume: str, shape: VolumeShape, begun: Begun, now: float) -> _VolumePlan:
         tracker = self._find_tracker(volume, now)
         base = begun.bases.get(shape.name)
-        size_bytes = shape.size_bytes
-        changed = tracker.checkpoint(begun.id, size_bytes)
-        is_incremental = base is not None and base.id == tracker.base
-        overwritten = DirtyBitmap(size_bytes) if base is None else DirtyBitmap.decompress(base.overwritten, size_bytes)
-        others = changed if is_incremental else select_all(size_bytes)
-        others.subtract(overwritten)
-        return _VolumePlan(volume, shape, tracker, base, is_incremental, overwritten, others)
-
-    async def _send(self, plan: _VolumePlan, number: int, transfer: str) -> int:
-        """Make the vault's volume equal to the snapshot ``number``, and return its checksum."""
-        volume = plan.shape.name
-        base = plan.base
-        source = SnapshotImage(plan.shape.size_bytes, self.snapshots.get_snapshots(plan.volume), number)
-        target = VaultImage(self.vault, self.name, transfer, volume)
-        old, new = await self.copier.copy(source, target, plan.others)
-        if base is None:
-            return new
-        new ^= (await self.copier.copy(source, target, plan.overwritten)).new
-        old ^= await Copier().compute_checksum(VaultImage(self.vault, self.name, base.id, volume), plan.overwritten)
-        uncompared = int(base.checksum, 16) ^ old
-        if plan.is_incremental:
-            return uncompared ^ new
-        if uncompared:
-            log.error("backup %s: the vault had damaged data for volume %s; see pairvol backup list", self.name, volume)
-            await self.vault.call(VERIFY, PointRequest(self.name, base.id))
-        return new
+        regions = tracker.checkpoint(begun.id, shape.size_bytes)
+        if base is not None and base.id == tracker.base:
+            regions.union(DirtyBitmap.decompress(base.overwritten, shape.size_bytes))
+        else:
+            regions.set_all_dirty()
+        return _VolumePlan(volume, shape, tracker, regions)
 
 
 async def download(
-    vault: VaultAccess, point: RecoveryPoint, targets: Mapping[str, VolumeImage | SnapshotImage], copier: Copier
-) -> None:
-    """Make ``targets``, by volume name, equal to ``point``. Raises UserError if that is damaged, or VolumeError."""
+    vault: VaultAccess,
+    point: RecoveryPoint,
+    targets: Mapping[str, VolumeImage],
+    copier: Copier,
+    *,
+    accepts_damage: bool = False,
+) -> RecoveryPoint:
+    """Make ``targets``, by volume name, equal to ``point``. Raises VolumeError, or UserError if that is damaged.
+
+    With ``accepts_damage``, lost regions become zeros instead. The result is ``point``, with these in ``damaged``.
+    A lost region is not missed if its target already has the right data.
+    """
     copier.total_bytes = sum(each.size_bytes for each in targets.values())
+    lost = {volume: DirtyBitmap(target.size_bytes) for volume, target in targets.items()}
     for volume, target in targets.items():
-        source = VaultImage(vault, point.name, point.id, volume)
-        checksums = await copier.copy(source, target, select_all(target.size_bytes), should_verify=True)
-        if format_checksum(checksums.new) != point.checksums[volume]:
-            with suppress(UserError, VolumeError):
-                await vault.call(VERIFY, PointRequest(point.name, point.id))
-            raise explain_damage(point, f"volume {volume} has a wrong checksum")
+        place = vault, point.name, point.id, volume
+        source = SalvagedImage(*place, lost[volume]) if accepts_damage else VaultImage(*place)
+        try:
+            await copier.copy(source, target, select_all(target.size_bytes))
+        except UserError as error:
+            raise explain_damage(point, error.problem) if error.code is ErrorCode.DAMAGED else error from None
+    return with_damage(point, lost)
+
+
+async def verify_points(vault: VaultAccess, points: Sequence[RecoveryPoint], copier: Copier) -> None:
+    """Have the vault read all data of ``points``, and record its damage. ``copier`` has the progress.
+
+    ``points`` belong to one backup, oldest first. Data that they share is read once. A point that is deleted meanwhile
+    is skipped.
+    """
+    copier.total_bytes = sum(shape.size_bytes for point in points for shape in point.volumes)
+    verified = ""
+    for point in points:
+        try:
+            for shape in point.volumes:
+                await _verify_volume(vault, VerifyRequest(point.name, point.id, shape.name, 0, verified), shape, copier)
+        except UserError:
+            if any(each.id == point.id for each in (await vault.call(LIST, ListRequest(point.name))).points):
+                raise
+        else:
+            verified = point.id
+
+
+async def _verify_volume(vault: VaultAccess, request: VerifyRequest, shape: VolumeShape, copier: Copier) -> None:
+    done_bytes = copier.done_bytes
+    while request.first * REGION_BYTES < shape.size_bytes:
+        request = replace(request, first=max(await vault.call(VERIFY, request), request.first + 1))
+        copier.done_bytes = done_bytes + min(request.first * REGION_BYTES, shape.size_bytes)
+
+
+async def verify_point(vault: VaultAccess, point: RecoveryPoint, copier: Copier) -> RecoveryPoint:
+    """Have the vault read all data of ``point``, and return it with its current damage. ``copier`` has the progress."""
+    await verify_points(vault, [point], copier)
+    return await vault.call(LEASE, PointRequest(point.name, point.id))
 
 
 def explain_damage(point: RecoveryPoint, problem: str) -> UserError:
+    other = f"choose another from pairvol backup list {point.name}"
     return UserError(
         f"recovery point {point.point} of {point.name} is damaged, so nothing was restored: {problem}",
-        fix=f"choose another from pairvol backup list {point.name}, or salvage files with pairvol snapshot export at"
-        " the vault",
+        fix=f"to restore everything else, repeat the command with --force, or {other}" if point.volumes else other,
+        code=ErrorCode.DAMAGED,
     )

@@ -1,30 +1,35 @@
 """The vault: it receives transfers, keeps their recovery points, and expires them by its own clock. [C]
 
-Each volume of a source has a *vault volume* here, which hosts never see. A transfer writes to the vault volumes, and
-its recovery point is an ordinary snapshot of them. Copy-before-write protects the earlier points, so an interrupted
-transfer cannot damage one. If a copy is impossible, the write fails, and the points stay valid.
+All of its durable state is in one directory, with an ``Archive`` for each backup. No transfer writes to the data of a
+recovery point, so an interrupted one cannot damage it.
 """
 
 import logging
-from asyncio import Lock, create_task, gather, shield
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+import re
+from asyncio import Lock
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from typing import Any, Protocol, TypeAlias
+from functools import partial
+from typing import Any
 
 from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes
-from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
-from storage_model.snapshot import PointOrigin, SnapshotKind, SnapshotRecord, find_problem
-from storage_model.volume import SpaceExhausted
-from target.backup.copier import Copier, format_checksum, select_all
-from target.backup.images import Image, SnapshotImage, VolumeImage
+from storage_model.pair.digests import ZEROS
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.volume import SpaceExhausted, VolumeError
+from target.backup.archive import MAX_STORED_VOLUMES, Archive
+from target.backup.files import VaultFiles
+from target.backup.packs import NodeCache, hash_regions
+from target.backup.receiver import Receiver
+from target.backup.stored_point import StoredPoint
+from target.backup.stored_volume import StoredVolume
 from target.model.backup import protocol
-from target.model.backup.periods import Retention, select_retained
+from target.model.backup.lineage import check_continues
+from target.model.backup.policy import MAX_KEPT_POINTS, Policy, Rules
 from target.model.backup.protocol import (
-    Base,
     BeginRequest,
     Begun,
-    CommitRequest,
     Done,
     Inventory,
     ListRequest,
@@ -32,380 +37,502 @@ from target.model.backup.protocol import (
     RecoveryPoint,
     RegionsRequest,
     ScanRequest,
-    VolumeShape,
+    VerifyRequest,
     WriteRequest,
 )
 from target.model.management.command import CommandSpec, RequestT, ResultT
-from target.runtime.background_tasks import BackgroundTasks, RunningTasks
-from target.snapshots.array_snapshots import ArraySnapshots
-from target.snapshots.interfaces import SnapshotLost
-from target.snapshots.side_file import SideFileDamaged, count_regions
 
 log = logging.getLogger("pairvol.backup")
 
 MAX_BACKUPS = 1024
+MAX_POINTS = MAX_KEPT_POINTS + 1024
+"""The limit for one backup. It leaves room for the points that are damaged or in use."""
+RIVAL_SECONDS = 30.0
+"""How long after its last request a transfer has precedence over one of another site with another history."""
 READ_LEASE_SECONDS = 300.0
 """How long a read keeps its recovery point from expiring, so that a restore can finish."""
-_FLUSH_INTERVAL_BYTES = 16 << 20
-"""The disk writes while the transfer runs, so that COMMIT has little left to flush."""
 _SHORTAGE_PAUSE_FACTOR = 10
 """A transfer that did not fit is refused for this many times its duration, unless more space is free."""
-
-StoredPoint: TypeAlias = Sequence[tuple[SnapshotRecord, PointOrigin]]
-"""The snapshot of each volume of one recovery point."""
-
-
-class VaultStorage(Protocol):
-    """The array's services for its vault. The coroutines raise UserError or VolumeError."""
-
-    async def provide(self, name: str, shape: VolumeShape) -> str:
-        """Create or grow the vault volume for one volume of the backup ``name``, and return its name."""
-        ...
-
-    async def check_space(self, volume: str, length_bytes: int) -> None:
-        """Raise an error unless a vault volume's file system has this much space besides its reserve."""
-        ...
-
-    async def on_committed(self, name: str, volumes: Collection[str]) -> None:
-        """Note a new recovery point of the vault ``volumes``. Others of ``name`` are needed only for their points."""
-        ...
-
-
-@dataclass(slots=True)
-class _Transfer:
-    request: BeginRequest
-    id: str
-    started_at: float
-    is_repair: bool
-    volumes: dict[str, str]
-    """The names of the vault volumes. The keys here and in ``images`` are the source's names."""
-    images: dict[str, VolumeImage]
 
 
 @dataclass(slots=True)
 class _Shortage:
-    """The ``error`` of the transfer ``id``, which needed more than ``length_bytes``. It counts ``until`` that time."""
+    """The transfer ``id`` has needed more than ``length_bytes``. That counts ``until`` that time."""
 
     id: str
-    error: Exception
     length_bytes: int
     until: float
 
 
 @dataclass(slots=True)
 class _Backup:
-    """The volatile state of the backup of one group."""
+    """The backup of one group. Its ``transfer`` is started, used and ended only under the lock of its ``archive``."""
 
-    lock: Lock = field(default_factory=Lock)
-    """Held while a transfer begins or commits."""
-    is_suspect: bool = False
-    """True from a report of damage until a transfer has compared all regions."""
-    transfer: _Transfer | None = None
-    writes: RunningTasks = field(default_factory=RunningTasks)
-    received_bytes: int = 0
-    """The data that has arrived since the newest point."""
+    archive: Archive
+    transfer: Receiver | None = None
     shortage: _Shortage | None = None
+    leased_at: dict[str, float] = field(default_factory=dict)
+    """The time of the last read of each point, by its ID."""
+    used_at: float = 0.0
+    """The time of the last request of its ``transfer``."""
+    _explained: tuple[object, list[RecoveryPoint]] = field(default_factory=lambda: (None, []))
 
-    async def end_transfer(self) -> None:
-        """Reject further writes, and wait for those in flight."""
+    def list_points(self, rules: Rules) -> list[RecoveryPoint]:
+        """Return its points, oldest first, each with the reason why it is kept."""
+        points = [each.describe() for each in self.archive.points]
+        policy = self.archive.effective_policy
+        if self._explained[0] != (points, policy, rules):  # health needs them each second
+            self._explained = (points, policy, rules), policy.explain(points, rules)
+        return list(self._explained[1])
+
+    def find_point(self, id: str) -> StoredPoint | None:
+        usable = (
+            each for each in reversed(self.archive.manifests) if not (each.is_checkpoint or each.is_being_deleted)
+        )
+        return next((each for each in usable if each.id == id), None)
+
+    def has_transfer(self, id: str) -> bool:
+        return self.transfer is not None and self.transfer.id == id
+
+    def drop_transfer(self) -> None:
+        """End the transfer, and give up the data that has arrived since its last checkpoint."""
         self.transfer = None
-        await gather(*map(shield, self.writes), return_exceptions=True)
+        self.archive.abandon_pack()
+
+    async def suspend_transfer(self) -> None:
+        """End the transfer, and keep its data for the next one if that is possible."""
+        with suppress(VolumeError):
+            if self.transfer is not None:
+                await self.transfer.checkpoint()
+        self.drop_transfer()
+
+    async def discard_transfer(self) -> None:
+        """End the transfer, and delete all data that has arrived since the newest point."""
+        self.drop_transfer()
+        await self.archive.load()
+        await self.archive.delete([each for each in self.archive.manifests if each.is_checkpoint])
+        await self.archive.remove_orphans()
 
 
 class Vault:
-    """The ``VaultAccess`` at ``site``. ``clock`` returns the Unix time, and ``new_id`` random hex digits."""
+    """The ``VaultAccess`` at ``site``. ``clock`` returns the Unix time, and ``new_id`` random hex digits.
+
+    ``list_pins`` returns the name of a local volume that depends on a point, by the ID of that point. Such a point is
+    never deleted. The coroutines raise UserError or VolumeError.
+    """
 
     def __init__(
         self,
         site: str,
-        snapshots: ArraySnapshots,
-        storage: VaultStorage,
-        retention: Retention,
+        files: VaultFiles,
+        rules: Rules,
         clock: Callable[[], float],
         new_id: Callable[[], str],
+        list_pins: Callable[[], Mapping[str, str]] = dict,
     ) -> None:
         self._site = site
-        self._snapshots = snapshots
-        self._storage = storage
-        self.retention = retention
+        self._files = files
+        self.rules = rules
         self._clock = clock
         self._new_id = new_id
+        self.list_pins = list_pins
         self._backups: dict[str, _Backup] = {}
-        self._read: dict[tuple[str, str], tuple[SnapshotRecord, float]] = {}  # with the time, by point ID and volume
-        self._verification = BackgroundTasks("vault")
+        self._cache = NodeCache()
+        self._loading = Lock()
+        self._is_loaded = False
+        self.unreadable: dict[str, str] = {}
+        """The error for each backup whose directory could not be read, by its name."""
         self.handlers: dict[CommandSpec[Any, Any], Callable[[Any], Awaitable[Any]]] = {
             protocol.LIST: self._list,
             protocol.BEGIN: self._begin,
             protocol.SCAN: self._scan,
-            protocol.HASH: lambda request: self._open(request).hash(request.regions),
+            protocol.HASH: self._hash,
             protocol.READ: lambda request: self._open(request).read(request.regions),
             protocol.WRITE: self._write,
             protocol.COMMIT: self._commit,
-            protocol.VERIFY: self._start_verification,
+            protocol.VERIFY: self._verify,
+            protocol.LEASE: self._describe,
         }
 
     async def call(self, spec: CommandSpec[RequestT, ResultT], request: RequestT) -> ResultT:
         request.validate()  # unlike the JSON decoder, the transport does not call this
-        try:
-            result: ResultT = await self.handlers[spec](request)
-        except SideFileDamaged:
-            if isinstance(request, PointRequest):
-                await self._start_verification(request)
-            raise
+        await self.load()
+        result: ResultT = await self.handlers[spec](request)
         return result
 
+    async def load(self) -> None:
+        """Read the manifests, unless that has been done. This changes nothing, and reads no data."""
+        async with self._loading:
+            if not self._is_loaded:
+                names = filter(partial(re.match, protocol.BACKUP_NAME), await self._files.list_names(""))
+                for name in sorted(names):
+                    await self._load_backup(name)
+                self._is_loaded = True
+
+    async def _load_backup(self, name: str) -> None:
+        archive = Archive(self._files, name, self._cache)
+        try:
+            self._check_backup_count()
+            await archive.load(MAX_STORED_VOLUMES - self._count_volumes())
+        except (UserError, VolumeError) as error:
+            log.error("vault: cannot read the backup %s: %s", name, error)
+            if len(self.unreadable) < MAX_BACKUPS:
+                self.unreadable[name] = str(error)
+            return
+        if not archive.is_unused:
+            self._backups[name] = _Backup(archive)
+
+    def resume_deletions(self) -> None:
+        """Start to free the data of the points whose deletion a restart has interrupted."""
+        for backup in self._backups.values():
+            backup.archive.start_collection()
+
     async def stop(self) -> None:
-        await self._verification.stop()
         for backup in list(self._backups.values()):
-            backup.transfer = None
-            await backup.writes.stop()
+            await backup.archive.run(backup.suspend_transfer)
+            await backup.archive.stop()
 
     # Recovery points
 
-    def list_points(self) -> dict[str, list[StoredPoint]]:
-        """Return the recovery points of each backup, oldest first."""
-        return {
-            name: [[(each, each.point) for each in records if each.point] for records in snapshots]
-            for name, snapshots in self._snapshots.list_snapshots(SnapshotKind.RECOVERY_POINT).items()
-        }
+    def list_points(self) -> dict[str, list[RecoveryPoint]]:
+        """Return the recovery points of each backup that has any, oldest first."""
+        return {name: points for name in sorted(self._backups) if (points := self._list_points_of(name))}
+
+    def _list_points_of(self, name: str) -> list[RecoveryPoint]:
+        return self._backups[name].list_points(self.rules) if name in self._backups else []
+
+    def has_data(self, name: str) -> bool:
+        """Return True if ``name`` has a point, an unfinished transfer or an unfinished deletion."""
+        return name in self._backups and not self._backups[name].archive.is_unused
 
     async def _list(self, request: ListRequest) -> Inventory:
-        points = self.list_points()
-        found = [each[-1] for each in points.values()] if request.name is None else points.get(request.name, [])
-        every_seconds = found[-1][0][1].every_seconds if found else 0
-        transfer = self._backups[request.name].transfer if request.name in self._backups else None
+        if (name := request.name) is None:
+            return Inventory(self._site, self._clock(), tuple(each[-1] for each in self.list_points().values()))
+        if name in self.unreadable:
+            raise UserError(f"it cannot read {name}: {self.unreadable[name]}", fix="correct that, and restart it")
+        transfer = self._backups[name].transfer if name in self._backups else None
         sending_site = transfer.request.site if transfer else None
-        return Inventory(self._site, self._clock(), tuple(map(describe_point, found)), every_seconds, sending_site)
+        points = tuple(self._list_points_of(name))
+        return Inventory(self._site, self._clock(), points, self.find_interval(name), sending_site)
 
-    def _open(self, request: RegionsRequest | ScanRequest) -> Image:
-        """Return one volume of a recovery point, or of the running transfer."""
-        transfer = self._find_transfer(request)
-        key = (request.id, request.volume)
-        if transfer is not None and request.volume in transfer.images:
-            return transfer.images[request.volume]
-        record = self._read[key][0] if key in self._read else self._find_record(request)
-        self._read[key] = record, self._clock()
-        return self._open_record(record)
+    def find_interval(self, name: str) -> int:
+        """Return the seconds after which a successor to the newest point of ``name`` is expected, or 0."""
+        return self.get_policy(name).find_interval(self._list_points_of(name))
 
-    def _find_record(self, request: RegionsRequest | ScanRequest) -> SnapshotRecord:
-        for point in self.list_points().get(request.name, []):
-            for record, origin in point:
-                if (origin.id, origin.volume) == (request.id, request.volume):
-                    return record
-        raise self._explain_ended(request)
+    def count_stored_volumes(self) -> dict[str, int]:
+        """Return each backup's share of ``MAX_STORED_VOLUMES``, by name."""
+        used = {name: each for name, each in self._backups.items() if not each.archive.is_unused}
+        return {
+            name: each.archive.volume_count + (len(each.transfer.region_counts) if each.transfer else 0)
+            for name, each in used.items()
+        }
 
-    def _open_record(self, record: SnapshotRecord) -> SnapshotImage:
-        return SnapshotImage(record.size_bytes, self._snapshots.get_snapshots(record.volume), record.number)
+    async def measure(self, names: Iterable[str]) -> int:
+        """Return the bytes that the backups ``names`` occupy."""
+        return sum([await self._files.measure(name) for name in names])
+
+    def _require_backup(self, request: PointRequest) -> _Backup:
+        if (backup := self._backups.get(request.name)) is None:
+            raise _explain_missing(request)
+        return backup
+
+    def _lease(self, request: PointRequest) -> StoredPoint:
+        backup = self._require_backup(request)
+        if (point := backup.find_point(request.id)) is None:
+            is_short = backup.shortage is not None and backup.shortage.id == request.id
+            raise _explain_shortage() if is_short else _explain_missing(request)
+        backup.leased_at[point.id] = self._clock()
+        return point
+
+    def is_leased(self, name: str, id: str) -> bool:
+        leased_at = self._backups[name].leased_at.get(id)
+        return leased_at is not None and abs(self._clock() - leased_at) < READ_LEASE_SECONDS
+
+    async def _describe(self, request: PointRequest) -> RecoveryPoint:
+        return self.describe(request.name, self._lease(request).id)
+
+    def describe(self, name: str, id: str) -> RecoveryPoint:
+        """Return the present state of a point of ``name``. Raises UserError if it no longer exists."""
+        for point in self._list_points_of(name):
+            if point.id == id:
+                return point
+        raise _explain_missing(PointRequest(name, id))
+
+    def _open(self, request: RegionsRequest | ScanRequest | VerifyRequest) -> StoredVolume:
+        if request.volume not in (point := self._lease(request)).roots:
+            raise _explain_missing(request)
+        return StoredVolume(self._backups[request.name].archive, point, request.volume)
 
     async def _scan(self, request: ScanRequest) -> list[tuple[int, int]]:
-        return await self._open(request).scan(range(request.first, request.first + request.count))
+        regions = range(request.first, request.first + request.count)
+        if self._require_backup(request).has_transfer(request.id):
+            return await self._use_transfer(request, lambda transfer: transfer.scan(request.volume, regions))
+        return await self._open(request).scan(regions)
 
-    async def _start_verification(self, request: PointRequest) -> Done:
-        """Check a point that may be damaged, and the newest, which would pass the damage on to the next."""
-        points = self.list_points().get(request.name, [])
-        suspects = [point for point in points if point is points[-1] or point[0][1].id == request.id]
-        if points:  # the newest may expire before its check ends, and its successors would inherit the damage
-            self._backups.setdefault(request.name, _Backup()).is_suspect = True
-        if not self._verification:
-            self._verification.add(create_task(self._verify(part for point in suspects for part in point)))
-        return Done()
+    async def _hash(self, request: RegionsRequest) -> dict[int, bytes]:
+        if self._require_backup(request).has_transfer(request.id):
+            return await self._use_transfer(request, lambda transfer: transfer.hash(request.volume, request.regions))
+        return await self._open(request).hash(request.regions)
 
-    async def _verify(self, parts: Iterable[tuple[SnapshotRecord, PointOrigin]]) -> None:
-        for record, origin in parts:
-            try:
-                checksum = await Copier().compute_checksum(self._open_record(record), select_all(record.size_bytes))
-                is_damaged = format_checksum(checksum) != origin.checksum
-            except SideFileDamaged:
-                is_damaged = True
-            except SnapshotLost:
-                continue
-            if is_damaged:
-                await self._snapshots.mark_damaged(record.volume, [record.number])
+    async def _verify(self, request: VerifyRequest) -> int:
+        volume = self._open(request)
+        verified = self._backups[request.name].find_point(request.verified)
+        other = replace(volume, point=verified) if verified and request.volume in verified.roots else None
+        return await volume.verify(request.first, other)
+
+    # The records of a backup that has points
+
+    def get_policy(self, name: str) -> Policy:
+        return self._backups[name].archive.effective_policy if name in self._backups else Policy()
+
+    def list_unreadable_policies(self) -> list[str]:
+        """Return the backups that expire nothing, because both copies of their policy are unreadable."""
+        return [name for name, each in self._backups.items() if each.archive.policy is None and each.archive.points]
+
+    async def change_policy(self, name: str, change: Callable[[Policy], Policy]) -> None:
+        """Durably change the policy of ``name``. One that is still unreadable is replaced, with all points held."""
+        archive = self._backups[name].archive
+
+        async def save() -> None:
+            if archive.policy is None:
+                await archive.load()
+            await archive.save_policy(change(archive.effective_policy))
+
+        await archive.run(save)
 
     async def retire(self, name: str) -> None:
         """Durably expect no further recovery point of ``name``, until one arrives."""
-        for point in self.list_points().get(name, [])[-1:]:
-            records = [record for record, _ in point]
-            await self._snapshots.amend(records, _as_retired)
+        for point in [each for each in self._list_points_of(name) if each.volumes][-1:]:
+            await self.change_policy(
+                name, partial(replace, retired_after=point.id, shortest_seconds=0, expected_seconds=0)
+            )
+
+    def find_last_scrub(self, name: str) -> float:
+        """Return the Unix time of the last scrub of ``name``, or else that of its first point."""
+        began_at = self.get_policy(name).began_at or self._list_points_of(name)[0].created_at
+        return self._backups[name].archive.scrubbed_at or began_at
+
+    async def note_scrub(self, name: str) -> None:
+        """Note that all points of ``name`` have just been verified."""
+        if self._list_points_of(name):
+            archive = self._backups[name].archive
+            archive.scrubbed_at = self._clock()
+            await archive.run(archive.save_damage)
+            if archive.policy is not None:  # one of its copies may be damaged
+                await self.change_policy(name, lambda policy: policy)
+
+    # Deletion
 
     async def expire(self, name: str) -> None:
-        """Delete the points of ``name`` that the retention does not keep, unless they are exported or being read."""
-        now = self._clock()
-        self._read = {key: each for key, each in self._read.items() if abs(now - each[1]) < READ_LEASE_SECONDS}
-        for point in select_expired(self.list_points().get(name, []), self.retention):
-            if not any(record.export or (origin.id, origin.volume) in self._read for record, origin in point):
-                await self._snapshots.delete(point[0][0].number, wait=False)
+        """Delete the points of ``name`` that neither the retention nor a hold keeps, unless they are in use."""
+        if (backup := self._backups.get(name)) is not None:
+            await backup.archive.run(partial(self._expire, backup))
+
+    async def _expire(self, backup: _Backup) -> None:
+        name = backup.archive.name
+        if (policy := backup.archive.policy) is None:
+            return
+        if (updated := policy.update(self._list_points_of(name))) != policy:
+            with suppress(SpaceExhausted):  # the deletions free some
+                await backup.archive.save_policy(updated)
+        for point in self._list_points_of(name):
+            if not (point.kept or point.id in self.list_pins() or self.is_leased(name, point.id)):
+                await self._delete_point(backup, point.id)
+
+    async def delete(self, name: str, ids: Collection[str]) -> None:
+        """Durably delete points of ``name``, and wait until their space is free.
+
+        If these are all points, nothing of the backup remains, not even the data of an unfinished transfer.
+        """
+        if (backup := self._backups.get(name)) is not None:
+            await backup.archive.run(partial(self._delete, backup, ids))
+            await backup.archive.collect()
+
+    async def _delete(self, backup: _Backup, ids: Collection[str]) -> None:
+        archive = backup.archive
+        await archive.load()
+        if all(each.id in ids for each in archive.points):
+            self.check_unpinned(each.describe() for each in archive.points)
+            backup.drop_transfer()
+            await archive.delete_all()
+        for id in ids:
+            await self._delete_point(backup, id)
+
+    def check_unpinned(self, points: Iterable[RecoveryPoint]) -> None:
+        """Raise UserError if a local volume depends on one of ``points``, or may do so because its ID is unreadable."""
+        pins = self.list_pins()
+        for point in points:
+            if volume := pins.get(point.id) if point.volumes else self._find_unmatched(pins):
+                raise UserError(
+                    f"volume {volume} {'reads' if point.volumes else 'may read'} its data from recovery point"
+                    f" {point.point} of {point.name}",
+                    fix=f"first run pairvol volume remove {volume}",
+                )
+
+    def _find_unmatched(self, pins: Mapping[str, str]) -> str | None:
+        """Return a volume of ``pins`` whose point is none of the readable ones."""
+        ids = {each.id for backup in self._backups.values() for each in backup.archive.points if each.manifest}
+        return next((volume for id, volume in pins.items() if id not in ids), None)
+
+    async def _delete_point(self, backup: _Backup, id: str) -> None:
+        archive = backup.archive
+        if (point := backup.find_point(id)) is None:
+            return
+        later = [each for each in archive.points if each.number > point.number]
+        sent = {*(backup.transfer.region_counts if backup.transfer else ())}
+        sent.update(*(each.roots for each in archive.manifests if each.is_checkpoint))
+        if not later or sent.intersection(point.roots).difference(*(each.roots for each in later)):
+            await backup.discard_transfer()  # it builds on this point
+        self.check_unpinned([point.describe()])
+        await archive.delete([point])
+        backup.leased_at.pop(id, None)
 
     # Transfers
 
     def list_transfers(self) -> dict[str, tuple[int, int]]:
         """Return the interval in seconds and the received bytes of each backup with an uncommitted transfer."""
         return {
-            name: (each.transfer.request.every_seconds, each.received_bytes)
+            name: (each.transfer.request.every_seconds, each.transfer.received_bytes)
             for name, each in self._backups.items()
             if each.transfer is not None
         }
 
-    async def _begin(self, request: BeginRequest) -> Begun:
-        if request.name not in self._backups and len(self._backups) >= MAX_BACKUPS:
+    def _count_volumes(self) -> int:
+        return sum(self.count_stored_volumes().values())
+
+    def _check_backup_count(self) -> None:
+        if len(self._backups) >= MAX_BACKUPS:
+            self._backups = {name: each for name, each in self._backups.items() if not each.archive.is_unused}
+        if len(self._backups) >= MAX_BACKUPS:
             raise UserError(f"it has {MAX_BACKUPS} backups, which is the limit", fix="use another vault")
-        backup = self._backups.setdefault(request.name, _Backup())
-        async with backup.lock:
-            await backup.end_transfer()
-            await self.expire(request.name)
-            is_repair = backup.is_suspect
-            volumes = {each.name: await self._storage.provide(request.name, each) for each in request.volumes}
-            images = {}
-            bases = {}
-            shortage = backup.shortage
-            needed_bytes = shortage.length_bytes if shortage and self._clock() < shortage.until else REGION_BYTES
-            for name, volume in volumes.items():
-                self._snapshots.check_can_create(volume, "", SnapshotKind.RECOVERY_POINT)
-                images[name] = VolumeImage((store := self._snapshots.volumes[volume]).size_bytes, store)
-                await self._storage.check_space(volume, needed_bytes)
-                if not is_repair and (base := await self._choose_base(volume, request.tracked.get(name, ""))):
-                    bases[name] = base
-            backup.transfer = _Transfer(request, self._new_id(), self._clock(), is_repair, volumes, images)
-            backup.shortage = None
-            return Begun(backup.transfer.id, bases)
 
-    async def _choose_base(self, volume: str, tracked: str) -> Base | None:
-        """Return the point ``tracked`` of a vault volume or else its newest, unless that is damaged."""
-        records = self._snapshots.list_records(volume=volume)
-        points = {each.point.id: (each, each.point) for each in records if each.point and each.is_usable}
-        if not points:
-            return None
-        record, origin = points.get(tracked) or list(points.values())[-1]
-        if origin.is_damaged:
-            return None
-        size_bytes = self._snapshots.volumes[volume].size_bytes
-        changes = await self._snapshots.get_snapshots(volume).list_changes(record.number)
-        return Base(origin.id, origin.checksum, DirtyBitmap.from_ranges(size_bytes, changes).compress())
+    def _check_limits(self, backup: _Backup, request: BeginRequest) -> None:
+        """Raise UserError if the vault could not load its manifests with those of this transfer."""
+        fix = "keep fewer points with pairvol backup vault --keep, or use another vault"
+        if len(backup.archive.points) >= MAX_POINTS:
+            raise UserError(f"it has {MAX_POINTS} recovery points of {request.name}, which is the limit", fix=fix)
+        if self._count_volumes() + len(request.volumes) > MAX_STORED_VOLUMES // 2:
+            raise UserError(f"its points would have over {MAX_STORED_VOLUMES // 2} volumes together", fix=fix)
 
-    def _find_transfer(self, request: PointRequest) -> _Transfer | None:
-        transfer = self._backups[request.name].transfer if request.name in self._backups else None
-        return transfer if transfer is not None and transfer.id == request.id else None
+    async def _begin(self, request: BeginRequest) -> Begun:
+        if (backup := self._backups.get(request.name)) is None:
+            self._check_backup_count()
+            backup = self._backups[request.name] = _Backup(Archive(self._files, request.name, self._cache))
+        try:
+            return await backup.archive.run(partial(self._start_transfer, backup, request))
+        except SpaceExhausted:
+            await backup.archive.collect()  # expired points may make room
+        try:
+            return await backup.archive.run(partial(self._start_transfer, backup, request))
+        except SpaceExhausted:
+            raise _explain_shortage() from None
 
-    def _require_transfer(self, request: PointRequest) -> _Transfer:
-        if (transfer := self._find_transfer(request)) is None:
-            raise self._explain_ended(request)
-        return transfer
+    async def _start_transfer(self, backup: _Backup, request: BeginRequest) -> Begun:
+        archive = backup.archive
+        self._check_precedence(backup, request)
+        await backup.suspend_transfer()
+        await archive.load()
+        check_continues(self._list_points_of(request.name), request.provenance)
+        self.unreadable.pop(request.name, None)
+        await archive.delete([each for each in archive.manifests if each.is_checkpoint and each.manifest is None])
+        await self._expire(backup)
+        await archive.remove_orphans()
+        self._check_limits(backup, request)
+        shortage = backup.shortage
+        is_short = shortage is not None and self._clock() < shortage.until
+        await self._files.check_space(shortage.length_bytes if shortage and is_short else REGION_BYTES)
+        transfer = Receiver(archive, request, self._new_id(), await archive.open_pack(), self._clock)
+        bases = {}
+        for volume in transfer.region_counts:
+            if (tracked := backup.find_point(request.tracked.get(volume, ""))) and volume in tracked.roots:
+                bases[volume] = await transfer.compare(volume, tracked)
+        backup.transfer = transfer
+        backup.shortage = None
+        backup.used_at = transfer.started_at
+        return Begun(transfer.id, bases)
 
-    def _explain_ended(self, request: PointRequest) -> Exception:
-        shortage = self._backups[request.name].shortage if request.name in self._backups else None
-        return (
-            shortage.error.with_traceback(None) if shortage and shortage.id == request.id else _explain_missing(request)
-        )
+    def _check_precedence(self, backup: _Backup, request: BeginRequest) -> None:
+        """Raise UserError if the other site of a split brain is sending, or each would keep interrupting the other."""
+        if (
+            not backup.archive.points
+            or backup.transfer is None
+            or (rival := backup.transfer.request).site == request.site
+        ):
+            return
+        if rival.provenance.line != request.provenance.line and abs(self._clock() - backup.used_at) < RIVAL_SECONDS:
+            raise UserError(f"{rival.site} is sending other data of {request.name}", fix="see pairvol health there")
+
+    async def _use_transfer(self, request: PointRequest, work: Callable[[Receiver], Awaitable[ResultT]]) -> ResultT:
+        """Run ``work`` under the lock, if the transfer of ``request`` is still the current one."""
+        backup = self._require_backup(request)
+
+        async def run() -> ResultT:
+            transfer = self._require_transfer(backup, request)
+            backup.used_at = self._clock()
+            if isinstance(request, ScanRequest | RegionsRequest) and request.volume not in transfer.region_counts:
+                raise _explain_malformed()
+            try:
+                with _dropped_on_error(backup):
+                    return await work(transfer)
+            except SpaceExhausted:  # its data would also stop all other backups
+                until = self._clock() + _SHORTAGE_PAUSE_FACTOR * (self._clock() - transfer.started_at)
+                needed_bytes = transfer.received_bytes + protocol.BATCH_REGIONS * REGION_BYTES
+                backup.shortage = _Shortage(transfer.id, needed_bytes, until)
+                await backup.discard_transfer()
+                raise _explain_shortage() from None
+
+        return await backup.archive.run(run)
+
+    def _require_transfer(self, backup: _Backup, request: PointRequest) -> Receiver:
+        if backup.transfer is not None and backup.has_transfer(request.id):
+            return backup.transfer
+        raise _explain_shortage() if backup.shortage and backup.shortage.id == request.id else _explain_missing(request)
 
     async def _write(self, request: WriteRequest) -> Done:
-        transfer = self._require_transfer(request)
-        regions = request.regions
-        data = request.data
-        backup = self._backups[request.name]
-        length_bytes = len(regions) * REGION_BYTES
-        if (image := transfer.images.get(request.volume)) is None:
-            raise _explain_missing(request)
-        is_outside = max(regions, default=0) >= count_regions(image.size_bytes)
-        if is_outside or (data is not None and len(data) != length_bytes):
-            raise UserError("a write is malformed", fix="use the same version of pairvol as the vault")
+        transfer = self._require_transfer(self._require_backup(request), request)
+        data = memoryview(request.data or b"")
+        is_outside = max(request.regions, default=0) >= transfer.region_counts.get(request.volume, 0)
+        if is_outside or (request.data is not None and len(data) != len(request.regions) * REGION_BYTES):
+            raise _explain_malformed()
+        pieces = [data[index * REGION_BYTES :][:REGION_BYTES] for index in range(len(request.regions))]
+        digests = await self._files.compute(partial(hash_regions, pieces)) if data else [ZEROS] * len(pieces)
 
-        async def write() -> None:
-            await self._storage.check_space(transfer.volumes[request.volume], length_bytes)
-            await image.write(regions, data)
-            backup.received_bytes += len(data or b"")
-            if data and backup.received_bytes % _FLUSH_INTERVAL_BYTES < len(data) and not image.volume.has_lost_writes:
-                await image.volume.flush()  # it would fail until the transfer has replaced any lost writes
+        async def write(transfer: Receiver) -> Done:
+            await self._files.check_space(request.needed_bytes)
+            if request.is_missing:
+                await transfer.mark_missing(request.volume, request.regions)
+                return Done()
+            await transfer.write(
+                request.volume, dict(zip(request.regions, zip(pieces, digests, strict=True), strict=True))
+            )
+            return Done()
 
-        backup.writes.add(task := create_task(write()))
-        try:
-            await shield(task)  # a cancelled write could land during the next transfer
-        except (UserError, SpaceExhausted) as error:
-            await self._discard(backup, transfer, error)
-            raise
-        return Done()
+        return await self._use_transfer(request, write)
 
-    async def _discard(self, backup: _Backup, transfer: _Transfer, error: Exception) -> None:
-        """Free the space of a transfer that does not fit, because it would also stop all other backups."""
-        async with backup.lock:
-            if backup.transfer is not transfer:
-                return
-            until = self._clock() + _SHORTAGE_PAUSE_FACTOR * (self._clock() - transfer.started_at)
-            backup.shortage = shortage = _Shortage(transfer.id, error, protocol.BATCH_REGIONS * REGION_BYTES, until)
-            await backup.end_transfer()
-            shortage.length_bytes += backup.received_bytes
-            backup.received_bytes = 0
-            for name, volume in transfer.volumes.items():
-                image = transfer.images[name]
-                chain = self._snapshots.get_snapshots(volume)
-                points = [each.number for each in self._snapshots.list_records(volume=volume) if each.is_usable]
-                for extent in await chain.list_changes(points[-1]) if points else [(0, image.size_bytes)]:
-                    await image.volume.unmap(*extent)  # the points already have their own copies of these regions
-                await image.volume.flush()
+    async def _commit(self, request: PointRequest) -> RecoveryPoint:
+        backup = self._require_backup(request)
 
-    async def _commit(self, request: CommitRequest) -> RecoveryPoint:
-        self._require_transfer(request)
-        name = request.name
-        backup = self._backups[request.name]
-        snapshots = self._snapshots
-        async with backup.lock:
-            transfer = self._require_transfer(request)
-            await backup.end_transfer()
-            origins = _describe_origins(transfer, request, backup.received_bytes)
+        async def commit(transfer: Receiver) -> RecoveryPoint:
+            backup.transfer = None
+            point = (await transfer.commit()).describe()
+            log.info("recovery point %s of %s: received %s", point.point, point.name, format_bytes(point.sent_bytes))
+            try:
+                await self._expire(backup)
+            except VolumeError as error:
+                log.error("vault: cannot delete the expired recovery points of %s: %s", point.name, error)
+            return self.describe(point.name, point.id)
 
-            def check_same_volumes() -> None:
-                if any(snapshots.volumes.get(transfer.volumes[key]) is not each.volume for key, each in images):
-                    raise _explain_missing(request)
-
-            images = transfer.images.items()
-            label = snapshots.name_after_time("", transfer.started_at, name)
-            kind = SnapshotKind.RECOVERY_POINT
-            number = await snapshots.create(list(origins), name, label, kind, check_same_volumes, origins)
-            point = describe_point([(each, origins[each.volume]) for each in snapshots.list_records(number=number)])
-            backup.received_bytes = 0
-            backup.is_suspect &= not transfer.is_repair
-            log.info("recovery point %s of %s: received %s", label, name, format_bytes(point.sent_bytes))
-            await self.expire(name)
-            await self._storage.on_committed(name, origins)
-            return point
+        return await self._use_transfer(request, commit)
 
 
-def _describe_origins(transfer: _Transfer, commit: CommitRequest, sent_bytes: int) -> dict[str, PointOrigin]:
-    """Return the origin of each part of a new recovery point, by vault volume."""
-    begin = transfer.request
-    if not all(map(commit.checksums.get, transfer.volumes)):
-        raise UserError("a checksum is missing", fix="use the same version of pairvol as the vault")
-    common = transfer.id, begin.site, transfer.started_at, begin.every_seconds, sent_bytes, len(transfer.volumes)
-    return {
-        transfer.volumes[each.name]: PointOrigin(*common, each.name, each.block, commit.checksums[each.name])
-        for each in begin.volumes
-    }
-
-
-def describe_point(point: StoredPoint) -> RecoveryPoint:
-    first, common = point[0]
-    return RecoveryPoint(
-        name=first.scope,
-        point=first.name,
-        id=common.id,
-        site=common.site,
-        created_at=common.started_at,
-        sent_bytes=common.sent_bytes,
-        volumes=tuple(VolumeShape(origin.volume, record.size_bytes, origin.block) for record, origin in point),
-        checksums={origin.volume: origin.checksum for _, origin in point},
-        problem=find_problem([record for record, _ in point]),
-    )
-
-
-def select_expired(points: Sequence[StoredPoint], retention: Retention) -> list[StoredPoint]:
-    """Return the points of one backup that ``retention`` does not keep. A damaged one displaces no intact one."""
-    times = [(index, point[0][1].started_at) for index, point in enumerate(points)]
-    intact = [each for each, point in zip(times, points, strict=True) if not describe_point(point).problem]
-    retained = select_retained(times, retention) | select_retained(intact, retention)
-    return [point for index, point in enumerate(points) if index not in retained]
-
-
-def _as_retired(record: SnapshotRecord) -> SnapshotRecord:
-    return replace(record, point=record.point and replace(record.point, every_seconds=0))
+@contextmanager
+def _dropped_on_error(backup: _Backup) -> Iterator[None]:
+    """End the transfer if its files report an error, because its unsynced data may then be lost."""
+    try:
+        yield
+    except VolumeError:
+        backup.drop_transfer()
+        raise
 
 
 def _explain_missing(request: PointRequest) -> UserError:
@@ -414,3 +541,14 @@ def _explain_missing(request: PointRequest) -> UserError:
         " was deleted, or another site has begun a transfer",
         fix="try again",
     )
+
+
+def _explain_shortage() -> UserError:
+    return UserError(
+        "it has no space for the transfer, and its recovery points are intact",
+        fix="free space there, or keep fewer points with pairvol backup vault --keep",
+    )
+
+
+def _explain_malformed() -> UserError:
+    return UserError("a request is malformed", fix="use the same version of pairvol as the vault")

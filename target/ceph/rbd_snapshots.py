@@ -16,11 +16,11 @@ from typing import TypeVar
 
 from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import DirtyBitmap
-from storage_model.snapshot import SnapshotKind, SnapshotRecord, SnapshotState
+from storage_model.snapshot import RESYNC_IMAGE_NAME, SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import Buffer, Extent, InStandby, InTransition, MediumFailure, VolumeError
 from target.ceph.connection import ImageUnusable
 from target.ceph.rbd_volume import MAX_STATUS_OBJECTS, RbdVolume
-from target.snapshots.interfaces import Invalidate, SideFileStore, SnapshotLost
+from target.snapshots.interfaces import Invalidate, ReadFromPeer, SideFileStore, SnapshotLost, read_from_nowhere
 from target.snapshots.overlay import Overlays
 from target.snapshots.write_back import write_back
 from target.volumes.network_volume import REQUEST_TIMEOUT_SECONDS, ServerLost, build_extents
@@ -38,14 +38,14 @@ _POLL_DUTY_DIVISOR = 20
 """A slow check, as on a large image without fast-diff, is followed by a pause of this many times its duration."""
 _RECLAIM_SECONDS = 15.0
 _RECLAIM_RETRY_SECONDS = 0.5
-"""The time for which writes to a full cluster are repeated after the resync image is dropped, and their interval."""
+"""How long writes to a full cluster are repeated after a temporary snapshot is dropped, and their interval."""
 _DIFF_OBJECTS = 256
 
 
 def format_rbd_name(record: SnapshotRecord) -> str:
     """Return the name of the RBD snapshot. The time makes it unique among gateways and reused names."""
     created_at = datetime.fromtimestamp(record.created_at, UTC)
-    name = record.name if not record.kind.is_temporary else "resync-image"
+    name = RESYNC_IMAGE_NAME if record.kind is SnapshotKind.RESYNC else record.name
     return f"{NAME_PREFIX}{name}.{created_at:%Y%m%dT%H%M%S}.{created_at.microsecond // 1000:03}Z"
 
 
@@ -58,8 +58,17 @@ class RbdSnapshots:
 
     is_empty = True
 
-    def __init__(self, volume: RbdVolume, store: SideFileStore, *, has_durable_catalog: bool) -> None:
+    def __init__(
+        self,
+        volume: RbdVolume,
+        store: SideFileStore,
+        *,
+        has_durable_catalog: bool,
+        is_complete: Callable[[], bool] = lambda: True,
+    ) -> None:
+        self._is_complete = is_complete  # False while a promoted volume reads from its recovery point
         self.is_pinned = False
+        self.read_from_peer: ReadFromPeer = read_from_nowhere  # unused, because Ceph has replicas of its own
         self.on_changed: Callable[[], None] = lambda: None
         self._volume = volume
         self._store = store
@@ -104,6 +113,11 @@ class RbdSnapshots:
         if not self._has_durable_catalog:
             raise UserError(
                 f"volume {record.volume}: its snapshots need --state-dir", fix=f"add that, or run {instead}"
+            )
+        if not self._is_complete():
+            raise UserError(
+                f"volume {record.volume}: its image does not have all data of its recovery point yet",
+                fix=f"first run pairvol volume flatten {record.volume}",
             )
         if self._volume.is_shared and not self._volume.is_open:
             raise UserError(
@@ -330,18 +344,18 @@ class RbdSnapshots:
                     self._used_bytes[number] = used_bytes
                     self._successors[number] = successor
 
-    def _list_resync_images(self) -> list[int]:
-        return [number for number in sorted(self._valid) if self._records[number].kind is SnapshotKind.RESYNC]
+    def _list_temporary(self) -> list[int]:
+        return [number for number in sorted(self._valid) if self._records[number].kind.is_temporary]
 
     def _update_reclaim_hook(self) -> None:
-        is_needed = self._list_resync_images() or time.monotonic() < self._reclaim_until
+        is_needed = self._list_temporary() or time.monotonic() < self._reclaim_until
         self._volume.reclaim_space = self._reclaim_space if is_needed else None
 
     async def _reclaim_space(self) -> bool:
-        """Drop the resync image for a write to a full cluster. Return True while its space may still become free."""
+        """Drop the temporary snapshots for a write to a full cluster. Return True while their space may become free."""
         if self._is_restoring or self.is_pinned:
             return False
-        for number in self._list_resync_images():
+        for number in self._list_temporary():
             self._reclaim_until = time.monotonic() + _RECLAIM_SECONDS
             await self.invalidate(number, "the Ceph pool or cluster is full")
         if time.monotonic() >= self._reclaim_until:

@@ -119,6 +119,9 @@ class _ProbingStorage(Storage):
     def restore_volume_id(self, path: Path, volume_id: str) -> None:
         """Leave that to the start."""
 
+    async def open_region_map(self, backend: Backend, size_bytes: int, *, is_new: bool) -> None:
+        """Leave that to the start."""
+
     async def open_backend(
         self, config: VolumeConfig, array: ArrayConfig, old_size_bytes: int | None, free_space: Callable[[int], None]
     ) -> Backend:

@@ -16,11 +16,18 @@ from target.model.health.report import (
     ScheduleSummary,
     SiteSummary,
     VolumeHealth,
+    list_names,
 )
+from target.model.health.verification import Outcome
 
 MAX_LINES_PER_KIND = 5
 MAX_SCHEDULE_LINES = 10
 MAX_COMMANDS_PER_CONDITION = 3
+_OUTCOMES = {
+    Outcome.EQUAL: "the replicas were equal",
+    Outcome.DIFFERENT: "the replicas differed",
+    Outcome.CANCELLED: "cancelled",
+}
 _SUBJECT_WIDTH = 8
 _MAX_SUBJECT_WIDTH = 24
 
@@ -28,6 +35,7 @@ _MAX_SUBJECT_WIDTH = 24
 def format_health(health: Health) -> list[str]:
     """Return the headline, one line for each finding, the suggested commands, quorum disks, schedules and snapshots."""
     lines = [*format_findings(health), *_format_quorum_disks(health.volumes), *_format_schedules(health.schedules)]
+    lines += _format_verifies(health.volumes)
     if space := ", ".join(
         f"{_format_snapshot_space(site)} at {site.name}"
         for site in health.sites
@@ -45,6 +53,17 @@ def _format_quorum_disks(volumes: Sequence[VolumeHealth]) -> list[str]:
             lines.append(f"Quorum disk {disk.name}: {disk.state}, {owner}")
     if hidden := len(lines[MAX_LINES_PER_KIND:]):
         lines[MAX_LINES_PER_KIND:] = [f"and {hidden} more quorum disks; see pairvol health --json"]
+    return lines
+
+
+def _format_verifies(volumes: Sequence[VolumeHealth]) -> list[str]:
+    """Return one line for each outcome of the last verifies, with the time of the oldest."""
+    results = {each.name: each.last_verify for each in volumes if each.last_verify is not None}
+    lines = []
+    for outcome, text in _OUTCOMES.items():
+        if times := {name: last.ended_at for name, last in results.items() if last.outcome is outcome}:
+            when = _format_time(min(times.values())) + (" or later" if len(times) > 1 else "")
+            lines.append(f"Last verify of {list_names(list(times))} at {when}: {text}")
     return lines
 
 
@@ -126,7 +145,8 @@ def _describe_witness(sites: Sequence[SiteSummary]) -> str:
         return ""
     addresses = ", ".join(endpoint.url.partition("://")[2] for endpoint in witness.endpoints)
     users = " and ".join(site.name for site in sites if site.witness is not None and site.witness.is_usable)
-    state = f"usable from {users}" if users else "not usable" if witness.is_needed else "not needed yet"
+    without_users = "not usable" if witness.is_needed or witness.reason else "not needed yet"
+    state = f"usable from {users}" if users else without_users
     return f"{addresses}, {state}" if addresses else state
 
 

@@ -58,6 +58,7 @@ REPLACEMENTS = {
     "failover": "pair takeover",
     "start": "serve",
     "version": "--version",
+    "pair verify": "volume verify",
     "volume replace": "volume move",
     "volume create": "volume add",
     "volume delete": "volume remove",

@@ -45,6 +45,8 @@ from target.configuration.schema import (
 )
 from target.configuration.volumes import MAX_VOLUMES, NAME, VolumeConfig
 from target.configuration.witness import WitnessConfig
+from target.model.backup.periods import format_interval, parse_interval
+from target.model.health.verification import DEFAULT_INTERVAL_SECONDS
 from target.model.management.groups import Member
 from target.model.management.rules import MAX_ACCESS_RULES
 
@@ -74,6 +76,14 @@ def _parse_background_rate(text: str, where: str) -> int:
     return rate
 
 
+def _parse_verify_interval(text: str, where: str) -> int:
+    """Parse an interval into seconds, or "never" into 0. Raises UserError."""
+    return 0 if text == "never" else parse_interval(text, where)
+
+
+_VERIFY_INTERVAL = Converted(_parse_verify_interval, lambda seconds: format_interval(seconds) if seconds else "never")
+
+
 class ArraySection(Table, frozen=True, kw_only=True):
     """The keys of ``[array]``. ``iqn`` and ``serial`` are empty if not configured; the array then chooses them."""
 
@@ -90,6 +100,8 @@ class ArraySection(Table, frozen=True, kw_only=True):
     """The listening addresses of portal group 1. Port 0 selects a free port."""
     copy_rate: Annotated[int, COPY_RATE, RELOADABLE] = 0
     """The size per second of all [copies](replication.md#copy-rate) together; at least 64 KiB."""
+    verify_every: Annotated[int, _VERIFY_INTERVAL, RELOADABLE] = DEFAULT_INTERVAL_SECONDS
+    """The interval at which the primary site [verifies](replication.md#online-verification) a volume, or `"never"`."""
     background_rate: Annotated[int, Converted(_parse_background_rate, format_exact_size)] = DEFAULT_BACKGROUND_RATE
     """The size per second that SANITIZE and FORMAT UNIT write on all volumes together; at least 1 MiB."""
     allow_faults: bool = False

@@ -30,7 +30,7 @@ from target.network.certificates import parse_certificates
 from target.network.key_pair import KeyPair
 from target.network.tls import load_key_pair, read_key_pair, read_pem
 from target.replication.link.tls import ARRAY_URI_PREFIX, LinkTls, names_array
-from target.replication.witness.registers import NoWitness, WitnessClient
+from target.replication.witness.store import NoWitness, WitnessClient
 from target.runtime.machine_identity import is_this_machine
 from target.scsi.unit.lun_mask import LunMask, Role
 

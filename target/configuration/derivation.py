@@ -137,6 +137,12 @@ def _add_volumes(config: ArrayConfig, record: SiteRecord) -> ArrayConfig:
     return replace(config, volumes=(*config.volumes, *volumes), pairs=(*config.pairs, *pairs))
 
 
+def check_volume(name: str, volume: VolumeRecord) -> None:
+    """Raise UserError unless a site record can have ``volume``."""
+    _check_volume(name, volume.settings)
+    derive_volume(name, volume).check()
+
+
 def _check_volume(name: str, settings: VolumeSettings) -> None:
     """Raise UserError for values that no command accepts. They come from the peer, and a name is part of a path."""
     check_name(name, "volume name")
@@ -172,8 +178,8 @@ def derive_volume(name: str, volume: VolumeRecord) -> VolumeConfig:
         group=(settings.group or None) if volume.origin is None else None,
         write_protected=volume.is_write_protected,
         pending=volume.pending,
-        backup=volume.backup,
         needs_backup=volume.needs_backup,
+        source_point=volume.source_point,
     )
 
 

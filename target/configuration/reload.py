@@ -54,16 +54,20 @@ def volume_changes(old: ArrayConfig, new: ArrayConfig) -> VolumeChanges:
 
 
 def omit_moved_volumes(old: ArrayConfig, new: ArrayConfig) -> ArrayConfig:
-    """Return ``new`` without the unpaired volumes whose LUN has changed, or ``new`` itself if there are none.
+    """Return ``new`` without the unpaired volumes whose LUN or store has changed, or ``new`` itself if there are none.
 
-    A volume cannot change its LUN while it is served. A reload of the result closes it, and one of ``new`` reopens it.
+    A volume cannot change these while it is served. A reload of the result closes it, and one of ``new`` reopens it.
     """
-    luns = {volume.name: volume.lun for volume in old.volumes}
-    moved = {each.name for each in new.volumes if luns.get(each.name, each.lun) != each.lun}
+    before = {volume.name: _locate(volume) for volume in old.volumes}
+    moved = {each.name for each in new.volumes if before.get(each.name, _locate(each)) != _locate(each)}
     if not (moved := moved.difference(pair.volume for pair in old.pairs)):
         return new
     volumes = tuple(volume for volume in new.volumes if volume.name not in moved)
     return replace(new, volumes=volumes, pairs=tuple(pair for pair in new.pairs if pair.volume not in moved))
+
+
+def _locate(volume: VolumeConfig) -> tuple[int, str | None]:
+    return volume.lun, (volume.file or volume.remote_url) if volume.is_managed else None
 
 
 @dataclass(frozen=True, slots=True)

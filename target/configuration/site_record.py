@@ -12,7 +12,7 @@ from storage_model.formats import Stored, Uint16, Unsigned
 from storage_model.options.address import Address
 from target.configuration.api_listener import ApiListener
 from target.configuration.portals import DEFAULT_GROUP_TAG
-from target.configuration.volumes import Pending
+from target.configuration.volumes import Pending, SourcePoint
 from target.model.management.catalog import VolumeSettings
 from target.model.management.catalog_version import Change
 from target.model.management.configuration import POOL_PREFIX
@@ -69,10 +69,10 @@ class VolumeRecord(Stored, frozen=True):
     """The change that added the volume to the catalog, or None if it has no pair."""
     pending: Pending | None = None
     is_write_protected: bool = False
-    backup: str | None = None
-    """The backup whose recovery points the volume stores, at a vault."""
     needs_backup: bool = False
     """True if the volume succeeds one that had backups, so that health warns while it has none."""
+    source_point: SourcePoint | None = None
+    """The recovery point of a new volume, until its store has all data. A vault never deletes such a point."""
 
 
 class PeerRecord(Stored, frozen=True):

@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from storage_model.errors import UserError
+from storage_model.process.locations import SECRETS_DIRECTORY, VAULT_DIRECTORY
 from target.configuration.config import ArrayConfig
 from target.configuration.device_profiles.files import attach_device_profile
 from target.configuration.options import parse_volume_option
@@ -27,6 +28,13 @@ def load_volume_option(text: str, lun: int) -> VolumeConfig:
 def base_directory(config: ArrayConfig) -> Path:
     """Return the base of relative volume paths: the state directory if any, else the configuration file's directory."""
     return Path(config.source).parent if config.state_dir is None else Path(config.state_dir)
+
+
+def check_not_reserved(config: ArrayConfig, volume: str, path: Path) -> None:
+    """Raise UserError if ``path`` is among the secrets or the vault's files. The peer can choose it. Blocks."""
+    for name in (SECRETS_DIRECTORY, VAULT_DIRECTORY):
+        if config.state_dir is not None and path.resolve().is_relative_to(Path(config.state_dir, name).resolve()):
+            raise UserError(f"volume {volume}: {path} is in the array's own {name} directory", fix="choose another")
 
 
 def check_not_misplaced(config: ArrayConfig, volume: VolumeConfig) -> None:

@@ -7,6 +7,7 @@ from typing import Annotated
 from msgspec import Meta, field
 
 from storage_model.errors import UserError
+from storage_model.formats import Stored, Unsigned
 from storage_model.options.sizes import check_whole_blocks, format_exact_size, parse_size
 from target.configuration.device_profiles.profile import DeviceProfile
 from target.configuration.schema import (
@@ -45,17 +46,43 @@ class Pending(Enum):
     """``volume set`` has deleted the pair of this S-VOL, and will overwrite it with a new one."""
     REMOVE = "remove"
     RESTORE = "restore"
-    """``backup restore`` or ``backup promote`` is filling the new file."""
-    RESTORED = "restored"
-    """All volumes of that restore have their data, and are about to be shown."""
+    """``backup restore`` or ``backup promote`` is preparing the new store."""
 
     @property
     def command(self) -> VolumeVerb:
         return {Pending.REMOVE: VolumeVerb.REMOVE, Pending.REPLACE: VolumeVerb.SET}.get(self, VolumeVerb.ADD)
 
 
-RESTORING = (Pending.RESTORE, Pending.RESTORED)
-"""The marks that need no operator, because the restore or the next start resolves them."""
+class PointUse(Enum):
+    """The way in which a new volume gets the data of its recovery point."""
+
+    COPY = "copy"
+    """The volume is hidden until its store has all data."""
+    BACKING = "backing"
+    """The volume reads the regions that it lacks from this site's vault, and copies them if there is space."""
+    DRILL = "drill"
+    """Like BACKING, but the store gets only the writes of hosts, and these leave the vault's reserve free."""
+
+
+class SourcePoint(Stored, frozen=True):
+    """The recovery point ``id`` of ``backup``, whose ``volume`` has the data that the store of a new volume lacks."""
+
+    backup: str
+    id: str
+    point: str
+    """The name of the point, such as ``2026-12-26T03:00:00``."""
+    volume: str
+    size_bytes: Unsigned
+    use: PointUse
+    restore_id: str
+    """A random ID that the volumes of one command share."""
+
+    @property
+    def is_backing(self) -> bool:
+        return self.use is not PointUse.COPY
+
+    def describe(self) -> str:
+        return f"recovery point {self.point} of {self.backup}"
 
 
 def check_name(text: str, where: str) -> str:
@@ -153,10 +180,10 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
     group: Annotated[str | None, NAME, RELOADABLE, Metavar("GROUP")] = None
     """The [group](snapshots.md#groups) of a local volume. That of a replicated volume is a key of its pair."""
     is_managed: Annotated[bool, NOT_A_KEY] = False
-    """True if the volume comes from the site record, like the next three fields, and False if it is hand-written."""
+    """True if the volume comes from the site record, like the next few fields, and False if it is hand-written."""
     pending: Annotated[Pending | None, NOT_A_KEY] = None
-    backup: Annotated[str | None, NOT_A_KEY] = None
     needs_backup: Annotated[bool, NOT_A_KEY] = False
+    source_point: Annotated[SourcePoint | None, NOT_A_KEY] = None
     vendor: Annotated[str | None, _inquiry_text(8), Metavar("TEXT")] = None
     """The vendor in the INQUIRY data: 1 to 8 printable ASCII characters. Default: PAIRVOL."""
     product: Annotated[str | None, _inquiry_text(16), Metavar("TEXT")] = None
@@ -187,14 +214,6 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
         if not self.is_managed:
             raise UserError(f"volume {self.name} is defined in {self.origin.source}", fix=fix)
 
-    def check_not_in_vault(self) -> None:
-        """Raise UserError if only a vault may use and change this volume."""
-        if self.backup is not None:
-            raise UserError(
-                f"{self.backup} is a backup in this vault, and volume {self.name} stores its recovery points",
-                fix=f"for volumes with its data, run pairvol backup promote {self.backup}",
-            )
-
     @property
     def pairing_obstacle(self) -> str:
         """The reason why the volume cannot be replicated, to follow its name, or ""."""
@@ -205,7 +224,6 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
             "is encrypted, and its key exists at only one site": self.encrypted,
             "has a device profile, and failover needs pairvol's own identity and commands": self.emulate is not None,
             "sets max_transfer, and both replicas must report the same limits": self.max_transfer_bytes is not None,
-            "stores recovery points, which pairvol backup promote turns into volumes": self.backup is not None,
         }
         # The arrays do not compare these fields, and multipathd selects the settings of a path by them.
         obstacles |= {f"sets {key}, and both replicas must report pairvol's own": True for key in self.inquiry_fields}

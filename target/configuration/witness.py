@@ -16,7 +16,7 @@ from target.configuration.schema import (
     read_table,
 )
 from target.network.key_pair import KeyPair
-from target.replication.witness.registers import WitnessEndpoint
+from target.replication.witness.store import WitnessEndpoint
 
 DEFAULT_PORT = 2379
 MAX_ENDPOINTS = 16

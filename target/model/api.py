@@ -34,6 +34,7 @@ HTTP_STATUSES = {
     ErrorCode.REFUSED: 409,
     ErrorCode.NEEDS_FORCE: 409,
     ErrorCode.UNFINISHED: 409,
+    ErrorCode.DAMAGED: 409,
     ErrorCode.CANCELLED: 409,
     ErrorCode.PEER_UNAVAILABLE: 424,
     ErrorCode.UNREACHABLE: 424,

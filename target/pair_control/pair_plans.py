@@ -67,7 +67,8 @@ def plan_change(command: PairControlOut, status: PairStatus, usage: PairUsage) -
         writes = f"{'the' if target.is_known else 'any'} writes to {name} that only {target.site} has"
         plan += Plan(losses=(Loss(LossKind.DATA, f"{writes} are discarded"),))
     if command.good_side in p_vol.usage.new_wwid_sources:
-        plan += Plan(losses=(Loss(LossKind.HOST_DISK, f"{name} gets a new WWID, so hosts at both sites must rescan"),))
+        text = f"{name} gets a new WWID, so hosts at both sites must detach it, and need pairvol host reattach"
+        plan += Plan(losses=(Loss(LossKind.HOST_DISK, text),))
     return plan
 
 
@@ -79,9 +80,16 @@ def plan_promotion(method: TakeoverMethod, status: PairStatus, usage: PairUsage,
         return Plan()
     if method is not TakeoverMethod.FORCE:
         return _plan_swap(status, local, peer)
-    losses = [Loss(LossKind.DATA, f"any writes to {name} that only {peer.site} has are missing at {local.site}")]
+    loss = f"any writes to {name} that only {peer.site} has are missing at {local.site}"
+    if status.role is PairRole.S_VOL and not status.flags & (StatusFlag.STALE | StatusFlag.SUPERSEDED):
+        loss += "; none is on record, but not even a witness can prove that this replica is current"
+    losses = [Loss(LossKind.DATA, loss)]
     actions = [f"serve {name} at {local.site} without {peer.site}"]
-    if status.image is not None and status.image.state.is_restore_due:
+    has_image = status.image is not None and status.image.state.is_restore_due
+    if is_incomplete or has_image:
+        text = f"if {name} gets a new WWID, its hosts must detach it, and need pairvol host reattach"
+        losses.append(Loss(LossKind.HOST_DISK, text))
+    if has_image:
         if is_incomplete:
             losses.append(Loss(LossKind.SNAPSHOTS, f"the resync image of {name} is discarded"))
         else:

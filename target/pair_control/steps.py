@@ -216,7 +216,7 @@ async def wait_for_restore(pairs: PairAccess, before: Sequence[PairUnit], report
     taken_at = datetime.fromtimestamp(images[0].created_at).isoformat(" ")
     report.note(
         list_names(sorted(selected)),
-        f"restored the data from before the resync of {taken_at}; the WWIDs are new, so rescan the hosts"
+        f"restored the data from before the resync of {taken_at}; the WWIDs are new, so reattach the hosts"
         " (see recovery.md#site-loss-during-a-resync)",
     )
     return OK

@@ -43,10 +43,10 @@ from target.scsi.fault_effects import inject_faults, make_row_for_reply
 from target.scsi.forwarding import forward_command
 from target.scsi.unit.alua import TargetPortGroups
 from target.scsi.unit.alua_report import announce_change, announce_changes
+from target.scsi.unit.attachments import Attachments
 from target.scsi.unit.command_context import CommandContext, PairControlAudit, ScsiTransport, unsupported_command
 from target.scsi.unit.command_row import SCSI_2_LUN, CommandRow, Handler
 from target.scsi.unit.logical_unit import LogicalUnit, PairCoordinator, UnitIdentity
-from target.scsi.unit.lun_identity import LunIdentities
 from target.scsi.unit.lun_mask import NO_RULES, InitiatorLuns, LunMask, MaskedUnits, Privilege
 from target.scsi.unit.task import OUTCOME_UNKNOWN, CopyManagerTask, ScsiTask, TaskOutcome, TaskResult
 from target.scsi.unit.task_set import abort
@@ -55,7 +55,7 @@ from target.scsi.unit.unit_attention import RESET_CONDITIONS
 _CDB_LENGTH: Final = 16
 _PAIR_CONTROL = (OperationCode.PAIR_CONTROL_IN, OperationCode.PAIR_CONTROL_OUT)
 _ALLOWED_WITH_STALE_LUN = (OperationCode.INQUIRY, OperationCode.REPORT_LUNS, *_PAIR_CONTROL)
-"""Commands allowed despite a stale LUN mapping: discovery, and the pair control that a shim sends for its hosts."""
+"""Commands allowed despite a stale LUN mapping: discovery, and pair control."""
 _READ_ROW, _WRITE_ROW = (row for row in COMMAND_ROWS if row.name in ("READ_16", "WRITE_16"))
 """The commands that stand for a fast-path batch in the admission check."""
 
@@ -125,7 +125,7 @@ class DeviceServer:
         self._masks: dict[ITNexus, LunMask] = {}  # a nexus without an entry has full access
         self._admission = Admission(self.port_groups, self._masks)
         self._nexuses: set[ITNexus] = set()
-        self.lun_identities = LunIdentities()
+        self.attachments = Attachments()
         self.faults = faults or FaultInjector()
         self.audit_pair_control = audit_pair_control
         self.build_report = build_report
@@ -452,7 +452,6 @@ class DeviceServer:
         if lu.features.missing_commands and is_missing(row, lu) and not isinstance(task, CopyManagerTask):
             row = None
         if lu.stale_nexuses and nexus in lu.stale_nexuses and cdb[0] not in _ALLOWED_WITH_STALE_LUN:
-            lu.stale_nexuses[nexus] = None
             return execute_without_unit(task, self.visible_units(nexus), self.build_report)
         if cdb[0] == _TEST_UNIT_READY:
             (lu.omits_lun_in_cdb.discard if cdb[1] & SCSI_2_LUN else lu.omits_lun_in_cdb.add)(nexus)
@@ -470,7 +469,7 @@ class DeviceServer:
         except CheckCondition as error:
             if error.sense_key == SenseKey.UNIT_ATTENTION:
                 lu.unit_attentions.take(nexus)
-                self.lun_identities.record_use(nexus, lu)  # the first use of an LU always gets a unit attention
+                self.attachments.record_use(nexus, lu)  # the first use of an LU always gets a unit attention
             raise
         return CommandContext(self, lu, task, cdb, row) if status is _GOOD else TaskOutcome(status)
 
@@ -568,7 +567,7 @@ class DeviceServer:
         if mask is not None:
             self._masks[nexus] = mask
         self._nexuses.add(nexus)
-        self.lun_identities.on_nexus_established(nexus)
+        self.attachments.on_nexus_established(nexus)
         for lu in self.visible_units(nexus).values():
             self._attach_nexus(lu, nexus)
 
@@ -599,51 +598,60 @@ class DeviceServer:
         if nexus.initiator_name != ADMIN_INITIATOR_NAME:  # costly with many LUs, and pairvol ignores ALUA
             announce_change(self, lu, nexus)
         lu.unit_attentions.add_nexus(nexus)
-        self._check_lun_identity(lu, nexus)
+        self._update_staleness(lu, nexus)
 
     def set_identity(self, lu: LogicalUnit, identity: UnitIdentity, *, is_regained: bool = False) -> None:
-        """Change the identity of an LU, and flag the nexuses that know its old WWID as stale.
+        """Change the identity of an LU. The hosts that are attached to its old WWID become stale.
 
         ``is_regained`` is True if a rebuilt array gets back the WWID that its predecessor served at this LUN.
         """
         lu.identity = identity
         if is_regained:
-            self.lun_identities.rebind(lu)
-        self._check_lun_identities(lu)
+            self.attachments.rebind(lu)
+        self._update_stale_nexuses(lu)
 
-    def set_stale_initiators(self, lu: LogicalUnit, names: Collection[str]) -> None:
-        """Flag the nexuses of the initiators ``names`` as stale, now or at their login, unless they know the LU.
+    def set_peer_attachments(self, lu: LogicalUnit, wwids: Mapping[str, str]) -> None:
+        """Take note of the WWIDs to which hosts are attached at the peer's replica of ``lu``, by initiator name."""
+        self.attachments.record_peer_report(lu, wwids)
+        self._update_stale_nexuses(lu)
 
-        An array that has lost its state cannot know which hosts had an earlier disk at the LUN, but its peer does.
-        """
-        self.lun_identities.stale_at_peer[lu.lun] = set(names)
-        self._check_lun_identities(lu)
+    def reattach(self, lu: LogicalUnit, host: str) -> None:
+        """Admit the stale initiator ``host`` to the LU. An operator must have confirmed that it has no old cache."""
+        self.attachments.reattach(host, lu)
+        self._update_stale_nexuses(lu)
 
-    def _check_lun_identities(self, lu: LogicalUnit) -> None:
-        for nexus in self._nexuses:
-            if lu.lun in self.visible_units(nexus):
-                self._check_lun_identity(lu, nexus)
+    def _update_stale_nexuses(self, lu: LogicalUnit) -> None:
+        for nexus in sorted(self._nexuses):
+            if self.visible_units(nexus).get(lu.lun) is lu:
+                self._update_staleness(lu, nexus)
 
-    def _check_lun_identity(self, lu: LogicalUnit, nexus: ITNexus) -> None:
-        if not self.lun_identities.verify(nexus, lu):
+    def _update_staleness(self, lu: LogicalUnit, nexus: ITNexus) -> None:
+        host = nexus.initiator_name
+        is_stale = self.attachments.is_stale(host, lu)
+        if is_stale and nexus not in lu.stale_nexuses:
+            lu.stale_nexuses.add(nexus)
             log.warning(
-                "LUN %d: the WWID changed since %s last used this LUN; its commands are rejected until it rediscovers"
-                " the disk (on Linux: delete the disk in /sys/block, then run iscsiadm -m session -R)",
+                "LUN %d: the WWID changed since %s last used this LUN; its commands are rejected until you detach the"
+                " old disk on that host, and run pairvol host reattach %s",
                 lu.lun,
                 nexus,
+                host,
             )
+        elif not is_stale and nexus in lu.stale_nexuses:
+            lu.stale_nexuses.remove(nexus)
+            self.attachments.record_use(nexus, lu)  # no unit attention may be left to mark its first command
+            log.info("LUN %d: %s: stale -> admitted", lu.lun, nexus)
 
     def _detach_nexus(self, lu: LogicalUnit, nexus: ITNexus) -> None:
         lu.unit_attentions.remove_nexus(nexus)
-        lu.stale_nexuses.pop(nexus, None)
+        lu.stale_nexuses.discard(nexus)
         lu.announced_groups.pop(nexus, None)
         lu.omits_lun_in_cdb.discard(nexus)
 
     async def nexus_lost(self, nexus: ITNexus, *, logged_out: bool = False) -> None:
         """Handle I_T nexus loss: abort its tasks, then clear its SCSI-2 reservations and other per-nexus state.
 
-        See SAM-5 6.3.4 and SPC-2 5.5.1. The WWIDs that the nexus has seen are discarded if ``logged_out`` is True;
-        otherwise they are kept for a reconnect.
+        See SAM-5 6.3.4 and SPC-2 5.5.1. The attachments of the nexus end only if ``logged_out`` is True.
         """
         self._nexuses.discard(nexus)  # first, so that an LU added during the waits does not attach the nexus
         units = list(self.logical_units.values())
@@ -660,15 +668,15 @@ class DeviceServer:
             )
         )
         self._masks.pop(nexus, None)
-        self.lun_identities.on_nexus_lost(nexus, logged_out=logged_out)
+        self.attachments.on_nexus_lost(nexus, self.logical_units, logged_out=logged_out)
         for lu in units:
             if lu.write_through_nexuses:
-                lu.write_through_nexuses = frozenset(filter(self._may_continue, lu.write_through_nexuses))
+                lu.write_through_nexuses = frozenset(filter(partial(self._may_continue, lu), lu.write_through_nexuses))
                 lu.apply_mode_pages()
 
-    def _may_continue(self, nexus: ITNexus) -> bool:
-        """Return True if the nexus is logged in, or may reconnect and continue with the disks that it knows."""
-        return self.is_logged_in(nexus) or bool(self.lun_identities.get_wwids(nexus))
+    def _may_continue(self, lu: LogicalUnit, nexus: ITNexus) -> bool:
+        """Return True if the nexus is logged in, or may reconnect and continue with the LU."""
+        return self.is_logged_in(nexus) or self.attachments.is_attached(nexus, lu.lun)
 
     def on_inventory_changed(self, lun: int) -> None:
         """Notify the nexuses that may see ``lun`` after its LU was added to or removed from ``logical_units``.

@@ -16,8 +16,9 @@ from itertools import count, groupby
 from operator import attrgetter
 
 from storage_model.errors import UserError
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.extents import cover_extents
 from storage_model.snapshot import (
-    PointOrigin,
     RestoreIntent,
     RestoreSize,
     SnapshotExport,
@@ -31,14 +32,14 @@ from target.runtime.background_tasks import BackgroundTasks, gather_all
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.interfaces import SideFileStore, SnapshotCatalog, SnapshotLost, VolumeSnapshots
 from target.snapshots.snapshot_volume import SnapshotVolume
-from target.snapshots.write_back import choose_marker, has_marker, measure_restore, write_marker
+from target.snapshots.write_back import choose_marker, find_marker, measure_changes
 
 log = logging.getLogger("pairvol.snapshot")
 
 MAX_PAUSE_SECONDS = 1.0
 """The longest time that writes are held for those in flight. After that, the snapshot fails and the writes resume."""
 DELETION_RETRY_SECONDS = 60.0
-"""The pause after a failed deletion that a schedule, a transfer or a vault has started."""
+"""The pause after a failed deletion that a schedule or a transfer has started."""
 _PAUSE_POLL_SECONDS = 0.001
 _STORED_STATES = (SnapshotState.CREATING, SnapshotState.VALID, SnapshotState.RESTORING, SnapshotState.MERGING)
 
@@ -56,7 +57,8 @@ class ArraySnapshots:
 
     ``on_changed`` is called after a record has changed, or a volume has been detached. ``is_sanitizing`` returns True
     for the name of a volume whose SANITIZE is running or has failed. ``free_space`` is awaited with the name of a
-    volume whose snapshots are about to become invalid for lack of space.
+    volume whose oldest snapshot is about to become invalid and the bytes that it lacks, and returns True to prevent
+    that. ``is_overwritten`` returns True for the name of a volume that is being restored to a recovery point.
 
     A snapshot of a group has one record per volume, and is identified by their common number. The operations raise
     ``UserError`` for an invalid request, and ``VolumeError`` if the storage fails.
@@ -70,7 +72,8 @@ class ArraySnapshots:
         *,
         on_changed: Callable[[], None] = lambda: None,
         is_sanitizing: Callable[[str], bool] = lambda volume: False,
-        free_space: Callable[[str], Awaitable[None]] | None = None,
+        free_space: Callable[[str, int], Awaitable[bool]] | None = None,
+        is_overwritten: Callable[[str], bool] = lambda volume: False,
     ) -> None:
         self._catalog = catalog
         self._clock = clock
@@ -91,8 +94,9 @@ class ArraySnapshots:
         self._on_changed = on_changed
         self._is_sanitizing = is_sanitizing
         self._free_space = free_space
+        self._is_overwritten = is_overwritten
         self.on_invalidated: dict[str, Callable[[], None]] = {}
-        """The function to call after snapshots of a volume have become INVALID, by volume name."""
+        """The function to call after snapshots of a volume have become INVALID or lost a region, by volume name."""
 
     def list_records(self, *, volume: str | None = None, number: int | None = None) -> list[SnapshotRecord]:
         """Return the records of a volume, of a snapshot, or all, oldest first. This includes deleted snapshots."""
@@ -165,8 +169,9 @@ class ArraySnapshots:
         """
         await self._stop_deletions(name)
         free_space = self._free_space and partial(self._free_space, name)
+        is_overwritten = partial(self._is_overwritten, name)
         chain = native or SnapshotChain(
-            name, backing, store, free_space, partial(self.mark_damaged, name), self._abort_transfer
+            name, backing, store, free_space, self._abort_transfer, partial(self._mark_lost, name), is_overwritten
         )
         (self._verified.add if is_verified or native else self._verified.discard)(name)
         if problem:
@@ -220,12 +225,11 @@ class ArraySnapshots:
         name: str,
         kind: SnapshotKind = SnapshotKind.USER,
         check: Callable[[], None] = lambda: None,
-        origins: Mapping[str, PointOrigin] = {},
     ) -> int:
         """Take a crash-consistent snapshot of ``volumes``, and return its number once it is durable.
 
         ``check`` runs at the snapshot point, and raises to cancel the snapshot. For a resync image, the volumes are
-        not flushed, so a power loss can remove unflushed writes from it. A recovery point has ``origins``, by volume.
+        not flushed, so a power loss can remove unflushed writes from it.
         """
         records: list[SnapshotRecord] = []
         is_flushed = kind is not SnapshotKind.RESYNC  # also for a transfer, because only a flush reports lost writes
@@ -240,10 +244,7 @@ class ArraySnapshots:
                 self._last_number = number = self._last_number + 1
                 fields = scope, name, kind, SnapshotState.CREATING, self._clock()
                 filters = [self.volumes[each] for each in volumes]
-                records = [
-                    SnapshotRecord(number, each, *fields, self.volumes[each].size_bytes, point=origins.get(each))
-                    for each in volumes
-                ]
+                records = [SnapshotRecord(number, each, *fields, self.volumes[each].size_bytes) for each in volumes]
                 pause_seconds = await self._take(records, check)
             if is_flushed:  # it shares unchanged regions with the volume, so they must be durable there
                 await _flush_in_turn(filters)
@@ -252,7 +253,7 @@ class ArraySnapshots:
             for record in records:
                 self._start_deletion(record)
             raise
-        level = logging.DEBUG if kind in (SnapshotKind.TRANSFER, SnapshotKind.RECOVERY_POINT) else logging.INFO
+        level = logging.DEBUG if kind is SnapshotKind.TRANSFER else logging.INFO
         log.log(level, "snapshot %s of %s: created; writes were paused for %.1f ms", name, scope, pause_seconds * 1000)
         return number
 
@@ -261,23 +262,6 @@ class ArraySnapshots:
         taken = {each.name for each in self._records.values() if each.scope == scope}
         name = f"{prefix}{datetime.fromtimestamp(time, UTC):%Y-%m-%dT%H:%M:%S}"
         return next(each for each in (f"{name}.{n}" if n > 1 else name for n in count(1)) if each not in taken)
-
-    async def amend(
-        self, records: Iterable[SnapshotRecord], change: Callable[[SnapshotRecord], SnapshotRecord]
-    ) -> None:
-        """Durably change the description, but not the state, of those ``records`` that still exist."""
-        await self._update([(each.number, each.volume) for each in records], change)
-
-    async def mark_damaged(self, volume: str, numbers: Iterable[int]) -> None:
-        """Durably record that recovery points of ``volume`` have wrong data. They can still be exported."""
-
-        def mark(record: SnapshotRecord) -> SnapshotRecord:
-            if (origin := record.point) is None or origin.is_damaged:
-                return record
-            log.error("recovery point %s of %s: volume %s is damaged", record.name, record.scope, origin.volume)
-            return replace(record, point=replace(origin, is_damaged=True))
-
-        await self._update([(number, volume) for number in numbers], mark)
 
     def _exclude_creation(self, volumes: Iterable[str]) -> AbstractAsyncContextManager[None]:
         """Keep new snapshots of ``volumes`` waiting. Other volumes are unaffected, because this disk may be stalled."""
@@ -348,7 +332,8 @@ class ArraySnapshots:
         snapshots = self.get_snapshots(record.volume)
         records = self.list_records(volume=record.volume)
         stored_bytes = sum(snapshots.get_used_bytes(each.number) for each in records if each.number >= record.number)
-        return await measure_restore(snapshots, record.number, self.volumes[record.volume].backing, stored_bytes)
+        changes = await snapshots.list_changes(record.number)
+        return await measure_changes(snapshots, changes, self.volumes[record.volume].backing, stored_bytes)
 
     async def restore(self, number: int) -> None:
         """Roll the volumes of a snapshot back, or continue to. Nothing else may write to them until this returns.
@@ -396,16 +381,18 @@ class ArraySnapshots:
         records = self.require_state(number, SnapshotState.RESTORING)
         chains = [self.open_for_restore(each.volume) for each in records]
         for record in records:  # all of them first, so that a half-restored group always has a marker
-            await write_marker(record, self.volumes[record.volume].backing)
+            if (marker := find_marker(record)) is not None:
+                await marker.write(self.volumes[record.volume].backing)
         await self._update([(number, each.volume) for each in records], _as_marked)
         for record, chain in zip(records, chains, strict=True):
             assert record.restore is not None
-            await chain.restore(number, on_progress, record.restore.marker_offset_bytes)
+            async with self.volumes[record.volume].bypassed():
+                await chain.restore(number, on_progress, record.restore.marker_offset_bytes)
 
     async def is_half_restored(self, number: int) -> bool:
         """Return True if the attached volumes of a snapshot show that its restore has begun and has not finished."""
-        records = self.list_records(number=number)
-        return any([await has_marker(each, self.volumes[each.volume].backing) for each in records])
+        markers = {each.volume: find_marker(each) for each in self.list_records(number=number)}
+        return any([await each.is_in(self.volumes[name].backing) for name, each in markers.items() if each])
 
     async def end_restore(self, number: int) -> None:
         """Durably end the restore of a snapshot, whether or not the volumes are restored."""
@@ -547,6 +534,21 @@ class ArraySnapshots:
     async def _retry_deletion(self, record: SnapshotRecord) -> None:
         await self._sleep(DELETION_RETRY_SECONDS)
         self.discard([record])
+
+    async def _mark_lost(self, volume: str, numbers: list[int], region: int) -> None:
+        """Durably record that snapshots of ``volume`` have lost a region."""
+        start = region * REGION_BYTES
+
+        def mark(record: SnapshotRecord) -> SnapshotRecord:
+            if not record.lost:
+                text = "snapshot %s of volume %s: the region at byte %d is lost to a bad block; see pairvol health"
+                log.error(text, record.name, volume, start)
+            extent = start, min(start + REGION_BYTES, record.size_bytes)
+            return replace(record, lost=cover_extents([*record.lost, extent]))
+
+        await self._update([(number, volume) for number in numbers], mark)
+        if volume in self.on_invalidated:
+            self.on_invalidated[volume]()
 
     async def _mark_invalid(self, volume: str, numbers: Collection[int], reason: str) -> None:
         """Mark snapshots as INVALID, in memory even if the save fails."""

@@ -3,14 +3,16 @@
 The side files form a chain from the oldest snapshot to the newest. Before a region of the volume changes for the first
 time since the newest snapshot, its data is copied to that snapshot's side file. The data of a snapshot is therefore in
 the first side file, from its own on, that has the region. If none has it, it is still in the volume.
+
+A block that the volume cannot read is read from its peer. If that fails too, the side file records the region as lost.
 """
 
 import asyncio
 import re
 from asyncio import Lock, Semaphore, Task, create_task, gather, shield
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
-from itertools import islice, starmap, takewhile
+from itertools import islice, pairwise, starmap, takewhile
 
 from storage_model.pair.dirty_bitmap import PAGE_REGIONS, REGION_BYTES, DirtyBitmap
 from storage_model.snapshot import SnapshotKind, SnapshotRecord, SnapshotState
@@ -25,7 +27,14 @@ from storage_model.volume import (
     Volume,
     VolumeError,
 )
-from target.snapshots.interfaces import Invalidate, SideFileStore, SnapshotLost
+from target.snapshots.interfaces import (
+    Invalidate,
+    ReadFromPeer,
+    RegionLost,
+    SideFileStore,
+    SnapshotLost,
+    read_from_nowhere,
+)
 from target.snapshots.overlay import Overlays
 from target.snapshots.side_file import (
     SideFile,
@@ -48,6 +57,8 @@ _MAX_GAP_REGIONS = 16 * PAGE_REGIONS
 _BATCH_REGIONS = 32
 """The most regions that one copy holds in memory, and makes durable with one pair of flushes."""
 _MAX_COPIES = 32
+_BLOCK_BYTES = 4096
+"""The unit in which a region with a bad block is read. The page cache cannot read less."""
 _MAX_WRITE_REGIONS = 4 * _BATCH_REGIONS
 """The most regions that are copied at a time for one long write or unmap."""
 _SCAN_REGIONS = 1 << 15
@@ -93,9 +104,10 @@ class SnapshotChain:
     """The ``VolumeSnapshots`` of the volume ``base``, which documents most of the methods.
 
     Every other writer of ``base`` must call :meth:`preserve` first, unless :meth:`is_preserved` is True.
-    ``free_space`` is awaited before a lack of space invalidates the snapshots. ``mark_damaged`` durably records
-    the numbers of recovery points that have lost a region. ``on_low_space`` is called with the number of a TRANSFER
-    snapshot whose copies approach the reserve.
+    ``free_space`` is awaited with the bytes that a copy lacks. If it returns False, the oldest snapshot is invalidated.
+    In both cases the copy is then repeated. ``on_low_space`` is called with the number of a TRANSFER snapshot whose
+    copies approach the reserve. ``record_lost`` durably notes that the snapshots with some numbers have lost a region.
+    ``is_overwritten`` is True during the restore of a recovery point, whose writes fail instead of losing a snapshot.
     """
 
     def __init__(
@@ -103,13 +115,18 @@ class SnapshotChain:
         name: str,
         base: Volume,
         store: SideFileStore,
-        free_space: Callable[[], Awaitable[None]] | None = None,
-        mark_damaged: Callable[[list[int]], Awaitable[None]] | None = None,
+        free_space: Callable[[int], Awaitable[bool]] | None = None,
         on_low_space: Callable[[int], None] = lambda number: None,
+        record_lost: Callable[[list[int], int], Awaitable[None]] | None = None,
+        is_overwritten: Callable[[], bool] = lambda: False,
     ) -> None:
-        self._mark_damaged = mark_damaged
+        self._is_overwritten = is_overwritten
+        self._record_lost = record_lost
+        self.read_from_peer: ReadFromPeer = read_from_nowhere
         self._on_low_space = on_low_space
         self._free_space = free_space
+        self._space_lock = Lock()
+        self._space_rounds = 0  # how often space has been freed
         self._name = name
         self._base = base
         self._store = store
@@ -173,8 +190,34 @@ class SnapshotChain:
             self._start_copies(self._receiver, [region for region in needed if region not in self._copies])
             if self._expected is not None and self._restoring is None:
                 self._copy_ahead(self._receiver, self._expected, needed[-1])
-            for copy in dict.fromkeys(map(self._copies.__getitem__, needed)):
+            await self._wait_for_copies(self._receiver, needed)
+
+    async def _wait_for_copies(self, file: SideFile, regions: list[int]) -> None:
+        """Wait for the copies of ``regions`` to ``file``. If one has lacked space, free some for the next attempt.
+
+        The copy itself cannot do that, because the deletion of a snapshot waits for the copies.
+        """
+        rounds = self._space_rounds
+        try:
+            for copy in dict.fromkeys(map(self._copies.__getitem__, regions)):
                 await shield(copy)
+        except SpaceExhausted as error:
+            if self._restoring is not None:
+                raise  # the snapshots matter more than this write
+            async with self._space_lock:
+                if rounds != self._space_rounds:
+                    return
+                has_freed = self._free_space is not None and await self._free_space(error.missing_bytes)
+                if not has_freed and self._files and not self._is_closed:
+                    if self._outweighs_write(self._files[0]):
+                        raise
+                    self._drop(self._files[0], f"no space for its side file: {error}")
+                self._space_rounds += 1
+
+    def _outweighs_write(self, file: SideFile) -> bool:
+        """Return True if the write must fail instead of dropping ``file``, because it is that of a restore."""
+        has_lasting = any(each.number <= file.number and not each.kind.is_temporary for each in self._files)
+        return self._restoring is not None or (has_lasting and self._is_overwritten())
 
     def expect_writes(self, regions: DirtyBitmap) -> None:
         self._expected = None if self._receiver is None else regions
@@ -207,42 +250,65 @@ class SnapshotChain:
             async with self._copy_slots:
                 if self._open_batch.get(file) is regions:
                     del self._open_batch[file]
-                await self._make_space(file, len(regions) * REGION_BYTES)
+                await self._check_space(file, len(regions) * REGION_BYTES)
                 await file.store(await self._read_base(file, regions))
+        except SpaceExhausted:
+            raise
         except (InTransition, InStandby, NotReady):
             raise  # the write would fail in the same way, and its host retries
         except VolumeError as error:
-            if self._restoring is not None or file.kind is SnapshotKind.RECOVERY_POINT:
-                raise  # the snapshots matter more than this write
+            if self._outweighs_write(file):
+                raise
             if file in self._files:
-                cause = "no space for its side file" if isinstance(error, SpaceExhausted) else "a copy failed"
-                self._drop(file, f"{cause}: {error}")
+                self._drop(file, f"a copy failed: {error}")
         finally:
             for region in regions:
                 del self._copies[region]
 
-    async def _make_space(self, file: SideFile, length_bytes: int) -> None:
+    async def _check_space(self, file: SideFile, length_bytes: int) -> None:
         if file.kind is SnapshotKind.TRANSFER:
             with suppress(SpaceExhausted):
                 return await self._store.check_space(length_bytes, is_overlay=True)
             self._on_low_space(file.number)  # early, so that no write has to wait for a merge
-        try:
-            await self._store.check_space(length_bytes)
-        except SpaceExhausted:
-            if self._free_space is None:
-                raise
-            await self._free_space()
-            await self._store.check_space(length_bytes)
+        await self._store.check_space(length_bytes)
 
-    async def _read_base(self, file: SideFile, regions: list[int]) -> dict[int, Buffer]:
-        """Return the data of ``regions`` in ascending order. Scattered ones are read in parallel."""
+    async def _read_base(self, file: SideFile, regions: list[int]) -> dict[int, Buffer | None]:
+        """Return the data of ``regions`` in ascending order, or None if lost. Scattered ones are read in parallel."""
         runs = list(list_runs(sorted(regions)))
-        pieces = await read_ranges(self._base, [locate_run(run, file.size_bytes) for run in runs])
+        try:
+            pieces = await read_ranges(self._base, [locate_run(run, file.size_bytes) for run in runs])
+        except MediumFailure:
+            return {region: await self._salvage_for_copy(file, region) for region in sorted(regions)}
         return {
             region: memoryview(data)[index * REGION_BYTES :][:REGION_BYTES]
             for run, data in zip(runs, pieces, strict=True)
             for index, region in enumerate(run)
         }
+
+    async def _salvage_for_copy(self, file: SideFile, region: int) -> Buffer | None:
+        """Return a region for ``file``. If it is lost, record that for the snapshots that share it, and return None."""
+        data = await self._salvage(region * REGION_BYTES, file.region_bytes(region))
+        if data is None and self._record_lost is not None:
+            earlier = (each for each in reversed(self._files) if each.number <= file.number)
+            sharing = takewhile(lambda each: region < each.region_count and region not in each, earlier)
+            await self._record_lost([each.number for each in sharing], region)
+        return data
+
+    async def _salvage(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
+        """Read a part of one region of the volume, with its bad blocks from the peer. Return None if that fails."""
+        with suppress(MediumFailure):
+            return await self._base.read(offset_bytes, length_bytes)
+        end = offset_bytes + length_bytes
+        boundaries = range(offset_bytes - offset_bytes % _BLOCK_BYTES + _BLOCK_BYTES, end, _BLOCK_BYTES)
+        blocks = []
+        for low, high in pairwise([offset_bytes, *boundaries, end]):
+            try:
+                blocks.append(await self._base.read(low, high - low))
+            except MediumFailure:
+                if (block := await self.read_from_peer(low, high - low)) is None:
+                    return None
+                blocks.append(block)
+        return b"".join(blocks)
 
     async def open(self, records: Sequence[SnapshotRecord], invalidate: Invalidate) -> None:
         self._record_loss = invalidate
@@ -362,42 +428,12 @@ class SnapshotChain:
             missing = _unite([source], first, end) & ~older.get_bits(first, end)
             for index, batch in enumerate(_find_batches(missing, first)):
                 await _yield_unless_first(index)
-                data = {each: await self._read_for_merge(source, older, each) for each in batch}
+                data = {each: _cut(await source.read(each), older.region_bytes(each)) for each in batch}
                 if not is_freeing:
                     await self._store.check_space(len(batch) * REGION_BYTES)
                 await older.store(data)
                 for run in list_runs(batch):
                     is_freeing = is_freeing and await source.try_free(run)
-
-    async def _read_for_merge(self, source: SideFile, older: SideFile, region: int) -> Buffer | None:
-        """Return a region for ``older``. If it is damaged, mark the recovery points that share it, and return None."""
-        try:
-            return memoryview(await source.read(region))[: older.region_bytes(region)]
-        except SideFileDamaged:
-            if self._mark_damaged is None or older.kind is not SnapshotKind.RECOVERY_POINT:
-                raise
-        earlier = (each for each in reversed(self._files) if each.number < source.number)
-        sharing = takewhile(lambda each: region < each.region_count and region not in each, earlier)
-        await self._mark_damaged([each.number for each in sharing])
-        return None
-
-    async def overwrite(self, number: int, regions: Mapping[int, Buffer]) -> None:
-        """Change whole regions, given in ascending order, of a TRANSFER snapshot, and of nothing else.
-
-        The next older snapshot first gets its own copies, so it does not depend on these regions, also after a crash.
-        """
-        file = self._require(number)
-        assert file.kind is SnapshotKind.TRANSFER
-        await self._store.check_space(3 * len(regions) * REGION_BYTES, is_overlay=True)
-        await self.preserve([(each * REGION_BYTES, 1) for each in regions])  # or a host's write could copy over them
-        async with self._merge_lock:
-            if index := self._files.index(self._require(number)):
-                older = self._files[index - 1]
-                shared = [each for each in regions if each < older.region_count and each not in older]
-                await older.store(
-                    {each: await self.read(number, each * REGION_BYTES, older.region_bytes(each)) for each in shared}
-                )
-            await file.store({each: memoryview(data)[: file.region_bytes(each)] for each, data in regions.items()})
 
     async def remove(self, number: int) -> None:
         if number in self._prepared:
@@ -479,32 +515,57 @@ class SnapshotChain:
         """Return the side file with a snapshot's data for a region, or None if the volume still has that data."""
         return next((file for file in self._list_files(number) if region in file), None)
 
+    def may_be_written(self, number: int, offset_bytes: int) -> bool:
+        """Return False if the region at ``offset_bytes`` is known not to have been written since a snapshot."""
+        if offset_bytes >= self._require(number).size_bytes:
+            return True
+        return self._locate(number, offset_bytes // REGION_BYTES) is not None
+
     async def read(self, number: int, offset_bytes: int, length_bytes: int) -> Buffer:
         end = offset_bytes + length_bytes
         regions = range(offset_bytes // REGION_BYTES, count_regions(end))
         is_needed = any(self._locate(number, region) is None for region in regions)
-        data = bytearray(await self._base.read(offset_bytes, length_bytes) if is_needed else length_bytes)
+        has_bad_block = False
+        try:
+            data = bytearray(await self._base.read(offset_bytes, length_bytes) if is_needed else length_bytes)
+        except MediumFailure:
+            data = bytearray(length_bytes)
+            has_bad_block = True
         for region in regions:  # a region that is not in a side file now was unchanged during the read
+            start = region * REGION_BYTES
+            low = max(start, offset_bytes)
+            high = min(start + REGION_BYTES, end)
+            is_salvaged = has_bad_block and self._locate(number, region) is None
+            part = await self._salvage(low, high - low) if is_salvaged else None
             if (old := await self._read_stored(number, region)) is not None:
-                start = region * REGION_BYTES
-                low = max(start, offset_bytes)
-                high = min(start + REGION_BYTES, end)
-                data[low - offset_bytes : high - offset_bytes] = memoryview(old)[low - start : high - start]
+                part = memoryview(old)[low - start : high - start]
+            if part is not None:
+                data[low - offset_bytes : high - offset_bytes] = part
+            elif has_bad_block:
+                raise RegionLost(f"volume {self._name} cannot read the region at byte {start}", offset_bytes=low)
         return data
 
     async def _read_stored(self, number: int, region: int) -> Buffer | None:
+        """Return a snapshot's region from the side files, or None if the volume has it. Raises RegionLost."""
         while (file := self._locate(number, region)) is not None:
             try:
                 data = await file.read(region)
-                if self._locate(number, region) is file:  # otherwise it may have been overwritten
-                    return data
             except VolumeError as error:
                 if self._is_closed:  # the file is not damaged
                     raise
                 if self._locate(number, region) is file:  # otherwise a merge has moved the region
-                    if not isinstance(error, SideFileDamaged) or file.kind is SnapshotKind.RECOVERY_POINT:
+                    if not isinstance(error, SideFileDamaged):
                         raise  # an I/O error may be transient, and the snapshot may be the only consistent copy
                     await self.invalidate(file.number, f"a side file is damaged: {error}")
+                continue
+            if self._locate(number, region) is not file:  # it may have been overwritten
+                continue
+            if data is None:
+                start = region * REGION_BYTES
+                raise RegionLost(
+                    f"volume {self._name} had a bad block in the region at byte {start}", offset_bytes=start
+                )
+            return data
         return None
 
     async def block_status(self, number: int, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
@@ -536,7 +597,8 @@ class SnapshotChain:
             for index, batch in enumerate(_find_batches(changed, first)):
                 await _yield_unless_first(index)
                 for region in batch:
-                    await self._read_stored(number, region)
+                    with suppress(RegionLost):  # the record lists it
+                        await self._read_stored(number, region)
 
     async def restore(
         self, number: int, on_progress: Callable[[int], None], marker_offset_bytes: int | None = None
@@ -558,6 +620,10 @@ class SnapshotChain:
         await self.overlays.close()
         for file in (*self._files, *self._prepared.values()):
             await _close(file)
+
+
+def _cut(data: Buffer | None, length_bytes: int) -> Buffer | None:
+    return None if data is None else memoryview(data)[:length_bytes]
 
 
 def _unite(files: Sequence[SideFile], first: int, end: int) -> int:

@@ -185,7 +185,8 @@ class SideFileDirectory:
                 raise SpaceExhausted(
                     f"{format_bytes(length_bytes)} is needed, but the file system of {self.directory} has"
                     f" {format_bytes(free_bytes)} free, and snapshots leave {format_bytes(reserve_bytes)} for other"
-                    " data; free some space, or delete a snapshot"
+                    " data; free some space, or delete a snapshot",
+                    missing_bytes=length_bytes + reserve_bytes - free_bytes,
                 )
         self._free_bytes -= length_bytes
 

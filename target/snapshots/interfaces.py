@@ -14,6 +14,18 @@ It raises ``VolumeError`` if that record is not durable.
 """
 
 
+ReadFromPeer: TypeAlias = Callable[[int, int], Awaitable[Buffer | None]]
+"""A function that returns a range (offset, length) of the volume from its peer, or None unless that is equal."""
+
+
+async def read_from_nowhere(offset_bytes: int, length_bytes: int) -> None:
+    """The ``ReadFromPeer`` of a local volume."""
+
+
+class RegionLost(MediumFailure):
+    """One region of a snapshot cannot be read, because the volume has or had a bad block there."""
+
+
 class SnapshotLost(MediumFailure):
     """The snapshot that is being read is invalid or has been deleted."""
 
@@ -89,6 +101,8 @@ class VolumeSnapshots(Protocol):
 
     on_changed: Callable[[], None]
     """Called when :attr:`is_empty` may have changed."""
+    read_from_peer: ReadFromPeer
+    """The source for the bad blocks of the volume, which its pair sets."""
     is_pinned: bool
     """True while a takeover needs the resync image, which is then not dropped to make space for other writes."""
 
@@ -154,7 +168,7 @@ class VolumeSnapshots(Protocol):
         ...
 
     async def read(self, number: int, offset_bytes: int, length_bytes: int) -> Buffer:
-        """Read from a snapshot. Raises ``SnapshotLost``."""
+        """Read from a snapshot. Raises ``SnapshotLost`` or ``RegionLost``."""
         ...
 
     async def block_status(self, number: int, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
@@ -178,6 +192,7 @@ class VolumeSnapshots(Protocol):
         """Durably roll the volume back, while nothing else writes to it. Repeating this is harmless.
 
         ``on_progress`` receives the number of bytes of each step. The block at ``marker_offset_bytes`` is written last.
+        Lost regions become zeros.
         """
         ...
 

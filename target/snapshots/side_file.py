@@ -3,7 +3,7 @@
 The file is sparse, and has three areas:
 
 1. The bitmap of stored regions, in sectors. Each sector has a checksum that also covers the snapshot's identity.
-2. One entry per region, with the region's checksum and whether it is all zeros.
+2. One entry per region, with the region's checksum and whether it is all zeros, or was unreadable in the volume.
 3. The data of each region, at its offset in the volume. A region of zeros takes no space.
 
 A region is stored in four steps: write its data and entry, flush, set its bit, flush. A bit that is set on disk
@@ -24,11 +24,11 @@ SECTOR_BYTES = 512
 _SECTOR_HEADER = Struct("<II")  # the CRC32C of the rest, and the number of the sector's regions that are not zeros
 _BITMAP_BYTES_PER_SECTOR = SECTOR_BYTES - _SECTOR_HEADER.size
 _REGIONS_PER_SECTOR = 8 * _BITMAP_BYTES_PER_SECTOR
-_ENTRY = Struct("<II")  # _DATA or _ZEROS, and the CRC32C of the data
+_ENTRY = Struct("<II")  # _DATA, _ZEROS or _LOST, and the CRC32C of the data
 _ENTRIES_PER_SECTOR = SECTOR_BYTES // _ENTRY.size
 _DATA = 1
 _ZEROS = 2
-_DAMAGED_ENTRY = _ZEROS, 1  # its checksum is wrong for any data
+_LOST = 0xFC  # no flipped bit turns another kind into this one
 _IDENTITY = Struct("<8sQdQ")
 _MAGIC = b"PVSNAP01"
 _ZERO_REGION = bytes(REGION_BYTES)
@@ -150,9 +150,9 @@ class SideFile:
     async def store(self, regions: Mapping[int, Buffer | None]) -> None:
         """Durably add regions, given in ascending order. Concurrent calls share flushes.
 
-        A region that is stored already is replaced, but not atomically. One whose data is None reads as damaged.
+        A region that is stored already is replaced, but not atomically. One whose data is None is lost.
         """
-        entries = dict.fromkeys(regions, _DAMAGED_ENTRY)
+        entries = dict.fromkeys(regions, (_LOST, 0))
         intact = {region: data for region, data in regions.items() if data is not None}
         for region, data in intact.items():
             is_zeros = _ZERO_REGION.startswith(data)
@@ -178,12 +178,14 @@ class SideFile:
             if unflushed := self._unflushed_bits.pop(index, 0) & ~(1 << bit):
                 self._unflushed_bits[index] = unflushed
 
-    async def read(self, region: int) -> Buffer:
-        """Read and check a stored region."""
+    async def read(self, region: int) -> Buffer | None:
+        """Read and check a stored region. Return None if it is lost."""
         sector = await self.file.read(self._entries_at + region // _ENTRIES_PER_SECTOR * SECTOR_BYTES, SECTOR_BYTES)
         kind, crc = _ENTRY.unpack_from(sector, region % _ENTRIES_PER_SECTOR * _ENTRY.size)
         if (kind, crc) == (_ZEROS, 0):
             return _ZERO_REGION[: self.region_bytes(region)]
+        if (kind, crc) == (_LOST, 0):
+            return None
         data = await self.file.read(self._data_at + region * REGION_BYTES, self.region_bytes(region))
         if (kind, crc) != (_DATA, checksum.crc32c(data, region & 0xFFFFFFFF)):
             raise SideFileDamaged(f"the data for offset {region * REGION_BYTES} has a wrong checksum")

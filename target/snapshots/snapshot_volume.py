@@ -1,9 +1,11 @@
 """The volume filter that copies data to snapshots before it is overwritten, and pauses writes for a new one. [C]"""
 
 from asyncio import Event, create_task
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext
 from functools import partial
+from itertools import starmap
 from typing import cast
 
 from storage_model.volume import AtomicVolume, BatchVolume, Buffer, CachedVolume, DirectVolume, Volume, Writes
@@ -11,6 +13,7 @@ from target.runtime import eager
 from target.runtime.background_tasks import RunningTasks, gather_all
 from target.snapshots.change_tracker import ChangeTracker
 from target.snapshots.interfaces import VolumeSnapshots
+from target.volumes.unflushed_writes import MAX_LATEST_WRITES, Range
 from target.volumes.zeroing import write_zeros
 
 _UNFILTERED = "read_now file_range_now readv_now submit_reads submit_flush read_allocated erase_atomic_journal".split()
@@ -20,9 +23,9 @@ _UNFILTERED = "read_now file_range_now readv_now submit_reads submit_flush read_
 class SnapshotVolume:
     """A filter over the backing store ``backing``, with the same optional interfaces.
 
-    Without a snapshot or a ``tracker``, the synchronous methods are those of ``backing`` itself, and so cost nothing.
-    Callers must therefore look them up for each call. ``is_writing_now`` returns True while such a write is blocked in
-    another thread. Without ``has_atomic_writes``, the filter is no ``AtomicVolume``.
+    Without a snapshot, a ``tracker`` or a watcher, the synchronous methods are those of ``backing`` itself, and so cost
+    nothing. Callers must therefore look them up for each call. ``is_writing_now`` returns True while such a write is
+    blocked in another thread. Without ``has_atomic_writes``, the filter is no ``AtomicVolume``.
     """
 
     def __init__(
@@ -33,27 +36,39 @@ class SnapshotVolume:
         has_atomic_writes: bool = True,
         is_writing_now: Callable[[], bool] = lambda: False,
     ) -> None:
-        self.backing = backing
         self.chain = chain
+        if has_atomic_writes and isinstance(backing, AtomicVolume):
+            self.write_atomic = self._write_atomic
+        if isinstance(backing, BatchVolume):
+            self.submit_writes = self._submit_writes
+        self._cached = backing if isinstance(backing, CachedVolume) else None
+        self._is_writing_now = is_writing_now
+        self._in_flight = 0
+        self._waiting_batches = RunningTasks()
+        self._resumed: Event | None = None  # exists while writes are paused
+        self.is_checked = False
+        """False while no write can have to wait."""
+        self.tracker: ChangeTracker | None = None
+        self.recent_writes: deque[Range] = deque(maxlen=MAX_LATEST_WRITES)
+        """The latest changes, oldest first, except for those of ``write_now``."""
+        self.is_written = True
+        """False from a call of :meth:`watch_writes` until the next change has ended."""
+        self._watcher: Callable[[], None] = lambda: None
+        self.zeroing: Callable[[int, int], AbstractAsyncContextManager[None]] = lambda offset, length: nullcontext()
+        """Returns the context in which to unmap or zero a range, given as offset and length in bytes."""
+        chain.on_changed = self._bind_methods
+        self.bypass(backing)
+
+    def bypass(self, backing: Volume) -> None:
+        """Send I/O straight to ``backing`` from now on. It must have the data and the interfaces of the present one."""
+        self.backing = backing
         self.read = backing.read
         self.flush = backing.flush
         self.block_status = backing.block_status
         for name in _UNFILTERED:
             if hasattr(backing, name):
                 setattr(self, name, getattr(backing, name))
-        if has_atomic_writes and isinstance(backing, AtomicVolume):
-            self.write_atomic = self._write_atomic
-        if isinstance(backing, BatchVolume):
-            self.submit_writes = self._submit_writes
-        self._cached = backing if isinstance(backing, CachedVolume) else None
         self._direct = backing if isinstance(backing, DirectVolume) else None
-        self._is_writing_now = is_writing_now
-        self._in_flight = 0
-        self._waiting_batches = RunningTasks()
-        self._resumed: Event | None = None  # exists while writes are paused
-        self._is_checked = False
-        self.tracker: ChangeTracker | None = None
-        chain.on_changed = self._bind_methods
         self._bind_methods()
 
     @property
@@ -96,11 +111,36 @@ class SnapshotVolume:
         self.tracker = tracker
         self._bind_methods()
 
+    def watch_writes(self, watcher: Callable[[], None]) -> None:
+        """Call ``watcher`` once, when the next change has ended. Later writes do not pay for that."""
+        self._watcher = watcher
+        self.is_written = False
+        self._bind_methods()
+
+    def _notify_watcher(self) -> None:
+        self.is_written = True
+        self._bind_methods()
+        self._watcher()
+
+    @asynccontextmanager
+    async def bypassed(self) -> AsyncIterator[None]:
+        """Let the block write any range of ``backing`` directly, as a restore does."""
+        try:
+            async with self.zeroing(0, self.size_bytes):
+                yield
+        finally:
+            self._notify_watcher()
+
     def _bind_methods(self) -> None:
-        self._is_checked = self._resumed is not None or not self.chain.is_empty
+        self.is_checked = self._resumed is not None or not self.chain.is_empty
         if self._direct is not None:
-            unchecked = self._direct.write_now if self.tracker is None else self._write_now_unchecked
-            self.write_now = self._write_now if self._is_checked else unchecked
+            is_unobserved = self.tracker is None and self.is_written
+            unchecked = self._direct.write_now if is_unobserved else self._write_now_unchecked
+            self.write_now = self._write_now if self.is_checked else unchecked
+
+    def must_wait(self, ranges: Sequence[tuple[int, int]]) -> bool:
+        """Return True if a write to ``ranges``, given as (offset, length), would wait for a copy or a new snapshot."""
+        return not all(starmap(self._may_write, ranges))
 
     def _may_write(self, offset_bytes: int, length_bytes: int) -> bool:
         return self._resumed is None and self.chain.is_preserved(offset_bytes, length_bytes)
@@ -115,23 +155,30 @@ class SnapshotVolume:
     def _write_now_unchecked(self, writes: Writes) -> bool:
         if self.tracker is not None:
             self.tracker.record_writes(writes)
-        return self._direct is not None and self._direct.write_now(writes)
+        is_done = self._direct is not None and self._direct.write_now(writes)
+        if not self.is_written:
+            self._notify_watcher()
+        return is_done
 
     def _submit_writes(
         self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Exception | None], None], *, fua: bool = False
     ) -> bool:
         def on_written(error: Exception | None) -> None:
             self._in_flight -= 1
+            self.recent_writes.append(last_write)
+            if not self.is_written:
+                self._notify_watcher()
             done(error)
 
         if self._resumed is not None:
             return False
-        if self._is_checked and not all(self._may_write(offset, len(data)) for offset, data in writes):
+        if self.is_checked and not all(self._may_write(offset, len(data)) for offset, data in writes):
             # One batch that waits costs much less than a command on the general path for each write.
             self._waiting_batches.add(create_task(eager.report(self.write_batch(writes, fua=fua), done)))
             return True
         if self.tracker is not None:
             self.tracker.record_writes(writes)
+        last_write = writes[-1][0], len(writes[-1][1])
         is_started = cast(BatchVolume, self.backing).submit_writes(writes, on_written, fua=fua)
         self._in_flight += is_started
         return is_started
@@ -144,13 +191,13 @@ class SnapshotVolume:
 
     async def _wait_until_writable(self, ranges: Sequence[tuple[int, int]]) -> None:
         """Wait until all ranges, given as (offset, length), are preserved and writes are not paused."""
-        while not all(self._may_write(*each) for each in ranges):
+        while self.must_wait(ranges):
             if self._resumed is not None:
                 await self._resumed.wait()
             await self.chain.preserve(ranges)
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
-        if self._is_checked and not self._may_write(offset_bytes, len(data)):
+        if self.is_checked and not self._may_write(offset_bytes, len(data)):
             await self._wait_until_writable([(offset_bytes, len(data))])
         if self.tracker is not None:
             self.tracker.record(offset_bytes, len(data))
@@ -159,13 +206,18 @@ class SnapshotVolume:
             await self.backing.write(offset_bytes, data, fua=fua)
         finally:
             self._in_flight -= 1
+            self.recent_writes.append((offset_bytes, len(data)))
+            if not self.is_written:
+                self._notify_watcher()
 
     async def _write_atomic(self, offset_bytes: int, data: Buffer) -> None:
         write = partial(cast(AtomicVolume, self.backing).write_atomic, offset_bytes, data)
         await self._change(offset_bytes, len(data), write)
 
     async def write_zeros(self, offset_bytes: int, length_bytes: int) -> None:
-        await self._change(offset_bytes, length_bytes, partial(write_zeros, self.backing, offset_bytes, length_bytes))
+        write = partial(write_zeros, self.backing, offset_bytes, length_bytes)
+        async with self.zeroing(offset_bytes, length_bytes):
+            await self._change(offset_bytes, length_bytes, write)
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         """Deallocate a range. If that needs copies, its holes are skipped, because they would not change.
@@ -186,7 +238,8 @@ class SnapshotVolume:
         return has_snapshots(self)
 
     async def _unmap(self, offset_bytes: int, length_bytes: int) -> None:
-        await self._change(offset_bytes, length_bytes, partial(self.backing.unmap, offset_bytes, length_bytes))
+        async with self.zeroing(offset_bytes, length_bytes):
+            await self._change(offset_bytes, length_bytes, partial(self.backing.unmap, offset_bytes, length_bytes))
 
     async def _change(self, offset_bytes: int, length_bytes: int, change: Callable[[], Awaitable[None]]) -> None:
         """Call ``change``, which modifies a range of the backing store, once that range is writable."""
@@ -198,6 +251,9 @@ class SnapshotVolume:
             await change()
         finally:
             self._in_flight -= 1
+            self.recent_writes.append((offset_bytes, length_bytes))
+            if not self.is_written:
+                self._notify_watcher()
 
     async def close(self) -> None:
         await self.backing.close()

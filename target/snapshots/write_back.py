@@ -7,22 +7,53 @@ and is restored when all other blocks are durable.
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
 from hashlib import sha256
+from itertools import pairwise
 
-from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.pair.zeros import find_zero_mask, split_at_zeros
 from storage_model.snapshot import RestoreSize, SnapshotRecord
 from storage_model.volume import Buffer, Volume
-from target.snapshots.interfaces import VolumeSnapshots
+from target.snapshots.interfaces import RegionLost, VolumeSnapshots
 
 _STEP_BYTES = 64 * REGION_BYTES
 _MAX_STATUS_BYTES = 1 << 30
 
 
-async def measure_restore(snapshots: VolumeSnapshots, number: int, base: Volume, stored_bytes: int) -> RestoreSize:
-    """Return the effect of restoring ``base``. The snapshot and the newer ones store ``stored_bytes`` of data."""
+@dataclass(frozen=True, slots=True)
+class Marker:
+    """The block at ``offset_bytes``, filled with a ``token`` of 32 bytes that identifies one restore."""
+
+    offset_bytes: int
+    token: bytes
+
+    async def write(self, volume: Volume) -> None:
+        """Durably mark ``volume`` as half restored."""
+        await volume.write(self.offset_bytes, self.token * (volume.block_length // len(self.token)))
+        await volume.flush()
+
+    async def is_in(self, volume: Volume) -> bool:
+        """Return True if ``volume`` has the marker, or the rest of it after a torn write."""
+        if self.offset_bytes >= volume.size_bytes:
+            return False
+        return self.token in bytes(await volume.read(self.offset_bytes, volume.block_length))
+
+
+def find_marker(record: SnapshotRecord) -> Marker | None:
+    """Return the marker of the restore of a snapshot, or None if it has none that changes its volume."""
+    if record.restore is None or record.restore.marker_offset_bytes is None:
+        return None
+    token = sha256(f"pairvol restore {record.number} {record.created_at!r}".encode()).digest()
+    return Marker(record.restore.marker_offset_bytes, token)
+
+
+async def measure_changes(
+    snapshots: VolumeSnapshots, changes: Iterable[tuple[int, int]], base: Volume, stored_bytes: int
+) -> RestoreSize:
+    """Return the effect of overwriting the ranges ``changes`` of ``base``. At most ``stored_bytes`` get data."""
     changed = unmapped = overwritten = copied = counted_to = 0
-    for start, length in _split(await snapshots.list_changes(number), _MAX_STATUS_BYTES):
+    for start, length in _split(changes, _MAX_STATUS_BYTES):
         changed = changed + length
         end = start + length
         while start < end:
@@ -49,26 +80,6 @@ async def choose_marker(snapshots: VolumeSnapshots, number: int, base: Volume) -
     return offset_bytes
 
 
-async def write_marker(record: SnapshotRecord, base: Volume) -> None:
-    """Durably mark ``base`` as half restored to the snapshot ``record``."""
-    if record.restore is not None and record.restore.marker_offset_bytes is not None:
-        token = _make_token(record)
-        await base.write(record.restore.marker_offset_bytes, token * (base.block_length // len(token)))
-        await base.flush()
-
-
-async def has_marker(record: SnapshotRecord, base: Volume) -> bool:
-    """Return True if ``base`` has the marker of the snapshot ``record``, or the rest of one after a torn write."""
-    offset_bytes = None if record.restore is None else record.restore.marker_offset_bytes
-    if offset_bytes is None or offset_bytes >= base.size_bytes:
-        return False
-    return _make_token(record) in bytes(await base.read(offset_bytes, base.block_length))
-
-
-def _make_token(record: SnapshotRecord) -> bytes:
-    return sha256(f"pairvol restore {record.number} {record.created_at!r}".encode()).digest()
-
-
 async def write_back(
     snapshots: VolumeSnapshots,
     number: int,
@@ -82,7 +93,7 @@ async def write_back(
     async def copy(start: int, end: int) -> None:
         await snapshots.preserve([(start, end - start)])  # for the newer snapshots
         if start < size_bytes:
-            await _write_sparse(base, start, await snapshots.read(number, start, end - start))
+            await _write_sparse(base, start, await read_with_zeros(snapshots, number, start, end - start))
         else:
             await base.unmap(start, end - start)
 
@@ -101,6 +112,27 @@ async def write_back(
         start = limit - limit % REGION_BYTES
         await copy(start if limit < size_bytes else max(start, size_bytes), limit + base.block_length)
         await base.flush()
+
+
+async def read_with_zeros(
+    snapshots: VolumeSnapshots,
+    number: int,
+    offset_bytes: int,
+    length_bytes: int,
+    on_lost: Callable[[int], None] = lambda region: None,
+) -> Buffer:
+    """Read from a snapshot. Its lost regions read as zeros, and are passed to ``on_lost``."""
+    try:
+        return await snapshots.read(number, offset_bytes, length_bytes)
+    except RegionLost:
+        regions = DirtyBitmap.regions(offset_bytes, length_bytes)
+    if len(regions) == 1:
+        on_lost(regions.start)
+        return bytes(length_bytes)
+    edges = [offset_bytes, *(each * REGION_BYTES for each in regions[1:]), offset_bytes + length_bytes]
+    return b"".join(
+        [await read_with_zeros(snapshots, number, low, high - low, on_lost) for low, high in pairwise(edges)]
+    )
 
 
 def _split(ranges: Iterable[tuple[int, int]], step_bytes: int) -> Iterator[tuple[int, int]]:

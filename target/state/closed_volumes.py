@@ -40,7 +40,6 @@ class ClosedVolumes:
         self._store = store
         self._closed = store.load_closed_volumes()
         self._stamps = store.load_stamps()
-        self._stamped_mtimes: dict[str, int] = {}
         self._stamp_locks: defaultdict[str, Lock] = defaultdict(Lock)  # an overdue thread must not lower a stamp
 
     def get_name(self, volume_id: str) -> str | None:
@@ -66,21 +65,14 @@ class ClosedVolumes:
         """
         lock = self._stamp_locks[volume_id]
 
-        def advance() -> tuple[int, int]:
+        def advance() -> int:
             with lock:
                 return advance_stamp(path, inode)
 
         with suppress(OSError, StoreUnresponsive, VolumeError):  # the previous stamp stays valid
-            stamp, mtime_ns = await access_store(path, advance, CHANGE_TIMEOUT_SECONDS)
+            stamp = await access_store(path, advance, CHANGE_TIMEOUT_SECONDS)
             await self._store.save_stamps({volume_id: stamp})
             self._stamps[volume_id] = stamp
-            self._stamped_mtimes[volume_id] = mtime_ns
-
-    async def needs_stamp(self, volume_id: str, path: Path) -> bool:
-        """Return True if an open file was written since its last stamp."""
-        with suppress(OSError, StoreUnresponsive):
-            return (await access_store(path, path.stat)).st_mtime_ns != self._stamped_mtimes.get(volume_id)
-        return False
 
     def mark_changed(self, name: str, volume_id: str) -> None:
         """Give a file that has lost data a record that no file matches, unless it has one from a clean stop. Blocks.

@@ -6,13 +6,14 @@ with ``synchronous=FULL``, so it survives a process crash or power loss once the
 
 import logging
 import os
+import secrets
 import sqlite3
-import uuid
 from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import closing, nullcontext, suppress
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property, partial
+from hashlib import sha256
 from pathlib import Path
 from threading import Lock
 from types import TracebackType
@@ -20,7 +21,6 @@ from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
 
 from storage_model.errors import UserError
 from storage_model.formats import decode_json, encode_json
-from storage_model.nexus import ITNexus
 from storage_model.pair.generation import Generation
 from storage_model.pair.record import PairRecord
 from storage_model.pair.states import PairState
@@ -28,13 +28,18 @@ from storage_model.process.version import VERSION
 from storage_model.release import Release
 from storage_model.reservations.persistent import PersistentReservation
 from storage_model.reservations.replicated import ReservationProposal, ReservationRecord, ReservationUpdate
-from storage_model.snapshot import SnapshotRecord
+from storage_model.snapshot import PointRestore, SnapshotRecord
 from storage_model.volume import MediumFailure
 from target.configuration.pair_parameters import PairParameters, StoredPair
+from target.model.health.verification import Verification
+from target.replication.witness.signed_store import Signer
 from target.runtime.state_watchdog import StateWatchdog
 from target.runtime.worker_threads import WorkerThreads
+from target.scsi.unit.attachments import Attachment
 from target.scsi.unit.sanitize_state import MediumOperation
-from target.state.reserve import write_with_reserve
+from target.state.reserve import RESERVE_BYTES, fill_reserve, write_with_reserve
+from target.volumes.content_samples import ContentRecord
+from target.volumes.unflushed_writes import Range
 
 Statement = TypeVar("Statement")
 
@@ -45,13 +50,14 @@ log = logging.getLogger("pairvol.array")
 
 _APPLICATION_ID = 0x70766F6C
 """The PRAGMA application_id of the database, "pvol" in ASCII. The array never modifies a database with another ID."""
-_OLDEST_SCHEMA = 6
+_OLDEST_SCHEMA = 7
 """The oldest schema version that can be opened. Lower numbers were never released."""
 _MIGRATIONS: tuple[str, ...] = ()
 """SQL scripts that each upgrade the schema by one version, starting at ``_OLDEST_SCHEMA``. New tables need no SQL.
 
 The schema version is the format number of the whole state directory. If only another file has changed, add "".
 """
+_SECRET_BYTES = 16
 METADATA_FILE = "metadata.sqlite"
 _SCHEMA = """
 -- The version of pairvol that last opened the database. Earlier versions read it, so it must never change.
@@ -61,10 +67,11 @@ CREATE TABLE IF NOT EXISTS pair (
     record     TEXT NOT NULL, -- the PairRecord, as JSON
     parameters TEXT           -- the PairParameters, as JSON; NULL in SMPL
 ) STRICT;
--- identity: randomly generated with the database; detects a duplicate serial number or a lost state directory
+-- secret: randomly generated with the database; the source of the signing key, and so of the identity
+-- identity: detects a duplicate serial number or a lost state directory
 -- generation: detects a rollback; for the peer, the highest generation number that it has reported
 CREATE TABLE IF NOT EXISTS array (
-    serial TEXT PRIMARY KEY, identity TEXT NOT NULL, generation INTEGER NOT NULL DEFAULT 0
+    serial TEXT PRIMARY KEY, secret BLOB NOT NULL, generation INTEGER NOT NULL DEFAULT 0
 ) STRICT;
 CREATE TABLE IF NOT EXISTS peer (
     serial TEXT PRIMARY KEY, identity TEXT NOT NULL, generation INTEGER NOT NULL DEFAULT 0
@@ -87,7 +94,7 @@ CREATE TABLE IF NOT EXISTS pair_reservation (
     prepared  TEXT              -- the next update, while it is in doubt
 ) STRICT;
 -- The WWID that an I_T nexus has seen at each LUN. Both columns are JSON.
-CREATE TABLE IF NOT EXISTS lun_mapping (nexus TEXT PRIMARY KEY, wwids TEXT NOT NULL) STRICT;
+CREATE TABLE IF NOT EXISTS attachment (lun INTEGER, host TEXT, record TEXT NOT NULL, PRIMARY KEY (lun, host)) STRICT;
 -- Registrations and the reservation while APTPL is set, as JSON.
 CREATE TABLE IF NOT EXISTS persistent_reservation (volume_id TEXT PRIMARY KEY, state TEXT NOT NULL) STRICT;
 -- The WWIDs of the replicas of deleted pairs, which may differ from their volume IDs.
@@ -100,12 +107,20 @@ CREATE TABLE IF NOT EXISTS volume_file (
 CREATE TABLE IF NOT EXISTS snapshot (
     volume TEXT NOT NULL, number INTEGER NOT NULL, record TEXT NOT NULL, PRIMARY KEY (volume, number)
 ) STRICT;
+-- The PointRestore of each volume whose restore from a vault has not finished, as JSON.
+CREATE TABLE IF NOT EXISTS point_restore (volume TEXT PRIMARY KEY, record TEXT NOT NULL) STRICT;
 -- The closed volumes that are files or have snapshots. The size and mtime are NULL unless the volume is a file.
 CREATE TABLE IF NOT EXISTS closed_volume (
     volume_id TEXT PRIMARY KEY, name TEXT NOT NULL, size_bytes INTEGER, mtime_ns INTEGER
 ) STRICT;
 -- The stamp that each volume file is known to have reached since it was last opened.
 CREATE TABLE IF NOT EXISTS volume_stamp (volume_id TEXT PRIMARY KEY, stamp INTEGER NOT NULL) STRICT;
+-- The ContentRecord of each store that has samples, as JSON.
+CREATE TABLE IF NOT EXISTS content (volume_id TEXT PRIMARY KEY, record TEXT NOT NULL) STRICT;
+-- The offset and length of the ranges that a volume file has lost to writeback errors, as JSON.
+CREATE TABLE IF NOT EXISTS lost_write (volume_id TEXT PRIMARY KEY, ranges TEXT NOT NULL) STRICT;
+-- The Verification of each pair, as JSON.
+CREATE TABLE IF NOT EXISTS verification (name TEXT PRIMARY KEY, record TEXT NOT NULL) STRICT;
 -- Data that is never read: it tests the disk, and reserves space.
 CREATE TABLE IF NOT EXISTS scratch (id INTEGER PRIMARY KEY, data BLOB NOT NULL) STRICT;
 """
@@ -189,6 +204,8 @@ def check_state_format(state_dir: Path) -> None:
     path = state_dir.absolute() / METADATA_FILE
     with suppress(sqlite3.Error, OSError):  # MetadataStore reports these
         mode = "mode=ro" if path.with_suffix(".sqlite-wal").exists() else "immutable=1"  # neither creates a log
+        if path.with_suffix(".sqlite-shm").exists():  # SQLite would rebuild this index, and get SIGBUS on a full disk
+            mode += "&readonly_shm=1"
         if path.is_file():
             with closing(sqlite3.connect(f"{path.as_uri()}?{mode}", uri=True)) as database:
                 _read_format(database, path)
@@ -309,19 +326,20 @@ class MetadataStore:
         # Pages that the previous process failed to flush may exist only in the page cache; a checkpoint rewrites them.
         database.execute("PRAGMA wal_checkpoint(TRUNCATE)")
         with database:
-            known = database.execute("SELECT serial, identity FROM array").fetchone()
+            known = database.execute("SELECT serial, secret FROM array").fetchone()
             if known is None:
-                known = (serial, uuid.uuid4().hex)
-                database.execute("INSERT INTO array (serial, identity) VALUES (?, ?)", known)
+                known = (serial, secrets.token_bytes(_SECRET_BYTES))
+                database.execute("INSERT INTO array (serial, secret) VALUES (?, ?)", known)
             elif known[0] != serial and given:
                 raise UserError(
                     f"{self._path}: belongs to array {known[0]}, not to array {serial}",
                     fix="give each array its own state directory",
                 )
         if path is not None:
+            fill_reserve(path.parent, RESERVE_BYTES // 2)  # first, because the log takes all space of a full disk
             self._reserve_space()
         self.serial: str = known[0]
-        self.identity: str = known[1]
+        self._secret: bytes = known[1]
         self._wwids.update(database.execute("SELECT volume_id, wwid FROM retained_wwid"))
 
     def _reserve_space(self) -> None:
@@ -338,6 +356,23 @@ class MetadataStore:
                 database.execute("DELETE FROM scratch")
         except sqlite3.OperationalError as error:
             log.warning("%s: cannot reserve space: %s; free some space and restart the array", self._path, error)
+
+    @cached_property
+    def signer(self) -> Signer:
+        """The key with which this array signs its records at the witness."""
+        from target.replication.witness.signing_key import SigningKey  # see import_deferred_modules
+
+        return SigningKey(self._secret)
+
+    @property
+    def identity(self) -> str:
+        """The random name by which the peer and the witness know this state directory."""
+        return self.signer.identity
+
+    @property
+    def file_tag(self) -> str:
+        """A short random name of this state directory, for its files in directories that other arrays may use too."""
+        return sha256(b"file tag " + self._secret).hexdigest()[:8]
 
     def load_peer_identity(self, serial: str) -> str | None:
         """Return the peer's identity from the last handshake, or None if there has been none."""
@@ -450,27 +485,26 @@ class MetadataStore:
             values = volume_id, operation.encode()
             await self._execute(what, "INSERT OR REPLACE INTO operation VALUES (?, ?)", values)
 
-    def load_lun_identities(self) -> list[tuple[ITNexus, dict[int, str]]]:
-        """Return each I_T nexus with the LUN-to-WWID mapping that it has seen, oldest first."""
-        rows = self._database.execute("SELECT nexus, wwids FROM lun_mapping ORDER BY rowid").fetchall()
+    def load_attachments(self) -> list[tuple[int, str, Attachment]]:
+        """Return each attachment with its LUN and its host, oldest first. Raises UserError."""
+        rows = self._database.execute("SELECT lun, host, record FROM attachment ORDER BY rowid").fetchall()
         try:
-            return [(ITNexus.decode(nexus), decode_json(dict[int, str], units)) for nexus, units in rows]
+            return [(lun, host, decode_json(Attachment, record)) for lun, host, record in rows]
         except ValueError as error:
             raise UserError(
                 f"the stored LUN mappings of hosts cannot be read: {error}",
                 fix="restore the state directory from a backup",
             ) from None
 
-    async def save_lun_identities(self, known: Mapping[ITNexus, Mapping[int, str]]) -> None:
-        """Durably store LUN-to-WWID mappings. An empty mapping deletes its nexus. Raises MediumFailure."""
+    async def save_attachments(self, attachments: Mapping[tuple[int, str], Attachment | None]) -> None:
+        """Durably store attachments, by LUN and host. None deletes one. Raises MediumFailure."""
         statements: list[_Statement] = []
-        for nexus, units in known.items():
-            key = nexus.encode()
-            wwids = encode_json(units).decode()
-            if units:
-                statements.append(("INSERT OR REPLACE INTO lun_mapping VALUES (?, ?)", (key, wwids)))
+        for (lun, host), attachment in attachments.items():
+            if attachment is None:
+                statements.append(("DELETE FROM attachment WHERE lun = ? AND host = ?", (lun, host)))
             else:
-                statements.append(("DELETE FROM lun_mapping WHERE nexus = ?", (key,)))
+                values = (lun, host, encode_json(attachment).decode())
+                statements.append(("INSERT OR REPLACE INTO attachment VALUES (?, ?, ?)", values))
         await self._execute_all("the LUN mappings of hosts", statements)
 
     def load_pair(self, name: str) -> PairRecord:
@@ -607,6 +641,24 @@ class MetadataStore:
         statements += [(delete, (each.volume, each.number)) for each in removed]
         await self._execute_all("the list of snapshots", statements)
 
+    def load_point_restores(self) -> dict[str, PointRestore]:
+        """Return the unfinished restores of recovery points, by volume name. Raises UserError."""
+        rows = self._fetch_all("SELECT volume, record FROM point_restore")
+        try:
+            return {str(volume): PointRestore.decode(record) for volume, record in rows}
+        except ValueError as error:
+            raise self._unreadable_error("the state of a restore", error) from None
+
+    async def save_point_restores(self, changes: Mapping[str, PointRestore | None]) -> None:
+        """Durably store the restores of volumes, and delete those that are None. Raises MediumFailure."""
+        statements: list[_Statement] = []
+        for volume, restore in changes.items():
+            if restore is None:
+                statements.append(("DELETE FROM point_restore WHERE volume = ?", (volume,)))
+            else:
+                statements.append(("REPLACE INTO point_restore VALUES (?, ?)", (volume, restore.encode())))
+        await self._execute_all("the state of a restore", statements)
+
     def load_closed_volumes(self) -> dict[str, ClosedVolume]:
         """Return the records of the closed volumes, by volume ID."""
         rows = self._fetch_all("SELECT volume_id, name, size_bytes, mtime_ns FROM closed_volume")
@@ -642,6 +694,59 @@ class MetadataStore:
         ]
         if statements:
             await self._execute_all("the stamp of a volume file", statements)
+
+    def load_content(self, volume_id: str) -> ContentRecord:
+        """Return the samples of a store, or an empty record. Raises UserError."""
+        row = self._fetch_one("SELECT record FROM content WHERE volume_id = ?", volume_id)
+        try:
+            return ContentRecord() if row is None else ContentRecord.decode(row[0])
+        except ValueError as error:
+            raise self._unreadable_error(f"the samples of volume {volume_id}", error) from None
+
+    async def save_contents(self, records: Mapping[str, ContentRecord]) -> None:
+        """Durably store the samples of stores, by volume ID. An empty record deletes them. Raises MediumFailure."""
+        statements: list[_Statement] = [
+            ("REPLACE INTO content VALUES (?, ?)", (key, record.encode()))
+            if record.samples
+            else ("DELETE FROM content WHERE volume_id = ?", (key,))
+            for key, record in records.items()
+        ]
+        if statements:
+            await self._execute_all("the samples of a volume", statements)
+
+    def load_lost_writes(self) -> dict[str, list[Range]]:
+        """Return the ranges that were lost to writeback errors, by volume ID. Raises UserError."""
+        rows = self._fetch_all("SELECT volume_id, ranges FROM lost_write")
+        try:
+            return {key: decode_json(list[Range], ranges) for key, ranges in rows}
+        except ValueError as error:
+            raise self._unreadable_error("the list of lost writes", error) from None
+
+    async def save_lost_writes(self, changes: Mapping[str, Sequence[Range]]) -> None:
+        """Durably replace the lost ranges of stores, by volume ID. Raises MediumFailure."""
+        statements: list[_Statement] = [
+            ("REPLACE INTO lost_write VALUES (?, ?)", (key, encode_json(ranges).decode()))
+            if ranges
+            else ("DELETE FROM lost_write WHERE volume_id = ?", (key,))
+            for key, ranges in changes.items()
+        ]
+        await self._execute_all("the list of lost writes", statements)
+
+    def load_verifications(self) -> dict[str, Verification]:
+        """Return the state of verification by pair name. Raises UserError."""
+        rows = self._fetch_all("SELECT name, record FROM verification")
+        try:
+            return {name: Verification.decode(record) for name, record in rows}
+        except ValueError as error:
+            raise self._unreadable_error("the results of verifies", error) from None
+
+    async def save_verification(self, name: str, record: Verification | None) -> None:
+        """Durably store the state of verification of a pair, or delete it if None. Raises MediumFailure."""
+        what = f"the last verify of pair {name}"
+        if record is None:
+            await self._execute(what, "DELETE FROM verification WHERE name = ?", (name,))
+        else:
+            await self._execute(what, "REPLACE INTO verification VALUES (?, ?)", (name, record.encode()))
 
     def load_reservation(self, volume_id: str) -> PersistentReservation:
         """Return a volume's persistent reservation state, which is empty unless APTPL was set. Raises UserError."""

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from storage_model.errors import UserError
-from storage_model.process.locations import LOCK_FILE
+from storage_model.process.locations import LOCK_FILE, VAULT_DIRECTORY
 
 
 class StateDirectory:
@@ -26,6 +26,9 @@ class StateDirectory:
             self._lock = os.open(path / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
         except OSError as error:
             reason = "not a directory" if isinstance(error, FileExistsError | NotADirectoryError) else error.strerror
+            if os.path.isdir(path / VAULT_DIRECTORY):
+                command = f"pairvol backup list --vault {path.absolute()}"
+                _raise_unusable(path, str(reason), f"correct that, or read its recovery points at any array: {command}")
             _raise_unusable(path, str(reason))
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

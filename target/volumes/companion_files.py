@@ -12,6 +12,7 @@ from pathlib import Path
 
 ATOMIC_LOG_SUFFIX = ".atomic-write"
 KEY_SUFFIX = ".key"
+REGION_MAP_SUFFIX = ".regions"
 SIDE_DIRECTORY_SUFFIX = ".snapshots"
 
 

@@ -22,6 +22,7 @@ from storage_model.volume import Buffer, Extent
 
 RWF_DSYNC: Final = 0x02  # linux/fs.h; the same on every architecture
 RWF_NOWAIT: Final = 0x08
+_FALLOC_FL_PUNCH_HOLE_KEEP_SIZE: Final = 0x03
 
 _LIBC = ctypes.CDLL(None, use_errno=True)
 # On 32-bit machines glibc's functions of the plain names take a 32-bit offset. Those of musl never do.
@@ -310,6 +311,16 @@ class FileExtents:
             if error.errno == errno.EINVAL:  # a block device reports no holes: treat all of it as data
                 return position if whence == os.SEEK_DATA else sys.maxsize
             raise
+
+
+def punch_hole(descriptor: int, offset_bytes: int, length_bytes: int) -> bool:
+    """Deallocate a range of a file. Return False if its file system cannot do that. Blocks; raises OSError."""
+    place = ctypes.c_longlong(offset_bytes), ctypes.c_longlong(length_bytes)
+    if _LIBC.fallocate(descriptor, _FALLOC_FL_PUNCH_HOLE_KEEP_SIZE, *place) == 0:
+        return True
+    if (code := ctypes.get_errno()) not in (errno.EOPNOTSUPP, errno.ENOSYS):
+        raise OSError(code, os.strerror(code))
+    return False
 
 
 def count_allocated_bytes(status: os.stat_result) -> int:

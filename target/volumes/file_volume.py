@@ -136,7 +136,7 @@ class FileVolume:
         self.unflushed = UnflushedWrites()
         """The ranges that are not flushed yet, and those lost to writeback errors.
 
-        When a file with lost writes is reopened, the caller replaces this with the object from the earlier open.
+        When a file with lost writes is reopened, the caller adds those of the earlier open.
         """
         self._flushes = SharedFlushes(self, self._flush_disk, monotonic)
         self.needs_first_flush = False
@@ -587,8 +587,8 @@ class FileVolume:
             if inherited:
                 log.error(
                     "%s: writeback of data from before this start failed; any block may be lost, and"
-                    " every flush fails until hosts or FORMAT UNIT rewrite the whole volume, or the"
-                    " array is restarted",
+                    " every flush fails until hosts or FORMAT UNIT rewrite the whole volume, or an"
+                    " operator accepts the loss (see pairvol health)",
                     self.path,
                 )
                 return

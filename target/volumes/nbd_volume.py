@@ -11,13 +11,13 @@ import logging
 import os
 import socket
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from storage_model.errors import UserError
-from storage_model.volume import Buffer, Extent, InTransition, MediumFailure, VolumeError
+from storage_model.volume import Buffer, Extent, InTransition, MediumFailure, Volume, VolumeError
 from target.volumes.network_volume import (
     REQUEST_TIMEOUT_SECONDS,
     DoneCallback,
@@ -140,6 +140,17 @@ class _Write(NamedTuple):
     data: bytes = b""
 
 
+class _UngatedReader:
+    """The reads of a ``Volume`` on a new connection, to which host requests have no access yet."""
+
+    def __init__(self, size_bytes: int, read: Callable[[int, int], Awaitable[Buffer]]) -> None:
+        self.size_bytes = size_bytes
+        self.read = read
+
+    async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
+        return [Extent(offset_bytes, length_bytes, is_mapped=True)]
+
+
 class NbdVolume(NetworkVolume):
     """A ``Volume`` on an NBD export, created by :meth:`open`."""
 
@@ -150,6 +161,8 @@ class NbdVolume(NetworkVolume):
         self._unflushed_bytes = 0
         self._flushed_count = 0  # total number of writes flushed
         self._flush_lock = asyncio.Lock()
+        self.check_content: Callable[[Volume], Awaitable[None]] | None = None
+        """Reads the export after a reconnect, before any write. If it raises VolumeError, the reconnect is repeated."""
         self._reconnect_task = asyncio.create_task(self._keep_connected())
         self.open_gate()
 
@@ -182,9 +195,12 @@ class NbdVolume(NetworkVolume):
         self._has_block_status = handle.can_meta_context(nbd.CONTEXT_BASE_ALLOCATION)
 
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
+        return await self._read(self._request, offset_bytes, length_bytes)
+
+    async def _read(self, request: Callable[..., Awaitable[object]], offset_bytes: int, length_bytes: int) -> Buffer:
         data = memoryview(bytearray(length_bytes))
         for at, length in self._split_request(length_bytes):
-            await self._request(partial(self._submit, "aio_pread", (data[at : at + length], offset_bytes + at)))
+            await request(partial(self._submit, "aio_pread", (data[at : at + length], offset_bytes + at)))
         return data
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
@@ -324,6 +340,9 @@ class NbdVolume(NetworkVolume):
         _check_export(connection, self.size_bytes, self.block_length)
         self._use_connection(connection)
         self.disconnected.clear()
+        if self.check_content is not None:
+            reader = _UngatedReader(self.size_bytes, partial(self._read, self._request_ungated))
+            await self.check_content(cast(Volume, reader))
         for change in self._unflushed:
             await self._request_ungated(partial(self._submit_write, change))
 

@@ -4,7 +4,8 @@ Linux reports such an error once and marks the pages clean, so the next flush su
 therefore remembered as lost until they have been rewritten and flushed.
 """
 
-from collections.abc import Iterable
+from collections import deque
+from collections.abc import Callable, Iterable
 from operator import itemgetter
 from typing import Final, TypeAlias
 
@@ -18,6 +19,8 @@ GRANULE_SHIFT: Final = 20
 """The log2 of the initial granule size, 1 MiB. The size doubles until :data:`MAX_GRANULES` are enough."""
 MAX_LOST_RANGES: Final = 16384
 """The limit on lost ranges. A rewrite that would split them into more ranges than this is ignored."""
+MAX_LATEST_WRITES: Final = 32
+"""The number of writes that stay known after a flush, for the content samples."""
 _OFFSET = itemgetter(0)
 _LENGTH = itemgetter(1)
 
@@ -78,8 +81,12 @@ class UnflushedWrites:
         """The (offset, length) of recent unflushed writes. For speed, the write path appends to it directly."""
         self._flushing: dict[int, _WriteSet] = {}
         self._flush_count = 0
+        self._earlier: deque[Range] = deque(maxlen=MAX_LATEST_WRITES)  # the last entries that have left ``recent``
+        self._stale_count = 0  # the first entries of ``recent``, which a compaction has left out of order
         self.lost_ranges: list[Range] = []
         """The possibly lost ranges, sorted and disjoint. Read-only."""
+        self.on_lost_changed: Callable[[list[Range]], None] = lambda ranges: None
+        """Called with :attr:`lost_ranges` after they may have changed."""
         self.loss_count = 0
         """The number of writeback failures so far."""
 
@@ -100,7 +107,7 @@ class UnflushedWrites:
         recorded again: as lost if a writeback has failed meanwhile, and otherwise as unflushed or durable.
         """
         if loss_count != self.loss_count:
-            self.lost_ranges = merge_ranges([*self.lost_ranges, (offset_bytes, length_bytes)])
+            self.set_lost(merge_ranges([*self.lost_ranges, (offset_bytes, length_bytes)]))
         elif is_durable:
             self.record_durable_write(offset_bytes, length_bytes)
         else:
@@ -108,8 +115,15 @@ class UnflushedWrites:
 
     def compact(self) -> None:
         """Shrink :attr:`recent`, the list of recent writes. Call when it is longer than :data:`MAX_EXACT_RANGES`."""
+        self._earlier = deque(self.list_latest(), MAX_LATEST_WRITES)
         self._written.compact(keep_rewritten=bool(self.lost_ranges))
         self.recent = self._written.exact
+        self._stale_count = len(self.recent)
+
+    def list_latest(self) -> list[Range]:
+        """Return the last writes, flushed or not, oldest first."""
+        start = max(self._stale_count, len(self.recent) - MAX_LATEST_WRITES)
+        return [*self._earlier, *self.recent[start:]][-MAX_LATEST_WRITES:]
 
     def exceeds(self, write_count: int, length_bytes: int) -> bool:
         """Return whether more writes or bytes than given were recorded since the last flush began."""
@@ -144,24 +158,31 @@ class UnflushedWrites:
     def _clear_rewritten(self, rewritten: list[Range]) -> None:
         left = subtract_ranges(self.lost_ranges, merge_ranges(rewritten))
         if len(left) <= max(MAX_LOST_RANGES, len(self.lost_ranges)):
-            self.lost_ranges = left
+            self.set_lost(left)
 
     def mark_all_lost(self, size_bytes: int) -> None:
         """Mark all unflushed ranges as lost, clipped to ``size_bytes``. The kernel does not report which one failed."""
         unflushed = (written.ranges() for written in (self._written, *self._flushing.values()))
         everything = merge_ranges([*self.lost_ranges, *(each for ranges in unflushed for each in ranges)])
-        self.lost_ranges = [(offset, min(length, size_bytes - offset)) for offset, length in everything]
+        self.set_lost([(offset, min(length, size_bytes - offset)) for offset, length in everything])
         self._flushing = {}
         self._start_write_set()
         self.loss_count += 1
 
     def _start_write_set(self) -> None:
+        self._earlier.extend(self.recent[max(self._stale_count, len(self.recent) - MAX_LATEST_WRITES) :])
         self._written = _WriteSet()
         self.recent = self._written.exact
+        self._stale_count = 0
+
+    def set_lost(self, ranges: list[Range]) -> None:
+        """Replace the lost ranges with ``ranges``, which are sorted and disjoint."""
+        self.lost_ranges = ranges
+        self.on_lost_changed(ranges)
 
     def clear_lost(self) -> None:
         """Discard the lost ranges, once the caller has taken over their recovery."""
-        self.lost_ranges = []
+        self.set_lost([])
 
 
 def merge_ranges(ranges: Iterable[Range]) -> list[Range]:

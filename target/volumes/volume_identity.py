@@ -180,8 +180,8 @@ def read_stamp(file: int | Path) -> int | None:
         return None
 
 
-def advance_stamp(path: Path, inode: tuple[int, int]) -> tuple[int, int]:
-    """Durably increase the stamp of a file. Return it, and the file's mtime in ns before that. Blocks; raises OSError.
+def advance_stamp(path: Path, inode: tuple[int, int]) -> int:
+    """Durably increase the stamp of a file, and return it. Blocks; raises OSError.
 
     The stamp follows the clock if it can, so that it also exceeds those of copies that were served meanwhile.
     ``inode`` has the device and inode numbers of the file. Any other file at ``path`` is not stamped.
@@ -191,11 +191,10 @@ def advance_stamp(path: Path, inode: tuple[int, int]) -> tuple[int, int]:
         status = os.fstat(descriptor)
         if (status.st_dev, status.st_ino) != inode:
             raise OSError(errno.ESTALE, "another file has replaced it")
-        mtime_ns = status.st_mtime_ns
         stamp = max((read_stamp(descriptor) or 0) + 1, time.time_ns())
         os.setxattr(descriptor, STAMP_XATTR, str(stamp).encode())
         os.fsync(descriptor)
-    return stamp, mtime_ns
+    return stamp
 
 
 class PairMarker:

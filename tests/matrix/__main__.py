@@ -11,7 +11,6 @@ import tempfile
 import time
 import traceback
 from collections import Counter
-from fnmatch import fnmatchcase
 from pathlib import Path
 
 from target.harness import processes
@@ -20,6 +19,7 @@ from tests.matrix.cli_threads import cli_in_threads
 from tests.matrix.installation import Property
 from tests.matrix.mutants import MUTANTS, is_caught
 from tests.matrix.random_walk import run_walk
+from tests.matrix.reporting import format_violations, matches
 from tests.support.fork_server import ForkServer
 
 
@@ -43,11 +43,6 @@ def _parse_arguments() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def _matches(cell: Cell, pattern: str) -> bool:
-    parts = zip(str(cell).split("/"), pattern.split("/"), strict=False)
-    return all(any(fnmatchcase(name, choice) for choice in choices.split(",")) for name, choices in parts)
-
-
 def _sample(cells: list[Cell], count: int, seed: int) -> list[Cell]:
     """Return random cells. No combination of a command and a state is repeated until all have been used."""
     uses: Counter[tuple[str, str]] = Counter()
@@ -56,11 +51,6 @@ def _sample(cells: list[Cell], count: int, seed: int) -> list[Cell]:
         uses[cell.invocation.name, cell.state.name] += 1
         rounds[cell] = uses[cell.invocation.name, cell.state.name]
     return sorted(rounds, key=rounds.__getitem__)[:count]
-
-
-def _format(violations: list[tuple[Property, str]]) -> list[str]:
-    lines = (f"    {violated.value} {violated.name}: {' '.join(text.split())[:600]}" for violated, text in violations)
-    return list(dict.fromkeys(lines))
 
 
 async def _run_and_report(cell: Cell) -> set[Property | None]:
@@ -72,7 +62,12 @@ async def _run_and_report(cell: Cell) -> set[Property | None]:
         (directory / "traceback").write_text(traceback.format_exc())
         print(f"BROKEN {cell}  {directory}\n    {' '.join(repr(error).split())[:400]}", flush=True)
         return {None}
-    print(f"FAILED {cell}  {directory}" if violations else f"ok     {cell}", *_format(violations), sep="\n", flush=True)
+    print(
+        f"FAILED {cell}  {directory}" if violations else f"ok     {cell}",
+        *format_violations(violations),
+        sep="\n",
+        flush=True,
+    )
     if not violations:
         shutil.rmtree(directory)
     return {violated for violated, _ in violations}
@@ -103,7 +98,7 @@ async def _run_random(seed: int, seconds: float) -> int:
     print(f"seed {seed}; follow with: tail -F {directory}/cell.log", flush=True)
     counts, violations = await run_walk(directory, seed, seconds)
     summary = ", ".join(f"{name}: {count}" for name, count in sorted(counts.items()))
-    print(f"{'FAILED' if violations else 'ok'}  {summary}", *_format(violations), sep="\n")
+    print(f"{'FAILED' if violations else 'ok'}  {summary}", *format_violations(violations), sep="\n")
     if not violations:
         shutil.rmtree(directory)
     return int(bool(violations))
@@ -120,10 +115,10 @@ def main() -> int:
     if args.mutants:
         return asyncio.run(_run_mutants())
     for pattern in args.patterns:
-        if not any(_matches(cell, pattern) for cell in cells):
+        if not any(matches(cell, pattern) for cell in cells):
             print(f"no cell matches {pattern}; see --list", file=sys.stderr)
             return 2
-    cells = [cell for cell in cells if any(_matches(cell, pattern) for pattern in args.patterns or ["*"])]
+    cells = [cell for cell in cells if any(matches(cell, pattern) for pattern in args.patterns or ["*"])]
     cells = cells if args.sample is None else _sample(cells, args.sample, args.seed)
     if args.list:
         print(*cells, sep="\n")

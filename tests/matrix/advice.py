@@ -21,6 +21,7 @@ _SELF_HEALING_SECONDS = 2.0
 _STUCK_SECONDS = 25.0
 """Time after which findings that stay the same count as permanent."""
 _RECOVERY_SECONDS = 120.0
+_MAX_ATTEMPTS = 2
 
 
 def has_option(line: str, *option: str) -> bool:
@@ -52,17 +53,8 @@ async def run_confirmed(installation: Installation, site: ManagedSite, line: str
         line = f"{line} {option}"
         warning = f"{warning} {done.output} {done.error}"
     if is_success(line, done) and any(each in line for each in _CONFIRMATIONS):
-        _accept_losses(installation, line, warning)
+        installation.accept_losses(line, warning)
     return done
-
-
-def _accept_losses(installation: Installation, line: str, warning: str) -> None:
-    installation.confirmed += warning
-    keeps_data = line.startswith(("cci paircreate", "backup remove"))
-    if re.search(r"\b(writes|data)\b", warning) and not keeps_data:
-        installation.db.contents.allow_older()
-    for snapshot in installation.snapshots:
-        snapshot.may_be_lost |= "snapshot" in warning and snapshot.volume is installation.db
 
 
 @dataclass(frozen=True)
@@ -80,8 +72,10 @@ def _holds(installation: Installation, condition: str, is_only_choice: bool, los
         return disk[1] == installation.lost_disk_site
     if site := re.match(r"If (\w+) is certainly off", condition):
         return site[1] == lost_site
+    if condition == "If it is no longer needed":  # a damaged snapshot
+        return True
     return not condition.startswith(("If", "To free", "To serve that disk")) or bool(
-        re.match(r"If it (was interrupted|stays suspended)|If .* shows this fingerprint", condition)
+        re.match(r"If it (was interrupted|stays suspended)|If .* (shows this fingerprint|the one to keep)", condition)
     )
 
 
@@ -90,8 +84,11 @@ def _list_advice(installation: Installation, site: str, finding: dict[str, Any],
     for fix in finding["fixes"]:
         condition = fix["condition"]
         command = fix["command"]
-        if command.startswith("pairvol") and _holds(installation, condition, len(sources) == 1, lost_site):
-            named = re.search(r"(?:^At|, at|run at) (berlin|paris)", condition)
+        holds = installation.judge_advice(condition, command)
+        if holds is None:
+            holds = _holds(installation, condition, len(sources) == 1, lost_site)
+        if command.startswith("pairvol") and holds:
+            named = re.search(r"(?:^At|, at|run at) (berlin|paris|oslo)", condition)
             where = installation.good_site if "site that has the data" in condition else named[1] if named else site
             yield _Advice(where, condition, command)
 
@@ -100,7 +97,7 @@ async def _follow(installation: Installation, advice: _Advice) -> str:
     """Run the advised commands. Return "", or the refusal."""
     for command in advice.command.split(" && "):
         line = command.removeprefix("pairvol ")
-        done = await run_confirmed(installation, installation.sites[advice.site], line, advice.condition)
+        done = await run_confirmed(installation, installation.get_site(advice.site), line, advice.condition)
         if not is_success(line, done):
             return f"`{line}` is refused: {done.error.strip()}"
     return ""
@@ -115,7 +112,7 @@ async def take_over(installation: Installation, here: ManagedSite, lost_site: st
 
 
 async def recover(installation: Installation, interrupted: str) -> None:
-    """Follow the advice of both sites until they are healthy. Raises Violation if they do not become so.
+    """Follow the advice of the sites until only inevitable findings are left. Raises Violation if others stay.
 
     ``interrupted`` is a failed command line, which the operator repeats if a finding says so.
     """
@@ -130,14 +127,19 @@ async def recover(installation: Installation, interrupted: str) -> None:
             installation.log("\n    ".join(["findings:", *(_describe(*each) for each in findings)]))
             previous = texts
             changed_at = now
-        advised = [each for site, finding in findings for each in _list_advice(installation, site, finding, "")]
+        lost_site = installation.lost_site
+        advised = [each for site, finding in findings for each in _list_advice(installation, site, finding, lost_site)]
+        is_exhausted = all(attempts[each] >= _MAX_ATTEMPTS for each in advised)
+        is_settled = is_exhausted and now - changed_at > _SELF_HEALING_SECONDS
+        if is_settled and all(installation.is_inevitable(each) for _, each in findings):
+            return
         if interrupted and any("repeat" in str(finding) for _, finding in findings):
             advised.insert(0, _Advice(installation.here.site, "", interrupted))
         if now - changed_at > _STUCK_SECONDS or now - started_at > _RECOVERY_SECONDS:
             refused = {refusals[each] for each in advised if refusals.get(each)}
             raise Violation(Property.RECOVERS, "; ".join([*sorted(texts), *sorted(refused)]))
         advice = min(advised, key=attempts.__getitem__, default=None)
-        if advice is not None and attempts[advice] < 2 and now - changed_at > _SELF_HEALING_SECONDS:
+        if advice is not None and attempts[advice] < _MAX_ATTEMPTS and now - changed_at > _SELF_HEALING_SECONDS:
             attempts[advice] += 1
             refusals[advice] = await _follow(installation, advice)
             changed_at = changed_at if refusals[advice] else time.monotonic()
@@ -155,7 +157,7 @@ async def _list_findings(installation: Installation) -> list[tuple[str, Any]]:
     for site in installation.running_sites:
         for volume in (installation.db, installation.other):
             await volume.host.find_path(site, volume.lun)
-    for site in installation.running_sites:
+    for site in installation.monitored_sites:
         health = await installation.query(site, "health")
         findings += [(site.site, each) for each in health["findings"] if not _concerns_reserve(each)]
     return findings

@@ -12,12 +12,13 @@ from pathlib import Path
 from scripts.harness.managed_sites import ManagedSite
 from target.harness.processes import free_port
 from target.harness.waiting import WaitTimeout, wait_until
+from target.management.backup.scheduler import TICK_SECONDS
 from tests.matrix.advice import has_option, is_success, recover, run_confirmed
-from tests.matrix.checks import check_data, check_healthy_volume, check_logs, check_snapshots
+from tests.matrix.checks import check_data, check_healthy_volume, check_logs, check_replicas, check_snapshots
 from tests.matrix.commands import INVOCATIONS, Invocation, Scope
 from tests.matrix.installation import PAIRED, Installation, Kind, Property, Violation, Volume
 from tests.matrix.states import STATES, MovedAway, State
-from tests.matrix.vault import check_backups_continue, check_copy, check_points, start_vault
+from tests.matrix.vault import begin_interval, check_backups_continue, check_copy, check_points, start_vault
 
 MAX_OUTAGE_SECONDS = 15.0
 """Time for which a volume may be unavailable. It allows for a failover on a busy machine."""
@@ -73,7 +74,8 @@ class _Trial:
         self._check = installation.check
         self._has_succeeded = False
         self._is_restore = cell.invocation.command.endswith(" restore") and not cell.invocation.restored_as
-        self._has_vault = cell.state.needs_vault or cell.invocation.command.startswith("backup ")
+        self._has_vault = cell.state.needs_vault or cell.invocation.is_at_vault
+        self._has_vault |= cell.invocation.command.startswith("backup ")
 
     @property
     def _site(self) -> ManagedSite:
@@ -95,6 +97,9 @@ class _Trial:
         if not self._has_succeeded:
             await self._check_failure(db_served_at)
         await self._check_after_command()
+        if self._has_vault:  # the schedule runs in the adverse state too
+            begin_interval(installation)
+            await asyncio.sleep(2 * TICK_SECONDS)
         if not (installation.is_store_accepted and isinstance(state, MovedAway)):
             await state.repair()
         installation.log("the fault is repaired")
@@ -108,6 +113,7 @@ class _Trial:
         else:
             await self._check_after_recovery()
         state.check()
+        await check_replicas(installation)
         await check_snapshots(installation)
         await check_points(installation)
 

@@ -1,5 +1,9 @@
 """Comparisons of an installation with the expectations of its hosts. Each records its violations there."""
 
+from collections import defaultdict
+from itertools import chain
+from pathlib import Path
+
 from scripts.harness.managed_sites import ManagedSite
 from tests.matrix.hosts import VOLUME_BYTES, decode_regions
 from tests.matrix.installation import Installation, Property, Snapshot, Volume
@@ -7,12 +11,18 @@ from tests.matrix.installation import Installation, Property, Snapshot, Volume
 
 async def check_data(installation: Installation, volume: Volume, *, may_change_wwid: bool = False) -> None:
     """Check the WWID and the data on each active path. The host adopts an announced WWID."""
+    is_announced = may_change_wwid or (volume is installation.db and installation.confirmed)
+    if is_announced:
+        await _reattach(installation, volume)
     found = {site: await volume.host.find_path(site, volume.lun) for site in installation.running_sites}
     paths = {site: path for site, path in found.items() if path is not None}
     wwids = [path.wwid for path in paths.values()]
     active = [path.wwid for path in paths.values() if path.is_active]
+    for site, path in paths.items():
+        if may_change_wwid and path.is_active and site.site == installation.good_site:
+            volume.wwid = path.wwid  # a restore that takes over leaves a cut-off peer with the old disk
     if active and volume.wwid not in active:
-        if may_change_wwid or (volume is installation.db and installation.confirmed):
+        if is_announced:
             volume.wwid = active[0]
         elif len(found) == 2:  # otherwise the site that is down may still have the known WWID
             text = f"the WWID of {volume.name} has changed without a warning"
@@ -21,6 +31,13 @@ async def check_data(installation: Installation, volume: Volume, *, may_change_w
         if path.is_active and path.wwid == volume.wwid and (labels := await volume.host.read(site, volume.lun)):
             difference = volume.contents.describe_difference(labels)
             installation.check(not difference, Property.NO_LOSS, f"{volume.name} at {site.site}: {difference}")
+
+
+async def _reattach(installation: Installation, volume: Volume) -> None:
+    """Reattach the host at each site that lists the LUN, but rejects the host there."""
+    for site in installation.running_sites:
+        if await volume.host.is_rejected(site, volume.lun):
+            await installation.cli(site, f"host reattach {volume.host.iqn} --volume {volume.name} --force")
 
 
 async def _is_owned_without_shim(installation: Installation, volume: Volume) -> bool:
@@ -57,6 +74,18 @@ async def check_healthy_volume(installation: Installation, volume: Volume, *, is
                 difference = volume.contents.describe_difference(decode_regions(file.read(VOLUME_BYTES)))
             installation.check(not difference, Property.NO_LOSS, f"the file of {name}: {difference}")
     installation.check(len(sizes) < 2, Property.TRUTHFUL, f"HEALTHY, but {volume.name} has the sizes {sizes}")
+
+
+async def check_replicas(installation: Installation) -> None:
+    """Check that the stores of both sites have the same data, for each volume that both call in sync."""
+    lists = [(await installation.query(site, "volume list"))["volumes"] for site in installation.running_sites]
+    stores = defaultdict(list)
+    for row in chain(*lists):
+        if row["pair_state"].startswith("in sync"):
+            stores[row["name"]].append(Path(row["file"]))
+    for name, paths in stores.items():
+        is_equal = len({path.read_bytes() for path in paths}) == 1
+        installation.check(is_equal, Property.NO_LOSS, f"{name} is in sync, but its replicas differ")
 
 
 async def check_snapshots(installation: Installation) -> None:

@@ -2,7 +2,7 @@
 
 import copy
 from collections.abc import Awaitable, Callable
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, replace
 from enum import Enum, auto
 from functools import partial
 
@@ -77,6 +77,10 @@ class Invocation:
 
 
 # Preparations
+
+
+async def _start_drill(installation: Installation) -> None:
+    await installation.oslo.manage("backup promote", name="db", new_name="drill")
 
 
 async def _take_snapshots(installation: Installation) -> None:
@@ -158,6 +162,10 @@ async def _expect_point(installation: Installation, has_succeeded: bool) -> None
         await expect_point(installation, installation.db)
 
 
+async def _expect_no_point(installation: Installation, is_done: bool) -> None:
+    installation.points[0] = replace(installation.points[0], may_be_lost=True)
+
+
 async def _expect_token(installation: Installation, has_succeeded: bool) -> None:
     if has_succeeded:
         await fetch_token(installation)
@@ -220,7 +228,7 @@ def _has_schedule(listing: str) -> Effect:
 
 
 async def _has_new_retention(installation: Installation, site: ManagedSite) -> bool:
-    return bool((await installation.query(site, "backup vault"))["keep"] == "300s")
+    return bool((await installation.query(site, "backup vault"))["keep"] == "all:2d")
 
 
 async def _has_web_ui(installation: Installation, site: ManagedSite) -> bool:
@@ -418,7 +426,15 @@ INVOCATIONS = [
         needed_in=(*_READABLE_VAULT, "peer-down", "store-hung", "store-missing", "host-dead"),
     ),
     _at_vault("backup-promote", "backup promote db {point}", _has_volume("db"), restored_as="db"),
-    _at_vault("backup-keep", "backup vault --keep 300s", _has_new_retention, needed_in=_READABLE_VAULT),
+    _backup("backup-verify", "backup verify db", needed_in=_READABLE_VAULT),
+    _at_vault(
+        "backup-delete", "backup delete db {point}", expect=_expect_no_point, needed_in=("healthy", "vault-full")
+    ),
+    _at_vault("backup-hold", "backup hold db {point}"),
+    _at_vault("backup-release", "backup release db {point}"),
+    _at_vault("backup-expect", f"backup expect db --every {RARELY}"),
+    _at_vault("volume-flatten", "volume flatten drill", prepare=_start_drill, restored_as="drill"),
+    _at_vault("backup-keep", "backup vault --keep all:2d", _has_new_retention, needed_in=_READABLE_VAULT),
     _at_vault("backup-rotate", "backup vault --rotate", expect=_expect_token, follow_up="backup add db {token}"),
     Invocation(
         "host-add",
@@ -430,6 +446,7 @@ INVOCATIONS = [
     Invocation(
         "host-remove", f"host remove {_NODE}", _not(_is_mapped), takes_disk=True, needed_in=("healthy", "peer-down")
     ),
+    Invocation("host-reattach", f"host reattach {_NODE}", kinds=_ONE_KIND, needed_in=("healthy", "peer-down")),
     Invocation("host-unmap", f"host remove {_NODE} --volume db", _not(_is_mapped), takes_disk=True),
     Invocation("site-replace", "site replace {peer}", needed_in=()),
     Invocation("site-remove", "site remove {peer}", kinds=_ONE_KIND, needed_in=()),

@@ -9,6 +9,7 @@ from initiator_shim.initiator.logical_units import report_luns
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import ManagedSite
+from storage_model.standards.scsi_sense import AscAscq, SenseData, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus
 
 REGION_BYTES = 64 << 10
@@ -20,7 +21,7 @@ FOREIGN = "foreign"
 """The label of the data on a disk that belongs to another system."""
 GOOD = "GOOD"
 CONFLICT = ScsiStatus.RESERVATION_CONFLICT.name
-_BLOCKS_PER_REGION = REGION_BYTES // 512
+_NOT_SUPPORTED = str(SenseData(SenseKey.ILLEGAL_REQUEST, AscAscq.LOGICAL_UNIT_NOT_SUPPORTED))
 _LABEL_BYTES = 32
 _TIMEOUT_SECONDS = 5.0
 
@@ -53,6 +54,11 @@ class Contents:
             for image in self.images:
                 image[region] = {label} if is_acknowledged else image[region] | {label}
 
+    def allow(self, other: "Contents") -> None:
+        """Accept the data of ``other`` as an alternative."""
+        self.images += other.images
+        self.history = [own | others for own, others in zip(self.history, other.history, strict=True)]
+
     def allow_older(self) -> None:
         """Accept the loss of any writes so far."""
         self.images = [[set(labels) for labels in self.history]]
@@ -78,8 +84,9 @@ class Path:
 class Host:
     """An initiator with one session for each site. It logs in on demand, and no method raises SessionError."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, block_bytes: int = 512) -> None:
         self.iqn = f"iqn.2026-11.org.example:{name}"
+        self._blocks_per_region = REGION_BYTES // block_bytes
         self._sessions: dict[ManagedSite, IscsiSession] = {}
 
     async def _connect(self, site: ManagedSite) -> IscsiSession:
@@ -115,6 +122,12 @@ class Host:
         self.disconnect([site])
         return []
 
+    async def is_rejected(self, site: ManagedSite, lun: int) -> bool:
+        """Return True if the host sees ``lun``, but is attached to an earlier disk there."""
+        if lun not in await self.list_luns(site):
+            return False
+        return (await self.send(site, lun, bytes(6)))[0] == _NOT_SUPPORTED
+
     async def find_path(self, site: ManagedSite, lun: int) -> Path | None:
         """Rescan the site, and return the path to ``lun``, or None if the host does not see it."""
         if lun not in await self.list_luns(site):
@@ -129,17 +142,18 @@ class Host:
 
     async def read(self, site: ManagedSite, lun: int) -> list[str] | None:
         """Return the labels of the first REGIONS regions, or None if the read fails."""
-        outcome, data = await self.send(site, lun, _encode_cdb(0x28, range(REGIONS)), length=VOLUME_BYTES)
+        outcome, data = await self.send(site, lun, self._encode_cdb(0x28, range(REGIONS)), length=VOLUME_BYTES)
         return decode_regions(data) if outcome == GOOD else None
 
     async def write(self, site: ManagedSite, lun: int, regions: range, label: str) -> str:
         """Write with FUA, or unmap if the label is ZEROS, and return the outcome."""
         if label == ZEROS and regions:
-            first = regions.start * _BLOCKS_PER_REGION
-            count = len(regions) * _BLOCKS_PER_REGION
+            first = regions.start * self._blocks_per_region
+            count = len(regions) * self._blocks_per_region
             descriptor = bytes.fromhex("0016 0010 00000000") + first.to_bytes(8) + count.to_bytes(4) + bytes(4)
             return (await self.send(site, lun, bytes.fromhex("42 00 00000000 00 0018 00"), descriptor))[0]
-        return (await self.send(site, lun, _encode_cdb(0x2A, regions, 0x08), encode_region(label) * len(regions)))[0]
+        cdb = self._encode_cdb(0x2A, regions, 0x08)
+        return (await self.send(site, lun, cdb, encode_region(label) * len(regions)))[0]
 
     async def reserve(self, site: ManagedSite, lun: int) -> str:
         """Register with APTPL, take a Write Exclusive, Registrants Only reservation, and return the outcome."""
@@ -148,8 +162,7 @@ class Host:
         await self.send(site, lun, bytes.fromhex(cdb.format(6)), bytes(8) + key + bytes.fromhex("00000000 01000000"))
         return (await self.send(site, lun, bytes.fromhex(cdb.format(1)), key + bytes(16)))[0]
 
-
-def _encode_cdb(operation_code: int, regions: range, flags: int = 0) -> bytes:
-    first = regions.start * _BLOCKS_PER_REGION
-    count = len(regions) * _BLOCKS_PER_REGION
-    return bytes((operation_code, flags)) + first.to_bytes(4) + bytes(1) + count.to_bytes(2) + bytes(1)
+    def _encode_cdb(self, operation_code: int, regions: range, flags: int = 0) -> bytes:
+        first = regions.start * self._blocks_per_region
+        count = len(regions) * self._blocks_per_region
+        return bytes((operation_code, flags)) + first.to_bytes(4) + bytes(1) + count.to_bytes(2) + bytes(1)

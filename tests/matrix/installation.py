@@ -8,6 +8,7 @@ import asyncio
 import copy
 import itertools
 import json
+import re
 import shlex
 import time
 from contextlib import AsyncExitStack
@@ -22,10 +23,13 @@ from scripts.harness.witness import WitnessProcess
 from target.faults.proxy import LinkProxy
 from target.harness.processes import ProcessFailed, ProcessResult, run_to_end, running
 from target.harness.waiting import wait_until
+from tests.matrix import instruments
 from tests.matrix.cli_threads import run_cli
 from tests.matrix.hosts import GOOD, REGIONS, VOLUME_BYTES, ZEROS, Contents, Host
 
 COMMAND_DEADLINE_SECONDS = 60.0
+INTERVAL_SECONDS = 300
+"""The interval of the backups, as in the guide."""
 
 
 class Property(IntEnum):
@@ -115,6 +119,9 @@ class Installation:
         self.new_host = Host("new")
         self.snapshots: list[Snapshot] = []
         self.oslo = ManagedSite(directory, "oslo")
+        self.instruments = instruments.Instruments(directory)
+        for machine in (self.sites.berlin, self.sites.paris, self.oslo):
+            machine.module = instruments.__name__
         self.vault_link = LinkProxy()
         self.token = ""
         """The vault, which runs only in the cells that need it, and the proxy and token by which the sites reach it."""
@@ -126,6 +133,8 @@ class Installation:
         """The site whose disk does not respond at present."""
         self.lost_disk_site = ""
         """The site whose disk will not return."""
+        self.lost_site = ""
+        """The site that the operator knows to be off."""
         self.is_store_accepted = False
         """True if the operator has chosen to keep the store of ``db`` as it is now."""
         self.confirmed = ""
@@ -148,6 +157,14 @@ class Installation:
     def running_sites(self) -> list[ManagedSite]:
         return [site for site in (self.here, self.peer) if site.running]
 
+    @property
+    def monitored_sites(self) -> list[ManagedSite]:
+        """The arrays whose health the operator reads."""
+        return self.running_sites
+
+    def get_site(self, name: str) -> ManagedSite:
+        return self.oslo if name == self.oslo.site else self.sites[name]
+
     def log(self, text: str) -> None:
         with (self.directory / "cell.log").open("a") as file:
             print(f"{time.monotonic() - self._started_at:5.1f} s  {text}", file=file)
@@ -157,6 +174,25 @@ class Installation:
         if not is_right:
             self.log(f"VIOLATION of property {checked.value}: {text}")
             self.violations.append((checked, text))
+
+    # The operator
+
+    def accept_losses(self, line: str, warning: str) -> None:
+        """Lower the expectations by what the operator has confirmed with the command ``line``."""
+        self.confirmed += warning
+        keeps_data = line.startswith(("cci paircreate", "backup remove"))
+        if re.search(r"\b(writes|data)\b", warning) and not keeps_data:
+            self.db.contents.allow_older()
+        for snapshot in self.snapshots:
+            snapshot.may_be_lost |= "snapshot" in warning and snapshot.volume is self.db
+
+    def judge_advice(self, condition: str, command: str) -> bool | None:
+        """Return whether the operator follows a piece of advice, or None to decide by its condition alone."""
+        return None
+
+    def is_inevitable(self, finding: dict[str, Any]) -> bool:
+        """Return True if no command can remove ``finding``, so that the recovery ends without that."""
+        return False
 
     # Setup
 
@@ -183,6 +219,7 @@ class Installation:
 
     async def replace_machine(self, new: ManagedSite, token: str) -> None:
         """Join and start the empty machine ``new`` in place of its lost site, with that site's file and proxy."""
+        new.module = instruments.__name__
         new.use_file(self._array_section)
         if self.link is not None and new.site == "paris":
             new.put_link_behind(self.link)
@@ -231,7 +268,7 @@ class Installation:
         """Run a command line at ``site``. Raises Violation if it does not end in time."""
         try:
             async with asyncio.timeout(COMMAND_DEADLINE_SECONDS):
-                done = await run_cli("-a", str(site.state), *shlex.split(line))
+                done = await self._run_cli(site, line)
         except TimeoutError:
             raise Violation(Property.ENDS, f"`{line}` does not end at {site.site}") from None
         shown = done.error if "--json" in line else done.error + done.output.partition("\n\n")[0]
@@ -239,6 +276,9 @@ class Installation:
         is_bug = "Traceback" in done.error or "internal error" in done.error
         self.check(not is_bug, Property.ENDS, f"`{line}` crashes: {done.error.strip()[-200:]}")
         return done
+
+    async def _run_cli(self, site: ManagedSite, line: str) -> ProcessResult:
+        return await run_cli("-a", str(site.state), *shlex.split(line))
 
     async def must(self, site: ManagedSite, line: str) -> ProcessResult:
         """Run a command that prepares the cell. Raises ProcessFailed unless it succeeds."""

@@ -43,7 +43,7 @@ MUTANTS = [
     Mutant(
         "restore-keeps-the-wwid",
         "target/management/commands/restore.py",
-        "check_hosts, keeps_wwids=request.keep_wwid",
+        "check_hosts, keeps_wwids=keeps_wwids",
         "check_hosts, keeps_wwids=True",
         "snapshot-restore-newest/host-disconnected/active_active/berlin",
     ),
@@ -92,14 +92,14 @@ MUTANTS = [
 ]
 
 
-async def is_caught(mutant: Mutant) -> bool:
-    """Run the mutant's cell on a mutated copy of the source, and print the result."""
+async def is_caught(mutant: Mutant, module: str = "tests.matrix") -> bool:
+    """Run the mutant's cell with the runner ``module`` on a mutated copy of the source, and print the result."""
     with tempfile.TemporaryDirectory(prefix="mutant-") as directory:
         for package in _PACKAGES:
             shutil.copytree(ROOT / package, Path(directory, package))
         file = Path(directory, mutant.file)
         file.write_text(file.read_text().replace(mutant.original, mutant.mutated))
-        command = "env", f"PYTHONPATH={directory}", f"TMPDIR={directory}", sys.executable, "-m", "tests.matrix"
+        command = "env", f"PYTHONPATH={directory}", f"TMPDIR={directory}", sys.executable, "-m", module
         runner = await asyncio.create_subprocess_exec(
             *command, mutant.cell, cwd=directory, stdout=asyncio.subprocess.PIPE
         )

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import copy
 import math
 import os
 import shutil
@@ -15,10 +16,10 @@ from target.faults.proxy import CutMode
 from target.harness.processes import ChildProcess, ProcessResult
 from target.harness.waiting import wait_until
 from tests.matrix.advice import run_confirmed, take_over
+from tests.matrix.disks import SMALL_DISK_BYTES, attach_device, fill_file_system, mount_small_disk, write_device
 from tests.matrix.hosts import FOREIGN, GOOD, REGION_BYTES, REGIONS, VOLUME_BYTES, Host, encode_region
 from tests.matrix.installation import ACTIVE_ACTIVE, MANAGED, PAIRED, Installation, Kind, Property, run_tool
 
-_SMALL_DISK_BYTES = 32 << 20
 _SLOW_COPY_RATE = "512KiB"
 """The rate at which a copy of the whole volume takes 8 s."""
 
@@ -185,37 +186,13 @@ def _stop_peer_at(step: int) -> type[State]:
 # The store of db at berlin
 
 
-async def _mount_small_disk(installation: Installation, disk: Path) -> None:
-    image = disk.with_suffix(".ext4")
-    disk.mkdir()
-    await run_tool("mkfs.ext4", "-q", "-m", "0", "-b", "4096", "-J", "size=4", image, f"{_SMALL_DISK_BYTES >> 10}k")
-    await run_tool("mount", "-o", "loop", image, disk)
-    installation.cleanup.push_async_callback(run_tool, "umount", "--lazy", disk)
-
-
-async def _fill(disk: Path, free_bytes: int) -> None:
-    """Give all but ``free_bytes`` of a file system to the file ``ballast``."""
-    await run_tool("sync", "--file-system", disk)  # ext4 frees blocks at its next commit
-    with (disk / "ballast").open("wb") as ballast:
-        size_bytes = 0
-        step_bytes = 1 << 20
-        while step_bytes >= 4096:
-            try:
-                os.posix_fallocate(ballast.fileno(), size_bytes, step_bytes)
-                size_bytes += step_bytes
-            except OSError:  # the file system has less than a step left
-                step_bytes //= 16
-        ballast.truncate(size_bytes - free_bytes)
-        os.fsync(ballast.fileno())
-
-
 class OwnFileSystem(State):
     """The base of the states that need a small ext4 file system, and therefore root."""
 
     is_db_usable = False
 
     async def provide_disk(self) -> None:
-        await _mount_small_disk(self.installation, self.installation.disk)
+        await mount_small_disk(self.installation, self.installation.disk)
 
 
 class StoreFull(OwnFileSystem):
@@ -223,7 +200,7 @@ class StoreFull(OwnFileSystem):
     free_bytes = 0
 
     async def enter(self) -> None:
-        await _fill(self.installation.disk, self.free_bytes)
+        await fill_file_system(self.installation.disk, self.free_bytes)
 
     def check_failure(self) -> None:
         taken_bytes = self.free_bytes - shutil.disk_usage(self.installation.disk).free
@@ -239,7 +216,7 @@ class StoreNearlyFull(StoreFull):
     """The free space is just above the reserve that snapshots leave."""
 
     name = "store-nearly-full"
-    free_bytes = compute_reserve_bytes(_SMALL_DISK_BYTES) + (128 << 10)
+    free_bytes = compute_reserve_bytes(SMALL_DISK_BYTES) + (128 << 10)
 
 
 class StateDirectoryFull(StoreFull):
@@ -298,6 +275,49 @@ class StoreHung(State):
     async def repair(self) -> None:
         self._server.send_signal(signal.SIGCONT)
         self.installation.hung_disk_site = ""
+
+
+class BadBlock(State):
+    """One block of the file is unreadable until it is written."""
+
+    name = "bad-block"
+    kinds = PAIRED
+
+    async def enter(self) -> None:
+        self.installation.instruments.damage(self.installation.disk / "db.img", (REGIONS - 2) * REGION_BYTES)
+
+    async def repair(self) -> None:
+        self.installation.instruments.repair()
+
+
+class OnDevice(State):
+    name = "on-device"
+    kinds = MANAGED
+
+    async def provide_disk(self) -> None:
+        await super().provide_disk()
+        await attach_device(self.installation, self.installation.disk / "db.img")
+
+
+class DeviceRecreated(OnDevice):
+    """While berlin was stopped, its device was created again under its name, unless it had the only current copy."""
+
+    name = "device-recreated"
+    kinds = PAIRED
+
+    async def enter(self) -> None:
+        installation = self.installation
+        berlin = installation.sites.berlin
+        if not (await installation.find_volume(berlin, "db"))["pair_state"].startswith("in sync"):
+            return
+        await installation.other.host.log_out()
+        await berlin.stop()
+        write_device(installation.disk / "db.img", bytes(VOLUME_BYTES))
+        installation.lost_disk_site = "berlin"
+        installation.good_site = "paris"
+        installation.excuse_snapshots("berlin", installation.db)
+        await berlin.start()
+        await installation.must(berlin, "pair wait other protected -t 30")
 
 
 class MovedAway(State):
@@ -452,6 +472,34 @@ class Resyncing(Suspended):
         await self.installation.must(self.installation.sites.berlin, "pair resync db")
 
 
+class SplitBrain(State):
+    """During a partition, an operator has taken over at the site that had stopped. Each site has writes of its own."""
+
+    name = "split-brain"
+    kinds = frozenset({Kind.ACTIVE_ACTIVE, Kind.REPLICATED})
+    has_link_proxy = True
+    is_db_usable = False  # the sites have different data
+
+    async def enter(self) -> None:
+        installation = self.installation
+        db = installation.db
+        assert installation.link is not None
+        await installation.must(installation.here, f"host add {installation.new_host.iqn} --volume db --no-chap")
+        other_data = copy.deepcopy(db.contents)
+        installation.link.cut(CutMode.RESET)
+        await installation.must_write(db, range(4))
+        loser = installation.sites["paris" if installation.good_site == "berlin" else "berlin"]
+        await installation.cli(loser, "pair takeover db --force --incomplete")
+        await installation.new_host.find_path(loser, db.lun)
+        outcome = await installation.new_host.write(loser, db.lun, range(2, 6), "split")
+        await installation.new_host.log_out()
+        other_data.record(range(2, 6), "split", is_acknowledged=outcome == GOOD)
+        db.contents.allow(other_data)
+        await db.host.log_out()
+        installation.link.restore()
+        await installation.must(installation.here, "pair wait other protected -t 30")
+
+
 class Joining(State):
     """Another administrator is pairing ``db`` into the group of the bystander, and its copy is running."""
 
@@ -494,6 +542,36 @@ class WithExport(WithSnapshots):
         await installation.must(installation.here, line)
 
 
+# The witness
+
+
+class WitnessDown(State):
+    name = "witness-down"
+    kinds = PAIRED
+    spares_bystander = True
+
+    async def enter(self) -> None:
+        await self.installation.sites.witness.kill()
+
+    async def repair(self) -> None:
+        await self.installation.sites.witness.start()
+
+
+class WitnessRestored(State):
+    """After the command, the witness returns to a backup from before it."""
+
+    name = "witness-restored"
+    kinds = PAIRED
+    spares_bystander = True
+
+    async def enter(self) -> None:
+        await self.installation.sites.witness.back_up()
+        await self.installation.must(self.installation.here, "pair wait other protected -t 30")
+
+    async def repair(self) -> None:
+        await self.installation.sites.witness.restore()
+
+
 # The vault
 
 
@@ -526,16 +604,16 @@ class VaultDown(WithVault):
 
 
 class VaultFull(WithVault):
-    """The file system of the vault's state directory and volumes has no free block."""
+    """The file system of the vault's state directory has no free block."""
 
     name = "vault-full"
 
     async def provide_disk(self) -> None:
         await super().provide_disk()
-        await _mount_small_disk(self.installation, self.installation.oslo.state)
+        await mount_small_disk(self.installation, self.installation.oslo.state)
 
     async def enter(self) -> None:
-        await _fill(self.installation.oslo.state, 0)
+        await fill_file_system(self.installation.oslo.state, 0)
         assert "no space" in (await (await self._start_transfer())).error
 
     async def repair(self) -> None:
@@ -597,8 +675,9 @@ STATES: list[type[State]] = [
     *(PeerDown, PeerCutOff, PeerRestored, PeerReplaced),
     *map(_stop_peer_at, (1, 2, 3, 5, 8)),
     *(StoreFull, StoreNearlyFull, StateDirectoryFull, StoreHung, StoreFailing),
-    *(StoreMissing, StoreForeign, SideFilesMissing),
+    *(StoreMissing, StoreForeign, SideFilesMissing, BadBlock, OnDevice, DeviceRecreated),
     *(HostLoggedIn, HostAtOneSite, HostDisconnected, HostAtUnreachablePeer, HostDead),
-    *(Suspended, Resyncing, Joining, WithSnapshots, WithExport),
+    *(Suspended, Resyncing, SplitBrain, Joining, WithSnapshots, WithExport),
+    *(WitnessDown, WitnessRestored),
     *(VaultDown, VaultFull, VaultSlow, VaultHung, VaultRestored),
 ]

@@ -9,29 +9,32 @@ from scripts.harness.managed_sites import ManagedSite
 from storage_model.options.address import Address
 from storage_model.options.token import VaultToken
 from target.harness.waiting import wait_until
-from tests.matrix.checks import compare_export
 from tests.matrix.hosts import GOOD
-from tests.matrix.installation import Installation, Property, Snapshot, Volume
-from tests.support.backups import RARELY
+from tests.matrix.installation import INTERVAL_SECONDS, Installation, Property, Snapshot, Volume
 
 
 async def start_vault(installation: Installation, volume: Volume) -> None:
     """Start oslo, give it a recovery point of ``volume``, and then change that volume."""
     oslo = installation.oslo
     link = installation.vault_link
-    link.target = VaultToken.decode(oslo.init_vault("400s")).address
+    link.target = VaultToken.decode(oslo.init_vault(None)).address
     await link.listen()
     installation.cleanup.push_async_callback(link.close)
     await oslo.start()
     installation.cleanup.push_async_callback(oslo.kill)
     await installation.must(oslo, f"host add {installation.backup_host.iqn} --no-chap")
     await fetch_token(installation)
-    await installation.must(
-        installation.sites.berlin, f"backup add {volume.name} {installation.token} --every {RARELY}"
-    )
+    begin_interval(installation)  # no backup becomes due by itself during the cell
+    await installation.must(installation.sites.berlin, f"backup add {volume.name} {installation.token} --every 5min")
     await wait_until(partial(_list_points, installation), what="the first recovery point", interval=0.2)
     await expect_point(installation, volume)
     await installation.must_write(volume, range(1, 3))
+
+
+def begin_interval(installation: Installation) -> None:
+    """Advance the clocks of the arrays to the start of the next backup interval."""
+    instruments = installation.instruments
+    instruments.skip_time(INTERVAL_SECONDS - instruments.read_clock() % INTERVAL_SECONDS)
 
 
 async def fetch_token(installation: Installation) -> None:
@@ -46,9 +49,8 @@ async def _list_points(installation: Installation, name: str = "") -> list[dict[
 
 async def expect_point(installation: Installation, volume: Volume) -> None:
     """Expect the newest recovery point of ``volume`` to have, and to keep, its present data."""
-    *older, newest = await _list_points(installation, volume.name)
-    may_expire = any(int(each["created_at"]) == int(newest["created_at"]) for each in older)
-    installation.points.append(Snapshot(volume, newest["point"], "oslo", copy.deepcopy(volume.contents), may_expire))
+    newest = (await _list_points(installation, volume.name))[-1]
+    installation.points.append(Snapshot(volume, newest["point"], "oslo", copy.deepcopy(volume.contents)))
 
 
 async def check_backups_continue(installation: Installation, volume: Volume) -> None:
@@ -72,10 +74,26 @@ async def check_points(installation: Installation) -> None:
         (written := copy.deepcopy(volume.contents)).allow_older()
         for row in await _list_points(installation, volume.name) if expected else ():
             point = expected.pop(row["point"], Snapshot(volume, row["point"], "oslo", written))
-            problem = row["problem"] or await compare_export(installation, installation.oslo, point, " --read-only")
+            problem = row["problem"] or await _compare_point(installation, point)
             installation.check(not problem, Property.BACKED_UP, f"recovery point {point.name}: {problem}")
         for point in expected.values():
             installation.check(point.may_be_lost, Property.BACKED_UP, f"recovery point {point.name} is gone")
+
+
+async def _compare_point(installation: Installation, point: Snapshot) -> str:
+    """Return the difference between the data of a recovery point and the expected one, or ""."""
+    oslo = installation.oslo
+    host = installation.backup_host
+    done = await installation.cli(oslo, f"backup promote {point.volume.name} {point.name} --as drill --json")
+    if done.status:
+        return f"its promotion is refused: {done.error}"
+    lun = done.json()["added"][0]["lun"]
+    await installation.must(oslo, f"host add {host.iqn} --volume drill --no-chap")
+    await host.find_path(oslo, lun)
+    labels = await host.read(oslo, lun)
+    await host.log_out()
+    await installation.must(oslo, "volume remove drill --erase --force")
+    return "it cannot be read" if labels is None else point.contents.describe_difference(labels)
 
 
 async def check_copy(installation: Installation, site: ManagedSite, name: str) -> None:

@@ -6,7 +6,7 @@ clock, which separate events advance.
 """
 
 import itertools
-from asyncio import Future, shield
+from asyncio import Future, Task, shield
 from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
@@ -26,7 +26,8 @@ from target.replication.failover import arbiter_selection, monitor, tiebreak
 from target.replication.failover.forced_takeover import ForcedTakeover
 from target.replication.failover.monitor import enable_failover, fence_unless_clean
 from target.replication.link.heartbeat import Heartbeat
-from target.replication.witness.registers import GuardedResult
+from target.replication.witness import registers
+from target.replication.witness.store import GuardedResult
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from tests.model_check.array_machine import SERIALS, ActiveActiveView, ArrayMachine, DiskImage, Output, View
 from tests.model_check.array_ports import (
@@ -75,6 +76,7 @@ def timeless() -> Iterator[None]:
         (tiebreak, "STARTUP_GRACE_SECONDS", _MOMENT),
         (tiebreak, "P_VOL_HEAD_START_SECONDS", 0.0),
         (arbiter_selection, "ARBITER_MAX_FAILED_POLLS", 0),
+        (registers, "WITNESS_RETURN_POLLS", 2),
         (auto_resync, "range", lambda attempts: endless),
         (arbiter_selection.ArbiterSelection, "_needs_polling", lambda self: True),  # a poll may happen at any time
         (ForcedTakeover, "watch", _not_needed),
@@ -112,6 +114,8 @@ class ActiveActiveArray(ArrayMachine):
 
     looks = False
     """Whether a :meth:`look` is due, regardless of the witness's reachability."""
+    looking: Task[None] | None = None
+    """The latest poll, if the array uses witness generations."""
 
     def __init__(self, site: int, image: DiskImage, hosts: tuple[int, ...], kind: Kind) -> None:
         self.kind = kind
@@ -310,6 +314,11 @@ class ActiveActiveArray(ArrayMachine):
         """The witness generation sent with each heartbeat; 0 if generations are not used."""
         return 0
 
+    @property
+    def awaits_winner(self) -> bool:
+        """True if the array has polled the witness since its start, but may not claim a register yet."""
+        return False
+
     def image(self, *, with_pending: bool) -> DiskImage:
         reservations = self._saving_reservations if with_pending else self._reservations
         return replace(super().image(with_pending=with_pending), reservations=reservations)
@@ -351,6 +360,8 @@ class ActiveActiveArray(ArrayMachine):
             here=self.is_usable,
             news=self.last_status != (self.is_usable, self.mark) and self.link.is_up,
             looks=self.looks,
+            is_polling=self.looking is not None and not self.looking.done(),
+            awaits_winner=self.awaits_winner,
             leased=ConfirmedReads(replica).is_covered_by_lease([(0, BLOCK)]),
             has_granted_lease=self.kind.leased and self.heartbeats.has_granted_lease,
         )

@@ -39,8 +39,10 @@ from target.scsi.unit.block_range_lock import BlockRange, BlockRangeLock
 from target.scsi.unit.task import ScsiTask
 from tests.model_check.active_active_array import ActiveActiveArray
 from tests.model_check.array_machine import SERIALS
+from tests.model_check.marked_array import MarkedArray
 from tests.model_check.mutant import Mutant, Patches
 from tests.model_check.scope import SCOPES
+from tests.support.witness_stores import FORGED, PlainSigner
 
 _Source = Callable[[int, int], Awaitable[Any]]
 
@@ -190,7 +192,7 @@ def _clean_flag_stays_set() -> Patches:
 
 def _marks_do_not_count() -> Patches:
     async def named(self: WitnessRegisters, register: str, value: str) -> str | None:
-        return (await self._store.create_guarded(register, value, "", "")).value
+        return (await self._store.create_guarded(register, value, "", ""))[1].text
 
     return [(WitnessRegisters, "set_if_absent", named)]
 
@@ -201,13 +203,25 @@ def _last_mark_may_be_missing() -> Patches:
     async def named(self: WitnessRegisters, register: str, value: str) -> str | None:
         if name := await original(self, register, value):
             return name
-        return (
-            await self._store.create_guarded(
-                self._key(register), value, self._generation_key, str(self._max_generation - 1)
-            )
-        ).value
+        expected = str(self._max_generation - 1)
+        return (await self._store.create_guarded(self._key(register), value, self._generation_key, expected))[1].text
 
     return [(WitnessRegisters, "set_if_absent", named)]
+
+
+def _own_rollback_is_ignored() -> Patches:
+    return [*_marks_do_not_count(), (WitnessRegisters, "_record_own_rollback", _does_nothing)]
+
+
+def _signatures_are_ignored() -> Patches:
+    return [(PlainSigner, "verify", lambda self, key, value, identities: value.removeprefix(FORGED))]
+
+
+def _rollback_is_only_adopted() -> Patches:
+    async def on_rolled_back(self: MarkedArray) -> bool:
+        return True
+
+    return [(MarkedArray, "on_rolled_back", on_rolled_back)]
 
 
 def _lease_from_the_answer() -> Patches:
@@ -385,7 +399,17 @@ ACTIVE_ACTIVE = (
     Mutant("last-mark-missing", "a witness that lost its latest generation is trusted",
             SCOPES["active-active-witness-restored"], _last_mark_may_be_missing),
     Mutant("restored-array-counts", "a restored array runs the tiebreak on an obsolete register",
-            SCOPES["active-active-restored"], _marks_do_not_count),
+            SCOPES["active-active-restored"], _own_rollback_is_ignored),
+    Mutant("rollback-only-adopted", "a restored array adopts its later generation, but does not mark its replica",
+            SCOPES["active-active-restored"], _rollback_is_only_adopted),
+    Mutant("claims-not-restored", "the winner leaves a register empty that the witness has lost",
+            SCOPES["active-active-witness-rewound"], lambda: [(WitnessRegisters, "_restore_claims", _does_nothing)]),
+    Mutant("returning-array-hurries", "a restarted array claims a register at its first poll",
+            SCOPES["active-active-witness-rewound"], lambda: [(WitnessRegisters, "_must_wait_for_winner", False)]),
+    Mutant("forgery-counts", "a record at the witness needs no signature", SCOPES["active-active-witness-forges"],
+            _signatures_are_ignored),
+    Mutant("retired-while-connected", "an array believes its retirement although the link is up",
+            SCOPES["active-active-witness-replays"], lambda: [(MarkedArray, "is_linked", False)]),
     Mutant("promise-broken", "the tiebreak ignores a granted lease", SCOPES["active-active-lease"],
             lambda: [(Heartbeat, "has_granted_lease", False)]),
     Mutant("lease-from-the-answer", "a lease starts at the heartbeat's acknowledgement", SCOPES["active-active-lease"],

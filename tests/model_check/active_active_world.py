@@ -11,20 +11,21 @@ from typing import Any, NamedTuple
 from storage_model.protocol.link_frames import FrameType
 from storage_model.standards.scsi_sense import SenseKey, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
-from target.replication.witness.registers import GuardedResult
+from target.replication.witness.store import GuardedResult
 from target.scsi.unit.task import OUTCOME_UNKNOWN
 from tests.model_check.active_active_array import WITNESS, ActiveActiveArray, Kind
 from tests.model_check.array_machine import SERIALS, ActiveActiveView, Command, DiskImage, Output, View
 from tests.model_check.array_ports import BLOCK
 from tests.model_check.automaton import Automaton
 from tests.model_check.history import COMPARE, GOOD, MISCOMPARE, READ, WRITE, Histories, Operation
-from tests.model_check.marked_array import MARK, MarkedArray
+from tests.model_check.marked_array import MARK, WITNESS_PUT, MarkedArray
 from tests.model_check.outlook import LastingFaults, LivenessChecker
 from tests.model_check.ownership import Ownership
 from tests.model_check.scope import BUDGET_INDEX
 from tests.model_check.state import Host, Messages, State
 from tests.model_check.wording import decoded
 from tests.model_check.world import FIN, HELLO, OPERATOR, Event, InvariantViolated, World
+from tests.support.witness_stores import FORGED
 
 Names = tuple[tuple[str, str], ...]
 """The contents of the witness, as sorted (key, value) pairs."""
@@ -65,10 +66,14 @@ class ActiveActiveState(NamedTuple):
     detours: tuple[tuple[int, int], ...] = ()
     """(timed-out write, its retry) by write number. The retry is 0 until it has been sent."""
     ownership: Ownership = Ownership()
+    unaware: int = -1
+    """The site of a winner that has not polled the witness since that lost its registers, or -1."""
 
 
 _IN_TURN = frozenset("deliver rest saved command answer timer arrive hear unheard heartbeat look exit".split())
-_FAULTS = frozenset("bad_saves cuts crashes restores darks pauses blinds forgets".split())
+_FAULTS = frozenset("bad_saves cuts crashes restores darks pauses blinds forgets rewinds forgeries".split())
+_OF_RECORDS = "forgets", "forgeries"
+"""The faults that change the records at the witness, and whose effects an array may not have seen yet."""
 _COMMANDS = frozenset("reserve write reset".split())
 _OF_HOSTS = frozenset("command answer timer reserve reset write read compare".split())
 _FROM_OUTSIDE = frozenset("crash restore dark arrive stray".split())
@@ -83,7 +88,8 @@ class ActiveActiveWorld(World):
     array_type = ActiveActiveArray
 
     def __init__(self, scope: Any) -> None:
-        self._marked = bool(scope.budget.forgets or scope.budget.restores)
+        budget = scope.budget
+        self._marked = any((budget.forgets, budget.restores, budget.rewinds, budget.forgeries, budget.replays))
         super().__init__(scope)
         self.histories = Histories()
         self._backup: Names = ()
@@ -200,7 +206,10 @@ class ActiveActiveWorld(World):
             active_active_view = self.active_active_view(state, site)
             if active_active_view.news:
                 yield ("heartbeat", site)
-            if active_active_view.looks if self._marked else active_active_view.here is not beyond.reached[site]:
+            # The timing assumption: a running winner polls at least once while its returning peer waits.
+            is_too_early = active_active_view.awaits_winner and beyond.unaware == 1 - site
+            is_due = active_active_view.looks if self._marked else active_active_view.here is not beyond.reached[site]
+            if is_due and not is_too_early:
                 yield ("look", site)
             if request is None:
                 continue
@@ -217,6 +226,22 @@ class ActiveActiveWorld(World):
             yield from (("blind", reached) for reached in _BLIND)
         if state.budget[BUDGET_INDEX["forgets"]]:
             yield ("forget",)
+        if beyond.unaware >= 0:
+            yield ("notice", beyond.unaware)
+        yield from self._lies(state)
+
+    def _lies(self, state: State) -> Iterator[Event]:
+        views = [self.active_active_view(state, site) for site in (0, 1)]
+        if any(self.view(state, site).starting or views[site].is_polling for site in (0, 1)):
+            return
+        if state.budget[BUDGET_INDEX["rewinds"]] and not any(state.ends):
+            yield from (("rewind", site) for site in (0, 1) if views[1 - site].alone)
+        if state.budget[BUDGET_INDEX["replays"]] and all(state.ends):
+            yield from (("replay", site) for site in (0, 1))
+        if state.budget[BUDGET_INDEX["forgeries"]]:
+            for site, serial in enumerate(SERIALS):
+                yield from (("forge", _mark_key(site), text) for text in ("99", _retirement(site)))
+                yield from (("forge", key, serial) for key, _ in state.beyond.names if MARK not in key)
 
     def _of_host(self, state: State, number: int) -> Iterator[Event]:
         only = self.scope.only[number]
@@ -231,7 +256,8 @@ class ActiveActiveWorld(World):
     # --------------------------------------------------------------------------------------------------------- one step
 
     def _spend(self, state: State, kind: str) -> State:
-        known = state.restored < 0 and state.budget[BUDGET_INDEX["forgets"]] == self.scope.budget.forgets
+        is_intact = all(state.budget[BUDGET_INDEX[each]] == getattr(self.scope.budget, each) for each in _OF_RECORDS)
+        known = state.restored < 0 and is_intact
         state = super()._spend(state, kind)
         if kind not in _FAULTS:
             return state
@@ -280,7 +306,7 @@ class ActiveActiveWorld(World):
         return self._array_step(self._array_step(state, 0, ("clock",)), 1, ("clock",))
 
     def _look(self, state: State, site: int) -> State:
-        return self._array_step(state, site, ("look", *(each for each in state.beyond.names if MARK in each[0])))
+        return self._array_step(state, site, ("look", *state.beyond.names))
 
     def _blind(self, state: State, reached: tuple[bool, bool]) -> State:
         return self._beyond(self._spend(state, "blinds"), reached=reached)
@@ -298,6 +324,22 @@ class ActiveActiveWorld(World):
 
     def _forget(self, state: State) -> State:
         return self._beyond(self._spend(state, "forgets"), names=self._backup)
+
+    def _rewind(self, state: State, site: int) -> State:
+        marks = tuple(each for each in state.beyond.names if MARK in each[0])
+        state = self._beyond(self._spend(state, "rewinds"), names=marks, unaware=1 - site)
+        state = self._start_again(state, site, self.view(state, site).image)
+        return self._beyond(state, late=())  # the witness has restarted, which has closed its connections
+
+    def _notice(self, state: State, site: int) -> State:
+        return self._look(self._beyond(state, unaware=-1), site)
+
+    def _forge(self, state: State, key: str, text: str) -> State:
+        state = self._put(self._spend(state, "forgeries"), key, FORGED + text)
+        return self._look(self._look(state, 0), 1)
+
+    def _replay(self, state: State, site: int) -> State:
+        return self._look(self._put(self._spend(state, "replays"), _mark_key(site), _retirement(site)), site)
 
     def _put(self, state: State, key: str, value: str) -> State:
         return self._beyond(state, names=tuple(sorted((dict(state.beyond.names) | {key: value}).items())))
@@ -418,7 +460,7 @@ class ActiveActiveWorld(World):
         return self._asks(state, number, kind, command)
 
     def _heard(self, state: State, output: Output) -> State:
-        if output.to == WITNESS and MARK in output.what:
+        if output.to == WITNESS_PUT:
             return self._put(state, output.what, output.data.decode())
         if output.to == WITNESS:
             serial, guard, expected = output.data.decode().split("\0")
@@ -467,10 +509,19 @@ class ActiveActiveWorld(World):
     def spontaneous_events(self, state: State) -> Iterator[Event]:
         """Yield the events that occur by themselves, which excludes faults, new commands and waking array tasks."""
         yield from (event for event in self._of_arrays(state) if event[0] != "cut")
-        yield from (event for event in self._of_witness(state) if event[0] in ("heartbeat", "look", "arrive", "hear"))
+        spontaneous = "heartbeat", "look", "notice", "arrive", "hear"
+        yield from (event for event in self._of_witness(state) if event[0] in spontaneous)
         yield from self._in_line(state)
         for host in self.scope.hosts:
             yield from (each for each in super()._of_host(state, host) if each[0] in ("command", "answer", "timer"))
+
+
+def _mark_key(site: int) -> str:
+    return f"pairvol{MARK}{SERIALS[site]}"
+
+
+def _retirement(site: int) -> str:
+    return f"retired by {SERIALS[1 - site]}"
 
 
 def _forwarded(frames: Messages) -> bytes | None:

@@ -176,6 +176,9 @@ class ActiveActiveView(NamedTuple):
     """Whether the witness status has changed since the last heartbeat to the peer."""
     looks: bool
     """Whether the array is due to poll the witness."""
+    is_polling: bool
+    awaits_winner: bool
+    """Whether the array has polled the witness since its start, but may not claim a register yet."""
     leased: bool
     """Whether the array holds a lease, so that it would serve a read without confirmation from the peer."""
     has_granted_lease: bool

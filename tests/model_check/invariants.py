@@ -27,6 +27,8 @@ CHECKED = {
     "A4": "arming needs equal replicas, and splits no data volume",
     "A5": "the owner can renew and write until another host wins",
     "A6": "a disk that has armed itself keeps mirroring, so I4 holds for its writes",
+    "N1": "a staleness notice, however old, marks only a replica that is stale",
+    "N2": "a current notice marks an S-VOL that lacks writes, and fences a superseded P-VOL",
     "S1": "at most one array of an active/active pair is standalone",
     "S2": "reads and writes of an active/active pair are linearizable",
     "S3": "after a single fault, one array of an active/active pair takes over",

@@ -1,22 +1,27 @@
 """An array of an active/active pair that uses witness generations to detect a rollback of the witness or of itself.
 
-A poll of the witness is one atomic input that carries the stored generations. Requests for registers work as in
+A poll of the witness is one atomic input that carries the stored keys. The requests of a tiebreak work as in
 ``ActiveActiveArray``.
 """
 
-from asyncio import Task
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
 from storage_model.protocol.link_frames import Frame
 from storage_model.site_names import SiteNames
-from target.replication.witness.registers import GuardedResult, StoreUnreachable, WitnessRegisters
-from tests.model_check.active_active_array import WITNESS, ActiveActiveArray, Kind
+from target.replication.failover.tiebreak import list_won_registers
+from target.replication.witness.registers import WitnessRegisters
+from target.replication.witness.signed_store import SignedStore
+from target.replication.witness.store import GuardedResult, StoreUnreachable
+from tests.model_check.active_active_array import ActiveActiveArray, Kind
 from tests.model_check.array_machine import SERIALS, DiskImage, Output
+from tests.support.witness_stores import PlainSigner
 
 MARK = "/mark/"
 """Substring that identifies the witness keys that hold generations."""
+WITNESS_PUT = -5
+"""Value of ``Output.to`` for a key that a poll has written. ``data`` is its value."""
 
 
 class _LookedOnce(Exception):
@@ -30,21 +35,23 @@ async def _once(seconds: float) -> None:
 class MarkedArray(ActiveActiveArray):
     """An array that also acts as the generation store and the ``KeyValueStore`` of its ``registers``."""
 
+    retired_peers = ()
+
     def __init__(self, site: int, image: DiskImage, hosts: tuple[int, ...], kind: Kind) -> None:
         self.saved_mark = image.witness_mark
         self.found: dict[str, str] = {}
-        """The witness generations seen by the last poll."""
+        """The keys of the witness as the last poll saw them."""
         self.looks = True
         serials = SERIALS[site], SERIALS[1 - site]
-        self.registers = WitnessRegisters(self, self, serials, SiteNames(), super().new_register, _once, self.together)
+        witness = SignedStore(self, PlainSigner(serials[0]), serials[1])
+        self.registers = WitnessRegisters(witness, self, self, SiteNames(), super().new_register, _once)
         self.heard_mark = 0
-        self.looking: Task[None] | None = None
         super().__init__(site, image, hosts, kind)
 
     # ----------------------------------------------------------------------------------------------------------- inputs
 
     def look(self, *marks: tuple[str, str]) -> None:
-        """Poll the witness, which holds the generations ``marks``, and advance this array's own generation."""
+        """Poll the witness, which holds the keys ``marks``, and advance this array's own generation."""
         self.found = dict(marks)
         self.looks = False
         self.looking = self._spawn(self._look())
@@ -53,15 +60,18 @@ class MarkedArray(ActiveActiveArray):
         with suppress(_LookedOnce):
             await self.registers.poll_forever()
         self.is_usable = self.registers.is_usable
+        self.found = {}
 
     def tick(self, number: int) -> None:
-        """Wake a sleeping task, and schedule another poll if the array is not enrolled at the witness."""
+        """Wake a sleeping task, and schedule another poll if the array is not enrolled at the witness, or waits."""
         super().tick(number)
-        self.looks |= self.link.is_up and not self.mark and self.looking is not None and self.looking.done()
+        is_due = (self.link.is_up and not self.mark) or self.awaits_winner
+        self.looks |= is_due and self.looking is not None and self.looking.done()
 
     def link_opened(self, rolled_back: str = "") -> None:
         """Open the link and schedule a poll, because the array may now enroll at the witness again."""
         super().link_opened(rolled_back)
+        self.registers.on_connected()
         self.looks = True
 
     def hear(self, frame: Frame) -> None:
@@ -75,7 +85,24 @@ class MarkedArray(ActiveActiveArray):
 
     # ------------------------------------------------------------------------------ interfaces used by the product code
 
-    async def together(self) -> bool:
+    @property
+    def is_linked(self) -> bool:
+        return self.link.is_up
+
+    def list_won_registers(self) -> dict[str, str]:
+        return list_won_registers([self.replica])
+
+    async def on_retired(self) -> None:
+        await self.replica.save_rolled_back({SERIALS[self.site]})
+
+    async def on_rolled_back(self) -> bool:
+        """Mark the replica unless the link is up, as ``Peer`` does."""
+        if self.link.is_up:
+            return False
+        await self.replica.save_state_rollback()
+        return True
+
+    async def confirm_mirroring(self) -> bool:
         """Return True if the peer is connected and, if failover-ready, confirms the epoch, as in ``Peer``."""
         return self.link.is_up and (not self.replica.is_failover_ready or await self.replica.confirm_epoch())
 
@@ -89,10 +116,15 @@ class MarkedArray(ActiveActiveArray):
         """Compare and swap on the polled snapshot. This is safe because a poll is atomic."""
         if self.found.get(key) == old:
             self.found[key] = new
-            self.outputs.append(Output(WITNESS, key, new.encode()))
+            self.outputs.append(Output(WITNESS_PUT, key, new.encode()))
         return self.found.get(key)
 
     async def create_guarded(self, key: str, value: str, guard: str, expected: str) -> GuardedResult:
+        if self.replica.is_standalone:  # a poll restores a claim
+            is_guarded = self.found.get(guard) == expected
+            return GuardedResult(
+                self.found.get(guard), await self.compare_and_swap(key, None, value) if is_guarded else None
+            )
         answer = await self.ask(key, value, guard, expected)
         if answer is None:
             raise StoreUnreachable("no answer in time")
@@ -115,6 +147,10 @@ class MarkedArray(ActiveActiveArray):
     @property
     def mark(self) -> int:
         return self.registers.generation
+
+    @property
+    def awaits_winner(self) -> bool:
+        return self.looking is not None and self.registers._must_wait_for_winner
 
     def image(self, *, with_pending: bool) -> DiskImage:
         return replace(super().image(with_pending=with_pending), witness_mark=self.saved_mark)

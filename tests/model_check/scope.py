@@ -81,6 +81,14 @@ class Budget:
     """A request to the witness times out although the witness is reachable."""
     forgets: int = 0
     """The witness is restored from a backup taken before the initial state."""
+    rewinds: int = 0
+    """The witness loses its registers, but not the generations, while the peer of a standalone array restarts."""
+    forgeries: int = 0
+    """The witness stores a record that no array has signed, and the arrays poll it."""
+    replays: int = 0
+    """The witness returns an authentic but obsolete record: a retirement while the link is up, or a notice."""
+    relays: int = 0
+    """An array of an active/passive pair writes its staleness notice, and its peer reads it."""
     pings: int = 0
     """An array sends a heartbeat, which grants the peer a lease. A nonzero value enables leased reads."""
     detours: int = 0
@@ -282,6 +290,11 @@ _BLINKS = (
           Budget(writes=1, resyncs=1, cuts=2, takeovers=1), 24, fence=FenceLevel.NEVER, recovers=True),
     Scope("behind", "the host at A writes after a fault; the link breaks, and an operator takes over at B", (0,),
           Budget(writes=1, cuts=2, takeovers=1), fence=FenceLevel.NEVER, state=PairState.PAIR),
+    Scope("stale-notice", "the host at A writes alone; the witness relays that, and repeats it after the resync", (0,),
+          Budget(writes=1, resyncs=1, cuts=2, relays=1, replays=1), fence=FenceLevel.NEVER, recovers=True,
+          in_turn=True),
+    Scope("takeover-notice", "the link breaks, an operator takes over at B, and the witness relays that", (0,),
+          Budget(writes=1, cuts=1, takeovers=1, relays=2), fence=FenceLevel.NEVER, state=PairState.PAIR, recovers=True),
 )  # fmt: skip
 _LOSSES = (
     Scope("restored", "a host writes, and either array is restored from an earlier backup", (0,),
@@ -372,6 +385,12 @@ _ACTIVE_ACTIVE = (
                Budget(pings=2, writes=1, reads=2), commands=("write at A", "read at A", "read at B"), in_turn=False),
     _active_active("active-active-witness-restored", "the link breaks, and the witness is restored from a backup",
                Budget(cuts=1, forgets=1)),
+    _active_active("active-active-witness-rewound", "the witness forgets a tiebreak, and the loser returns",
+               Budget(crashes=1, rewinds=1)),
+    _active_active("active-active-witness-forges", "the link breaks, and the witness forges a record",
+               Budget(cuts=1, forgeries=1)),
+    _active_active("active-active-witness-replays", "the witness shows connected arrays a retirement",
+               Budget(replays=2)),
     _active_active("active-active-restored", "a host at A writes, and an array is restored from an earlier backup",
                Budget(writes=1, restores=1), commands=("write at A",)),
 )  # fmt: skip

@@ -83,7 +83,7 @@ def describe_outcome(outcome: Outcome) -> str:
 QUICK_MUTANTS = frozenset(
     "goes-on-without-asking silence-is-refusal forwarded-twice gate-held younger-each-time "
     "renewal-ignored last-mark-missing promise-broken promises-forgotten read-then-put swap-through-copy "
-    "unsaved-promise loser-keeps-the-wwid".split()
+    "unsaved-promise loser-keeps-the-wwid forgery-counts retired-while-connected".split()
 )
 """The active-active-pair mutants that are caught quickly. ``scripts/explore --variants`` checks the others too."""
 

@@ -165,6 +165,11 @@ _PLAIN = {
     "hear": "array {site} receives the witness's reply",
     "unheard": "array {site}: the witness request times out",
     "forget": "the witness is restored from a backup",
+    "rewind": "the witness loses its registers, and array {site} restarts",
+    "notice": "array {site} polls the witness after the loss of the registers",
+    "replay": "array {site} polls the witness, and finds an authentic record of its retirement",
+    "relay": "array {site} reads the staleness notice that its peer has just written",
+    "renotice": "array {site} reads an earlier staleness notice of its peer",
     "stray": "the witness executes an abandoned request",
     "detour": "host {host} times out its WRITE",
     "lose": "the disk at array {site} starts losing writes",
@@ -198,6 +203,8 @@ def describe_event(event: tuple[Any, ...], message: Any, sites: tuple[int, ...])
             return (
                 f"the witness is unreachable for {' and '.join(_SITES[site] for site in (0, 1) if not rest[0][site])}"
             )
+        case "forge":
+            return f"the witness forges {rest[0]} = {rest[1]!r}, and both arrays poll it"
         case "cut":
             return f"array {_SITES[rest[0]]} loses the link; {_still(rest[1])}"
     number = rest[0] if rest else 0

@@ -26,6 +26,7 @@ from target.replication.link.scheduler import LinkScheduler
 from target.replication.link.transport import LinkTransport
 from target.replication.replica.replica import Replica
 from target.replication.witness.registers import WitnessBinding, WitnessRegisters
+from target.replication.witness.signing_key import SigningKey
 from target.scsi.admission import Admission
 from target.scsi.unit.task import PEER_NEXUS
 from target.state.metadata_store import MetadataStore
@@ -127,6 +128,10 @@ def _whole_group_stopped(original: Callable[[SettingsChange], None]) -> Callable
     return switch_group
 
 
+def _signature_not_checked(original: Method) -> Method:
+    return lambda self, key, value, identities: value.rpartition(" ")[0]
+
+
 def _always_verified(original: property) -> property:
     return property(lambda self: True)
 
@@ -153,6 +158,7 @@ ACTIVE_ACTIVE_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "added-range-not-copied": ((Growth, "_copy_next_extents", _added_range_not_copied),),
     "new-pair-is-member-at-once": ((storage_model.pair.request, "_create_epoch", _member_from_the_start),),
     "leaving-pair-stops-its-group": ((SettingsChange, "_switch_group", _whole_group_stopped),),
+    "forged-record-believed": ((SigningKey, "verify", _signature_not_checked),),
     "new-witness-not-verified": ((WitnessBinding, "is_verified", _always_verified),),
 }
 """Patches by mutant name: (owner, attribute, function that turns the original into the faulty version)."""

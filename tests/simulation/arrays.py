@@ -26,6 +26,7 @@ from target.array.array import Array
 from target.array.backends import Backend, BackingStore
 from target.array.health import HealthMonitor
 from target.array.storage import Storage
+from target.array.verify_schedule import VerifySchedule
 from target.configuration.config import ArrayConfig
 from target.configuration.credentials import load_secrets
 from target.configuration.pairs import PairConfig
@@ -39,7 +40,7 @@ from target.replication.control.control import PairControl
 from target.replication.replica import active_extents, dirty_regions
 from target.replication.replica.disk_health import WatchedIo
 from target.replication.resync import copy_task
-from target.replication.witness.registers import WitnessEndpoint
+from target.replication.witness.store import WitnessEndpoint
 from target.runtime import eager
 from target.scsi.unit.block_range_lock import BlockRange
 from target.state.metadata_store import GroupCommit
@@ -105,6 +106,7 @@ def substituted(random: Random) -> Iterator[None]:
         (initiator_shim.portal, "SplicePipe", _no_splice),
         (target.runtime.memory_tuning.MallocTrimmer, "schedule_trim", lambda self: None),
         (HealthMonitor, "start", lambda self: None),  # its thread would measure the real file system
+        (VerifySchedule, "start", lambda self: None),  # it needs the health facts
         (EventHistory, "open", lambda self, state_dir, site: None),  # its files would be real
         (GroupCommit, "enqueue", _without_merging),
         (uuid, "uuid4", lambda: uuid.UUID(int=random.getrandbits(128))),
@@ -196,7 +198,7 @@ class SimulatedArray:
         return self.disk.device.fault_count + self.state.device.fault_count
 
     def new_volume_id(self) -> str:
-        """Return the ID for a new volume. It is empty for active/passive pairs, whose hosts never rescan."""
+        """Return the ID for a new volume. It is empty for active/passive pairs, whose hosts are never reattached."""
         return f"{self._network.random.getrandbits(128):032x}" if self.features.is_active_active else ""
 
     def start(self) -> None:
@@ -252,6 +254,15 @@ class SimulatedArray:
             journal.note(self.name, "has reloaded")
             self._applied = None if array.volumes.offline.volume_names else config
         self._is_reloading = False
+
+    def reattach(self, host: str, lun: int) -> None:
+        """Act as the operator who confirms that ``host`` has dropped the earlier disk at ``lun``."""
+
+        async def admit(array: Array) -> None:
+            if (unit := array.units.get(lun)) is not None:
+                array.server.reattach(unit, host)
+
+        self.run_in_array(admit)
 
     def run_in_array(self, command: Callable[[Array], Coroutine[None, None, None]]) -> None:
         """Start ``command`` in the array's process, unless the array is down, starting or stopping."""
@@ -334,7 +345,7 @@ class SimulatedArray:
             ),
             pairs=pairs,
             witness=WitnessConfig(endpoints=(WitnessEndpoint(self.name, self.etcd.port),))
-            if features.is_active_active
+            if features.has_witness
             else None,
             copy_rate=features.copy_rate,
         )

@@ -8,14 +8,16 @@ paused.
 import asyncio
 import contextlib
 import heapq
+from asyncio.sslproto import SSLProtocol
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator, Iterator
 from contextvars import Context, ContextVar
 from math import inf
+from ssl import SSLContext
 from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
-    from tests.simulation.network import Machine
+    from tests.simulation.network import ConnectedSocket, Machine
 
 T = TypeVar("T")
 
@@ -121,6 +123,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._numbers = 0
         self._connect = connect
         self._listen = listen
+        self.max_callbacks = _HANDLES_MAX
         self.handled = 0
         """Number of callbacks run so far."""
 
@@ -215,13 +218,35 @@ class VirtualLoop(asyncio.BaseEventLoop):
                     continue
             self.handled += 1
             handle._run()
-        if self.handled > _HANDLES_MAX:
-            raise Stuck(f"more than {_HANDLES_MAX} callbacks")
+        if self.handled > self.max_callbacks:
+            raise Stuck(f"more than {self.max_callbacks} callbacks")
 
     async def create_connection(  # type: ignore[override]
-        self, protocol_factory: Callable[[], asyncio.BaseProtocol], host: str, port: int, **_: Any
+        self, protocol_factory: Callable[[], asyncio.BaseProtocol], host: str, port: int, **options: Any
     ) -> Any:
+        if "sock" in options:
+            return await self._start_tls(protocol_factory(), options["sock"], options["ssl"], is_server=False)
         return await self._connect(protocol_factory, host, port)
+
+    async def connect_accepted_socket(  # type: ignore[override]
+        self, protocol_factory: Callable[[], asyncio.BaseProtocol], sock: "ConnectedSocket", *, ssl: SSLContext
+    ) -> Any:
+        return await self._start_tls(protocol_factory(), sock, ssl, is_server=True)
+
+    async def _start_tls(
+        self, protocol: asyncio.BaseProtocol, sock: "ConnectedSocket", context: SSLContext, *, is_server: bool
+    ) -> Any:
+        """Run asyncio's own TLS on ``sock``. Return the transport and ``protocol`` after the handshake."""
+        handshake = self.create_future()
+        layer = SSLProtocol(self, protocol, context, handshake, is_server)
+        transport = layer._app_transport
+        try:
+            sock.attach(layer)
+            await handshake
+        except BaseException:
+            transport.close()
+            raise
+        return transport, protocol
 
     async def create_server(  # type: ignore[override]
         self, factory: Callable[[], asyncio.BaseProtocol], host: str, port: int, start_serving: bool = True, **_: Any

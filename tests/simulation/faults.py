@@ -79,14 +79,17 @@ class Faults:
                 "shim paused": self._shim_paused,
             }
         if not features.is_active_active:
-            return kinds | {"disk fails": self._disk_fails}
-        if not features.uses_leases:  # leases are unsafe if a clock stops
+            kinds["disk fails"] = self._disk_fails
+        elif not features.uses_leases:  # leases are unsafe if a clock stops
             kinds["machine paused"] = self._machine_paused
-        return kinds | {
-            "witness out of reach": self._witness_cut,
-            "witness down": self._witness_down,
-            "witness restored": self._witness_restored,
-        }
+        if features.has_witness:
+            kinds |= {
+                "witness out of reach": self._witness_cut,
+                "witness down": self._witness_down,
+                "witness restored": self._witness_restored,
+                "witness lies": self._witness_lies,
+            }
+        return kinds
 
     async def run(self, seconds: float, mean_pause: float) -> None:
         """Inject faults for ``seconds``, on average ``mean_pause`` seconds apart. Call :meth:`heal` afterwards."""
@@ -362,6 +365,10 @@ class Faults:
             restore()
         else:
             self._sites.etcd.named = restore
+
+    def _witness_lies(self) -> None:
+        self._journal.fault("witness lies")
+        self._random.choice((self._sites.etcd.forge, self._sites.etcd.replay_notice))()
 
     def _witness_cut(self) -> None:
         array = self._random.choice(self._arrays).name

@@ -71,6 +71,8 @@ class Features:
     regroups_in_place: bool = False
     """Whether a pair that joins or leaves the group keeps mirroring, instead of being created again."""
     # The remaining features apply to active/passive pairs only.
+    reports_staleness: bool = False
+    """Whether the arrays have a witness although their pairs are active/passive."""
     force: float = 0.0
     split_brain: float = 0.0
     power_loss_during_fetch: bool = False
@@ -81,6 +83,10 @@ class Features:
     """Probability that the cluster software logs in again as a new nexus. With 0, it keeps one nexus."""
     lossy: bool = False
     """Whether failed flushes are the only fault, so that no other resync hides the lost writes."""
+
+    @property
+    def has_witness(self) -> bool:
+        return self.is_active_active or self.reports_staleness
 
     @property
     def data_pairs(self) -> list[str]:
@@ -95,6 +101,8 @@ def is_active_active(seed: int) -> bool:
 def draw_features(seed: int) -> Features:
     random = Random(f"features of {seed}")  # string seeds do not depend on PYTHONHASHSEED
     features = _draw_active_active(random) if is_active_active(seed) else _draw_active_passive(random)
+    if not features.is_active_active:
+        features = replace(features, reports_staleness=Random(f"witness in {seed}").random() < 0.3)
     keeps_disks = features.schedule not in (Schedule.REPLACED_STATE, Schedule.FULL_LINK) and not features.turned_back
     features = replace(features, has_snapshots=keeps_disks and random.random() < 0.2)
     if features.schedule not in (Schedule.TRANSIENT, Schedule.PERSISTENT) or features.turned_back:

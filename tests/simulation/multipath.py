@@ -1,8 +1,10 @@
 """A host of active/active pairs, which handles paths and retries like Linux with dm-multipath."""
 
 import asyncio
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from functools import partial
 from math import inf
 
 from initiator_shim.initiator.command_executor import execute_with_ua_retry, parse_sense
@@ -90,6 +92,8 @@ class HostPath:
 
     array: str
     client: Client
+    reattach: Callable[[int], None]
+    """Asks the operator to admit the host to the new disk at a LUN."""
     wwids: dict[str, str] = field(default_factory=dict)
     failed_until: float = 0.0
     _session: IscsiSession | None = None
@@ -108,6 +112,11 @@ class HostPath:
                     raise SessionError("INQUIRY failed")
             wwids[pair] = bytes(outcome.data_in[4:]).decode()
         return session, wwids[pair]
+
+    def replace_disk(self, pair: str) -> None:
+        """Drop the pair's disk, whose WWID has changed, and have the host reattached."""
+        self.wwids.pop(pair, None)
+        self.reattach(LUNS[pair])
 
 
 @dataclass
@@ -133,6 +142,7 @@ class MultipathHost(HostMachine):
         self.contested = {pair: list(range(BLOCKS)) for pair in sites.features.pairs}
         """The LBAs for which hosts compete, by pair. After a growth, they include the first and the last added one."""
         self._arrays = arrays
+        self._machines = {each.name: each for each in sites.arrays}
         self._features = sites.features
         self._oracle = oracle
         self._durability = Durability(sites.journal, sites.arrays, sites.order)
@@ -142,7 +152,8 @@ class MultipathHost(HostMachine):
         initiator = f"iqn.2026-11.org.pairvol:{self.name}"
         for array in self._arrays:
             portal = (self.name, SHIM) if self.has_shim and array == self.array else (array, PORTAL)
-            self.paths[array] = HostPath(array, Client(initiator, bytes.fromhex("00023d000001"), *portal))
+            client = Client(initiator, bytes.fromhex("00023d000001"), *portal)
+            self.paths[array] = HostPath(array, client, partial(self._machines[array].reattach, initiator))
         super().start_cluster()
 
     async def _run_cluster(self) -> None:
@@ -292,7 +303,7 @@ class MultipathHost(HostMachine):
         if verdict is Verdict.GOOD and command.kind is Kind.WRITE:
             self._durability.on_write_acknowledged(mirrored, fua=_has_fua(value))
         if verdict is Verdict.RESCAN:
-            path.wwids.pop(command.pair, None)
+            path.replace_disk(command.pair)
         if outcome is None and may_change_path:
             await asyncio.sleep(HOST_PATH_TIMEOUT_SECONDS)  # open-iscsi's replacement_timeout
             # A write that is stuck in the host's own shim or SAN can arrive at any time, at any array.

@@ -7,9 +7,10 @@ There is no ordering between connections.
 import asyncio
 import errno
 import os
+import socket
 from collections import deque
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import nullcontext
 from math import inf
 from random import Random
 from typing import TYPE_CHECKING, Any
@@ -66,7 +67,7 @@ class _Socket:
     def getsockname(self) -> tuple[str, int]:
         return self._name
 
-    def dup(self) -> AbstractContextManager["_Socket"]:
+    def dup(self) -> Any:
         return nullcontext(self)
 
     def setsockopt(self, level: int, option: int, value: object) -> None:
@@ -74,6 +75,44 @@ class _Socket:
 
     def listen(self, backlog: int) -> None:
         """Do nothing, because every connection is accepted."""
+
+
+class ConnectedSocket(_Socket):
+    """A descriptor of a connection. While a duplicate is open, the connection outlives its transport."""
+
+    family = socket.AF_INET
+
+    def __init__(self, endpoint: "Endpoint", name: tuple[str, int]) -> None:
+        super().__init__(name)
+        self._endpoint = endpoint
+
+    def dup(self) -> "ConnectedSocket":
+        duplicate = ConnectedSocket(self._endpoint, self._name)
+        self._endpoint.duplicates.add(duplicate)
+        return duplicate
+
+    def getpeername(self) -> Any:
+        return self._endpoint.get_extra_info("peername")
+
+    def setblocking(self, is_blocking: bool) -> None:
+        """Do nothing, because no call blocks."""
+
+    def shutdown(self, how: int) -> None:
+        self._endpoint.abort()
+
+    def close(self) -> None:
+        self._endpoint.duplicates.discard(self)
+        if self._endpoint.protocol is None:
+            self._endpoint.close()
+
+    def attach(self, protocol: asyncio.BaseProtocol) -> None:
+        """Give this descriptor to a new transport, with ``protocol``."""
+        endpoint = self._endpoint
+        endpoint.duplicates.discard(self)
+        if endpoint.closed:
+            raise ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET))
+        endpoint.accept(lambda: protocol)
+        endpoint.resume_reading()
 
 
 class Listener:
@@ -111,10 +150,11 @@ class Endpoint(asyncio.Transport):
     """One end of a connection. ``gone`` is set once its process has been killed."""
 
     def __init__(self, network: "Network", process: Process, own: tuple[str, int], peer: tuple[str, int]) -> None:
-        super().__init__({"sockname": own, "peername": peer, "socket": _Socket(own)})
+        super().__init__({"sockname": own, "peername": peer, "socket": ConnectedSocket(self, own)})
         self.network = network
         self.process = process
         self.protocol: Any = None
+        self.duplicates: set[ConnectedSocket] = set()
         self.outgoing: _Pipe
         self.peer: Endpoint
         self.number = 0
@@ -156,19 +196,33 @@ class Endpoint(asyncio.Transport):
         return self.protocol
 
     def close(self) -> None:
-        if not self.closed:
+        if self.closed:
+            return
+        if self.duplicates:
+            self.pause_reading()
+            self._notify_protocol(None)
+            self.protocol = None
+        else:
             self.network.send(self, _FIN)
             self._lose(None)
 
     def abort(self) -> None:
+        self._force_close(None)
+
+    def _force_close(self, error: Exception | None) -> None:
+        """Reset the connection. asyncio's TLS layer calls this method by its name."""
         if not self.closed:
             self.network.reset(self.peer, self.outgoing)
-            self._lose(None)
+            self._lose(error)
 
     def _lose(self, error: Exception | None) -> None:
         self.closed = True
         self.network.endpoints.pop(self, None)
-        self.network.loop.call_soon(self.protocol.connection_lost, error, context=self.process.context)
+        self._notify_protocol(error)
+
+    def _notify_protocol(self, error: Exception | None) -> None:
+        if self.protocol is not None:
+            self.network.loop.call_soon(self.protocol.connection_lost, error, context=self.process.context)
 
     # ------------------------------------------------------------------------------------------------------ the network
 

@@ -104,7 +104,7 @@ class _LogToJournal(logging.Handler):
     def __init__(self, sites: Environment) -> None:
         super().__init__()
         self._journal = sites.journal
-        self._arrays = {array.name: array for array in sites.arrays}
+        self._sites = sites
 
     def emit(self, record: logging.LogRecord) -> None:
         process = PROCESS.get()
@@ -119,7 +119,7 @@ class _LogToJournal(logging.Handler):
     def _is_storage_fault(self, name: str, record: logging.LogRecord) -> bool:
         """Return True if ``record`` reports a disk error at an array whose storage has had a fault."""
         is_disk_error = any(isinstance(each, VolumeError) for each in record.args or ())
-        return is_disk_error and self._arrays[name].storage_fault_count > 0
+        return is_disk_error and self._sites.has_storage_fault(name)
 
 
 def _set_clocks(wall_clock: Callable[[], float], monotonic: Callable[[], float]) -> None:

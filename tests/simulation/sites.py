@@ -26,6 +26,10 @@ class Environment:
         self.journal.clock = self.loop.now
         self.wall_offset = 1.7e9
 
+    def has_storage_fault(self, name: str) -> bool:
+        """Return True if the storage of the array ``name`` has had a fault, so that it may log disk errors."""
+        return any(array.storage_fault_count for array in self.arrays if array.name == name)
+
 
 class Sites(Environment):
     """The machines of one run with replication."""

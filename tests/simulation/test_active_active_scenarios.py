@@ -54,6 +54,34 @@ def test_array_does_not_enroll_at_witness_over_link_that_only_seems_up(seed: int
     assert violations(script, seed) == []
 
 
+@pytest.mark.parametrize("absence", ["restart", "outage"])
+def test_witness_that_has_lost_the_result_does_not_elect_the_returning_loser(absence: str) -> None:
+    """The loser reaches the witness first. No witness generation shows the rollback, and the winner has restarted."""
+
+    async def script(cluster: ActiveActiveCluster) -> None:
+        sites = cluster.sites
+        loser, winner = sorted(sites.arrays, key=lambda array: array.controls[DATA].replica.role)
+        sites.network.block(loser.name, WITNESS)
+        cluster.faults.inject(Fault(Part.LINK, Mode.DEAD, loser))
+        await asyncio.sleep(8.0)
+        winner.kill(power=False)
+        winner.start()
+        await asyncio.sleep(2.0)
+        sites.network.block(winner.name, WITNESS)
+        sites.etcd.lose_registers()
+        sites.network.unblock(loser.name, WITNESS)
+        if absence == "restart":
+            loser.kill(power=False)
+            loser.start()
+        await asyncio.sleep(1.5)
+        sites.network.unblock(winner.name, WITNESS)
+        await asyncio.sleep(10.0)
+        assert winner.controls[DATA].replica.is_standalone and loser.controls[DATA].replica.is_fenced
+        cluster.faults.repair_all()
+
+    assert violations(script, 0) == []
+
+
 @pytest.mark.parametrize("seed", sampled(range(4), 1))
 def test_failed_flush_causes_no_stale_read_and_mirroring_resumes(seed: int) -> None:
     async def script(cluster: ActiveActiveCluster) -> None:

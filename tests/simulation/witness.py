@@ -7,15 +7,23 @@ from copy import copy
 from random import Random
 from typing import TypeVar
 
-from target.replication.witness.registers import GuardedResult, NoWitness, StoreUnreachable
+from target.replication.witness.store import GuardedResult, NoWitness, StoreUnreachable
 from tests.simulation.journal import Journal
 from tests.simulation.network import Network
 
 T = TypeVar("T")
 
 WITNESS = "witness"
+_MARK = "/mark/"
 _ANSWER_SECONDS = 1.0
+_FORGED_GENERATION = "999999"
 _Data = dict[str, str]
+
+
+def _parse_generation(value: str) -> int:
+    """Return the witness generation in ``value``, or 0 if it has none or a forged one."""
+    text = value.partition(" ")[0]
+    return int(text) if text.isdecimal() and text != _FORGED_GENERATION else 0
 
 
 class SimulatedEtcd:
@@ -38,11 +46,33 @@ class SimulatedEtcd:
 
     def restore(self) -> None:
         """Replace the data with nothing, or with a backup so old that both arrays can detect the rollback."""
+        marks = {key: _parse_generation(value) for key, value in self.data.items() if _MARK in key}
         old = [
-            data for data in self._backups if all(int(data.get(key, 0)) < int(mark) - 1 for key, mark in self._marks())
+            data
+            for data in self._backups
+            if all(_parse_generation(data.get(key, "")) < mark - 1 for key, mark in marks.items())
         ]
         self.data = self._random.choice([{}, *old])
         self._backups.clear()
+
+    def lose_registers(self) -> None:
+        """Roll back so little that no witness generation shows it."""
+        self.data = {key: value for key, value in self.data.items() if _MARK in key}
+
+    def forge(self) -> None:
+        """Change the text of one record, and keep its signature."""
+        if self.data:
+            key = self._random.choice(tuple(self.data))
+            identities = [each.partition(_MARK)[2] for each in self.data if _MARK in each and each != key]
+            retirements = [f"retired by {each}" for each in identities]
+            texts = [_FORGED_GENERATION, *retirements] if _MARK in key else ["30095", "30096"]
+            self.data[key] = f"{self._random.choice(texts)} {self.data[key].rpartition(' ')[2]}"
+
+    def replay_notice(self) -> None:
+        """Put an earlier staleness notice back."""
+        notices = dict.fromkeys(each for data in self._backups for each in data.items() if "/stale/" in each[0])
+        if notices:
+            self.data.update([self._random.choice(tuple(notices))])
 
     def make_successor(self, *, is_copy: bool) -> "SimulatedEtcd":
         """Return another witness on the same machine. It is empty, or has a copy of the current data."""
@@ -52,9 +82,6 @@ class SimulatedEtcd:
         successor._backups = []
         successor.named = lambda: None
         return successor
-
-    def _marks(self) -> list[tuple[str, str]]:
-        return [(key, value) for key, value in self.data.items() if "/mark/" in key]
 
     def seen_by(self, machine: str) -> "SimulatedStore":
         return SimulatedStore(self, machine)

@@ -11,6 +11,7 @@ from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from target.harness.processes import running
 from target.harness.waiting import wait_until
 from target.model.api import JsonObject
+from tests.matrix.installation import run_tool
 from tests.support.pair_of_arrays import read_cdb, write_cdb
 
 SIZE_BYTES = 4 << 20
@@ -51,6 +52,15 @@ async def running_installation(directory: Path, keep: str = "400s") -> AsyncIter
         yield Installation(sites, oslo, token)
 
 
+@asynccontextmanager
+async def small_file_system(path: Path) -> AsyncIterator[None]:
+    await run_tool("mount", "--mkdir", "-t", "tmpfs", "-o", "size=32M,mode=700", "tmpfs", path)
+    try:
+        yield
+    finally:
+        await run_tool("umount", "--lazy", path)
+
+
 async def find_volume(site: ManagedSite, name: str) -> JsonObject:
     return next(each for each in (await site.manage("volume list"))["volumes"] if each["name"] == name)
 
@@ -89,3 +99,11 @@ async def read_all(site: ManagedSite, *names: str) -> list[bytes]:
             chunks = [(at, min(_CHUNK_BYTES, size_bytes - at)) for at in range(0, size_bytes, _CHUNK_BYTES)]
             contents.append(b"".join([await execute(read_cdb(at // 512, n // 512), b"", n) for at, n in chunks]))
     return contents
+
+
+def flip_bit(state_dir: Path, data: bytes) -> None:
+    """Damage the start of ``data`` where the vault in ``state_dir`` stores it."""
+    (path,) = (each for each in state_dir.glob("vault/*/packs/*.data") if data in each.read_bytes())
+    with path.open("r+b") as file:
+        file.seek(file.read().index(data))
+        file.write(bytes([data[0] ^ 1]))

@@ -51,6 +51,9 @@ class FakePair:
     def is_releasing_reserve(self) -> bool:
         return False
 
+    def share_attachments(self, wwids: dict[str, str]) -> None:
+        pass
+
 
 class RecordingPair(FakePair):
     """A fake pair that only records its requests."""

@@ -28,6 +28,11 @@ async def manage(state_dir: Path, command: str, /, **arguments: Any) -> JsonObje
     return await ApiClient.on_admin_socket(state_dir, TIMEOUT_SECONDS).run(command, arguments)
 
 
+async def reattach(state_dir: Path, host: str) -> None:
+    """Confirm that ``host`` has detached each disk whose WWID has changed. Raises UserError."""
+    await manage(state_dir, "host reattach", name=host, force=True)
+
+
 async def local_cli(state_dir: Path, *arguments: str) -> ProcessResult:
     """Run the ``pairvol`` program against the array that runs on ``state_dir``."""
     return await run_module("target", "-a", str(state_dir), *arguments)

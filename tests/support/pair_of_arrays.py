@@ -19,7 +19,7 @@ from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
 from target.faults.proxy import CutMode
 from target.harness.processes import ROOT
 from target.harness.waiting import wait_until
-from tests.support.management import manage
+from tests.support.management import manage, reattach
 
 BLOCK = 512
 
@@ -59,6 +59,10 @@ class ArrayUnderTest(SiteArray):
         while outcome.status == 2 and outcome.sense[2] & 0xF == 6:  # unit attentions: power on, reset, access state
             outcome = await self.session.execute(lun, cdb, data_out, data_in_length)
         return outcome
+
+    async def reattach(self, host: str = OPERATOR) -> None:
+        """Admit ``host``, by default that of this array's own session, to the disks with new WWIDs."""
+        await reattach(self.state, host)
 
     async def write(self, lun: int, lba: int, data: bytes) -> ScsiOutcome:
         blocks = len(data) // BLOCK

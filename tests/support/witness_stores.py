@@ -1,6 +1,9 @@
 """In-memory fakes of the witness's store, and of an array's records about the witness."""
 
-from target.replication.witness.registers import GuardedResult, NoWitness, StoreUnreachable
+from collections.abc import Collection
+from dataclasses import dataclass
+
+from target.replication.witness.store import GuardedResult, NoWitness, StoreUnreachable
 
 
 class Store(NoWitness):
@@ -55,3 +58,44 @@ class GenerationStore:
 
     async def save_witness_generation(self, generation: int) -> None:
         self.generation = generation
+
+
+FORGED = "forged "
+"""The prefix of a value that ``PlainSigner`` rejects."""
+
+
+@dataclass(frozen=True)
+class PlainSigner:
+    """A ``Signer`` with a chosen identity, which leaves values readable."""
+
+    identity: str
+
+    def sign(self, key: str, text: str) -> str:
+        return text
+
+    def verify(self, key: str, value: str, identities: Collection[str]) -> str | None:
+        return None if value.startswith(FORGED) else value
+
+
+class FakeArray:
+    """A ``LocalArray`` whose peer confirms mirroring while ``is_linked`` is True."""
+
+    def __init__(self) -> None:
+        self.is_linked = True
+        self.retired_peers: tuple[str, ...] = ()
+        self.won: dict[str, str] = {}
+        self.is_retired = False
+        self.rollbacks = 0
+
+    def list_won_registers(self) -> dict[str, str]:
+        return self.won
+
+    async def confirm_mirroring(self) -> bool:
+        return self.is_linked
+
+    async def on_retired(self) -> None:
+        self.is_retired = True
+
+    async def on_rolled_back(self) -> bool:
+        self.rollbacks += 1
+        return False

@@ -11,7 +11,7 @@ from scripts.harness.witness import EtcdProcess, WitnessProcess
 from target.harness.waiting import wait_until
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials
-from target.replication.witness.registers import StoreUnreachable, WitnessEndpoint
+from target.replication.witness.store import StoreUnreachable, WitnessEndpoint
 
 
 @pytest.fixture(name="witness", params=["built-in", pytest.param("etcd", marks=pytest.mark.system)])

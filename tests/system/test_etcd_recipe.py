@@ -21,7 +21,7 @@ from target.harness.processes import ROOT, ChildProcess, run_to_end
 from target.harness.waiting import wait_until
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials
-from target.replication.witness.registers import StoreUnreachable, WitnessEndpoint
+from target.replication.witness.store import StoreUnreachable, WitnessEndpoint
 from tests.support.pages import page
 
 DEADLINE = 60.0

@@ -195,7 +195,7 @@ class Testbed:
             nexus = ITNexus(initiator_name, isid, port)
             for unit in self.array.units.values():
                 if unit.unit_attentions.pending.pop(nexus, None):
-                    self.array.server.lun_identities.record_use(nexus, unit)
+                    self.array.server.attachments.record_use(nexus, unit)
 
     async def resize(self, lun: int, size: str) -> None:
         """Grow an unpaired volume. Hosts get the unit attention CAPACITY DATA HAS CHANGED (6/2A/09)."""

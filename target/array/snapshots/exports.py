@@ -155,13 +155,13 @@ class SnapshotExports:
         """Return True if the host of a snapshot's export is logged in, and has found the LU."""
         if record.export is None or not self.is_served(record):
             return False
-        return bool(self._server.lun_identities.list_users(self._units[record.export.lun]))
+        return bool(self._server.attachments.list_users(self._units[record.export.lun]))
 
     def choose_luns(self, count: int, host: str, avoided: Collection[int]) -> list[int]:
         """Return ``count`` low, ascending LUNs that are free. Raises UserError.
 
-        The ``avoided`` LUNs are a second choice. The last are those at which ``host`` remembers a disk, because a
-        rescan does not make Linux accept another disk there.
+        The ``avoided`` LUNs are a second choice. The last are those at which ``host`` remembers a disk, because an
+        operator must then reattach it.
         """
         used = {*self.list_luns(), *self._volume_units, *chain.from_iterable(self._changing.values())}
         free = [lun for lun in range(1, HIGHEST_EXPORT_LUN + 1) if lun not in used]
@@ -170,7 +170,7 @@ class SnapshotExports:
                 f"the export needs {count} free LUNs up to {HIGHEST_EXPORT_LUN}, but there are {len(free)}",
                 fix="unexport another snapshot, or remove a volume",
             )
-        known = self._server.lun_identities.list_known_luns(host)
+        known = self._server.attachments.list_known_luns(host)
         return sorted(sorted(free, key=lambda lun: (lun in known, lun in avoided))[:count])
 
     async def export(self, record: SnapshotRecord, exports: Mapping[str, SnapshotExport]) -> None:
@@ -204,15 +204,17 @@ class SnapshotExports:
             log.warning("snapshot %s of %s: ending its export, because its host was removed", record.name, record.scope)
         await gather_all(map(self.unexport, revoked.values()))
 
-    async def discard_overlays(self, volume: str) -> None:
-        """Delete the overlays with data in the file system of the side files of ``volume``. Their exports fail."""
+    async def discard_overlays(self, volume: str) -> bool:
+        """Delete the overlays with data in the file system of the side files of ``volume``. Their exports fail.
+
+        Return True if that may have freed space.
+        """
+        has_freed = self._discard_lock.locked()
         async with self._discard_lock:  # so that a second caller also returns only when the space is free
             for record in self.list_luns().values():
-                owner = self._volumes.get(record.volume)
-                needy = self._volumes.get(volume)
-                if owner is None or needy is None or _get_device(owner) != _get_device(needy):
+                if not self.shares_space(volume, record.volume):
                     continue
-                overlays = owner.filter.chain.overlays
+                overlays = self._volumes[record.volume].filter.chain.overlays
                 if (overlay := overlays.get(record.number)) is not None and overlay.used_bytes:
                     log.error(
                         "snapshot %s of volume %s: discarding the writes to its export, because snapshots need the"
@@ -224,6 +226,13 @@ class SnapshotExports:
                         await overlays.delete(record.number)
                     finally:
                         self.update()
+                    has_freed = True
+        return has_freed
+
+    def shares_space(self, volume: str, other: str) -> bool:
+        """Return True if two volumes are served, and have their side files in the same file system."""
+        are_served = volume in self._volumes and other in self._volumes
+        return are_served and _get_device(self._volumes[volume]) == _get_device(self._volumes[other])
 
     def check_luns_free(self, volumes: Collection[VolumeConfig]) -> None:
         """Raise UserError if one of ``volumes`` has the LUN of an export that is being served."""

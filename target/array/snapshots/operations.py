@@ -19,18 +19,12 @@ def find_volumes(array: Array, name: str) -> list[str]:
     found = [each.volume for each in sorted(array.volumes.groups.select(name), key=lambda each: each.lun)]
     if found := found or list(dict.fromkeys(each.volume for each in records if name in (each.scope, each.volume))):
         return found
-    hint = suggest_name(name, _list_names(array))
+    hint = suggest_name(name, array.volumes.groups.names)
     if scope := next((each.scope for each in records if each.name == name), None):
         hint = f"; it is a snapshot, so put the volume or group first: {scope} {name}"
-    elif array.peer is not None and not did_you_mean(name, _list_names(array)):
+    elif array.peer is not None and not did_you_mean(name, array.volumes.groups.names):
         hint += f"; if it is local to {config.peer_site_name}, run the command there"
     raise UnknownName(f"{config.site_name} serves no volume or group {name[:80]}{hint}", name)
-
-
-def _list_names(array: Array) -> set[str]:
-    """Return the names to suggest. At a vault, the name of a backup replaces those of its volumes."""
-    stored = {volume.name: volume.backup for volume in array.config.volumes if volume.backup}
-    return array.volumes.groups.names.difference(stored).union(stored.values())
 
 
 def find_snapshot(array: Array, name: str, snapshot: str, *, may_be_deleted: bool = False) -> list[SnapshotRecord]:
@@ -51,9 +45,7 @@ def find_snapshot(array: Array, name: str, snapshot: str, *, may_be_deleted: boo
         hint = did_you_mean(snapshot, {each.name for each in known} - {snapshot}) or listing
         raise UnknownName(f"{name} has no snapshot {snapshot[:80]} at {site}{hint}", name, snapshot)
     if records[0].kind is SnapshotKind.TRANSFER and not records[0].state.is_deleted:
-        raise UserError(
-            f"{snapshot} belongs to a running backup or restore, and ends with it", fix="see pairvol backup list"
-        )
+        raise UserError(f"{snapshot} belongs to a running backup, and ends with it", fix="see pairvol backup list")
     if len({each.number for each in records}) > 1:
         scopes = ", ".join(sorted({each.scope for each in records}))
         raise UserError(f"several snapshots are called {snapshot}", fix=f"instead of {name}, give one of {scopes}")
@@ -79,9 +71,8 @@ def check_consistent(array: Array, volumes: Sequence[str]) -> None:
     array.volumes.check_no_operation(volumes)
     for volume in volumes:
         unit = array.volumes[volume].unit
-        array.volumes[volume].config.check_not_in_vault()
         if unit.is_restoring:
-            raise UserError(f"volume {volume} is being restored", fix="complete that first (see pairvol snapshot list)")
+            raise UserError(f"volume {volume} is being restored", fix="complete that first (see pairvol health)")
         if unit.offline is not None:
             raise UserError(f"volume {volume} serves no host, and may not have its data yet", fix="see pairvol health")
     if controls := array.volumes.list_controls(volumes):

@@ -1,28 +1,42 @@
-"""The restores of an operator's snapshots: their start, their resumption after a crash, and their end. [IO]
+"""The restores that an operator orders: their start, their resumption after a crash, and their end. [IO]
 
-A restore suspends the pairs, makes the LUs not ready, marks the regions that will change as dirty, and only then saves
-the state RESTORING. From that save on only an operator can abort it, and the LUs are not ready after a restart either.
+A restore suspends the pairs, makes the LUs not ready, marks the regions that will change as dirty, and only then lets
+its source store it. From that save on only an operator can abort it, and the LUs are not ready after a restart either.
 The restored volumes get new WWIDs before they become ready, so that no host continues with what it knew of the data.
+
+A restore replaces an unfinished one of the same volumes, unless both are of snapshots. A volume whose vault or snapshot
+was lost midway can therefore still be restored from the other.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Hashable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
 from storage_model.errors import UserError
-from storage_model.snapshot import SnapshotKind, SnapshotRecord, SnapshotState
+from storage_model.pair.restored_wwid import make_restored_wwid
+from storage_model.snapshot import SnapshotRecord
 from storage_model.volume import VolumeError
+from target.array.snapshots.sources import (
+    ListChanges,
+    RestoreProgress,
+    RestoreSource,
+    RestoreSubject,
+    SnapshotSource,
+    find_unfinished,
+    list_unfinished,
+)
 from target.array.volumes import ServedVolumes
 from target.model.management.progress import Progress
 from target.volumes.volume_identity import generate_volume_id
 
 if TYPE_CHECKING:
     from target.array.snapshots.pairs import RestoredPairs
+    from target.array.snapshots.point_source import PointSource
     from target.replication.control.control import PairControl
 
 log = logging.getLogger("pairvol.snapshot")
@@ -35,24 +49,21 @@ async def _allow_hosts() -> None:
 
 
 @dataclass(slots=True)
-class Restore:
-    """A running restore. ``total_bytes`` is None until the snapshot has been checked."""
+class Restore(RestoreProgress):
+    """A running restore, or the running abort of one."""
 
-    records: Sequence[SnapshotRecord]
-    total_bytes: int | None = None
-    done_bytes: int = 0
-    is_aborted: bool = False
+    subject: RestoreSubject
     task: asyncio.Task[None] = field(init=False)
     abandoned: asyncio.Future[None] = field(default_factory=asyncio.Future)
     """Done if ``task`` was left behind, because its I/O hangs on a replaced store."""
 
     @property
-    def volumes(self) -> list[str]:
-        return [record.volume for record in self.records]
+    def volumes(self) -> Sequence[str]:
+        return self.subject.volumes
 
     @property
     def label(self) -> str:
-        return f"snapshot {self.records[0].name} of {self.records[0].scope}"
+        return self.subject.label
 
     @property
     def progress(self) -> Progress:
@@ -69,11 +80,6 @@ class Restore:
             )
         self.task.result()
 
-    def check_wanted(self) -> None:
-        """Raise UserError after an abort. A cancellation would leave a write in flight, to land at any time."""
-        if self.is_aborted:
-            raise UserError("an operator has aborted it", fix="see pairvol events")
-
 
 class Restores:
     """The restores of one array. Each runs as a task, and starts the resync of its pairs when it has ended."""
@@ -81,35 +87,82 @@ class Restores:
     def __init__(self, volumes: ServedVolumes) -> None:
         self._volumes = volumes
         self._snapshots = volumes.snapshots
-        self.running: dict[int, Restore] = {}
-        """The running restores, by snapshot number."""
+        self.running: dict[Hashable, Restore] = {}
+        """The running restores, by the key of their subject."""
         self._resyncs: dict[frozenset[object], asyncio.Task[None]] = {}  # by pairs; they may wait for the peer
 
     def start(
         self,
-        records: Sequence[SnapshotRecord],
+        source: RestoreSource,
         check_hosts: Callable[[], Awaitable[None]] = _allow_hosts,
         *,
         keeps_wwids: bool = False,
     ) -> Restore:
-        """Start or continue the restore of the snapshot that has ``records``, or return it if it is running.
+        """Start or continue the restore of ``source``, or return it if it is running.
 
         ``check_hosts`` is called once no host can write, and raises UserError to refuse the restore. A restore that
         continues ignores both options. Raises UserError.
         """
-        if records[0].number not in self.running:
-            self.check_snapshot(records)
-            self._start_task(Restore(records), partial(self._restore, check_hosts, keeps_wwids))
-        return self.running[records[0].number]
+        if source.key not in self.running:
+            self.check(source)
+            self._start_task(Restore(source), partial(self._restore, source, check_hosts, keeps_wwids))
+        return self.running[source.key]
+
+    async def hold(self, source: PointSource, *, may_lapse: Collection[str]) -> None:
+        """Durably keep hosts from the volumes of ``source``, which may be offline, until its restore has ended.
+
+        :meth:`release` can undo this for the replicas ``may_lapse``, which need a takeover. Any others are suspended
+        first, because a pair that is being restored cannot swap. Raises UserError or VolumeError.
+        """
+        self.check_can_replace(source.volumes)
+        await self._stop_others(source)
+        if not may_lapse:
+            await self.find_pairs(source.volumes).suspend(asyncio.sleep, asyncio.get_running_loop().time)
+        earlier = {name: find_unfinished(self._volumes, name) for name in source.volumes}
+        try:
+            await source.hold([name for name in may_lapse if earlier[name] is None])
+        finally:
+            self._update_readiness(source.volumes)
+        for other in earlier.values():
+            if isinstance(other, SnapshotSource):
+                await other.end()
+
+    async def release(self, volumes: Sequence[str]) -> None:
+        """Undo :meth:`hold` for those of ``volumes`` that allow it. Raises VolumeError."""
+        stored = self._volumes.point_restores
+        await stored.delete(name for name, each in stored.by_volume.items() if name in volumes and each.can_lapse)
+        self._update_readiness(volumes)
+        for control in self._volumes.list_controls(volumes):
+            control.group.start_auto_resync()  # it was refused meanwhile
+
+    async def _stop_others(self, source: RestoreSource) -> None:
+        """Stop the running restores that ``source`` replaces. Their volumes stay as they are. Raises UserError."""
+        for other in list(self.running.values()):
+            if other.subject.key != source.key and not set(other.volumes).isdisjoint(source.volumes):
+                other.is_aborted = True
+                if not (await asyncio.wait([other.task], timeout=STOP_TIMEOUT_SECONDS))[0]:
+                    problem = f"the restore of {other.label} still waits for a disk"
+                    raise UserError(problem, fix="repeat the command when that responds, or restart the array")
+
+    def open_snapshot(self, records: Sequence[SnapshotRecord]) -> SnapshotSource:
+        """Return the snapshot that has ``records`` as the source of a restore."""
+        return SnapshotSource(self._volumes, records)
+
+    def find(self, volume: str) -> RestoreSubject | None:
+        """Return the running restore of ``volume``, or else its unfinished one."""
+        running = (each.subject for each in self.running.values() if volume in each.volumes)
+        return next(running, None) or find_unfinished(self._volumes, volume)
 
     def resume(self) -> None:
         """Continue the restores, and their resyncs, that a crash or an error has interrupted. The pairs must run."""
-        for record in self._snapshots.list_records():
-            if record.restore is not None and record.volume in self._volumes and record.number not in self.running:
+        for source in list_unfinished(self._volumes):
+            is_served = any(each in self._volumes for each in source.volumes)
+            if isinstance(source, SnapshotSource) and is_served and source.key not in self.running:
                 try:
-                    self._start_task(Restore(self._snapshots.list_records(number=record.number)), self._continue)
+                    self._start_task(Restore(source), partial(self._continue, source))
                 except UserError as error:
-                    log.error("volume %s: not ready, because its restore is unfinished: %s", record.volume, error)
+                    names = ", ".join(source.volumes)
+                    log.error("volume %s: not ready, because its restore is unfinished: %s", names, error)
         by_group: dict[tuple[str, bool], list[str]] = {}
         for volume in self._volumes.values():
             if volume.control and volume.control.replica.record.pending_restore and not volume.unit.is_restoring:
@@ -121,19 +174,18 @@ class Restores:
     def _start_task(self, restore: Restore, work: Callable[[Restore, RestoredPairs], Awaitable[None]]) -> None:
         for volume in restore.volumes:
             self._volumes.require(volume)
-        number = restore.records[0].number
         pairs = self.find_pairs(restore.volumes)
-        self.running[number] = restore
+        self.running[restore.subject.key] = restore
         restore.task = asyncio.create_task(self._run(restore, pairs, work))
         restore.task.add_done_callback(partial(self._on_ended, restore))
 
-    async def abort(self, number: int) -> None:
-        """Stop the restore of a snapshot. If it has changed its volumes, give them up. Raises UserError or VolumeError.
+    async def abort(self, key: Hashable) -> None:
+        """Stop the restore with ``key``. If it has changed its volumes, give them up. Raises UserError or VolumeError.
 
         A replica counts as rolled back, and is resynced from the peer if that is connected. An unpaired volume is
-        served half restored, under its new WWID.
+        served half restored, under a new WWID.
         """
-        if (restore := self.running.get(number)) is not None:
+        if (restore := self.running.get(key)) is not None:
             restore.is_aborted = True
             if not (await asyncio.wait([restore.task], timeout=STOP_TIMEOUT_SECONDS))[0]:
                 raise UserError(
@@ -144,9 +196,9 @@ class Restores:
                 raise UserError(
                     f"{restore.label}: the restore has just finished", fix="to undo it, restore another snapshot"
                 )
-        if records := [each for each in self._snapshots.list_records(number=number) if each.restore is not None]:
-            restore = Restore(records, is_aborted=True)
-            if number in self.running:
+        if subject := next((each for each in list_unfinished(self._volumes) if each.key == key), None):
+            restore = Restore(subject, is_aborted=True)
+            if key in self.running:
                 raise UserError(f"{restore.label}: its restore has been started again", fix="repeat the command")
             self._start_task(restore, self._give_up)
             await restore.wait()
@@ -168,11 +220,11 @@ class Restores:
                     )
             restore.abandoned.set_result(None)
             restore.task.cancel()  # a blocking write delays this until the old disk responds
-            self.running.pop(restore.records[0].number, None)
+            self.running.pop(restore.subject.key, None)
             if await self._is_unchanged(restore):
-                self._make_ready(restore)
-        if (record := self._snapshots.find_unfinished_restore(volume)) is not None:
-            await self.abort(record.number)
+                self._update_readiness(restore.volumes)
+        if (subject := find_unfinished(self._volumes, volume)) is not None:
+            await self.abort(subject.key)
 
     async def stop(self) -> None:
         """Cancel all restores. They continue after the next start."""
@@ -189,40 +241,33 @@ class Restores:
         restored = self._volumes.list_controls(volumes)
         if len({id(each.group) for each in restored}) > 1:
             raise UserError(
-                "the volumes of the snapshot are now in different groups",
+                "the volumes of the restore are now in different groups",
                 fix="put them into one with pairvol volume set, or export the snapshot and copy its data",
             )
         controls = self._volumes.list_controls(self._volumes.keys())
         group = [each for each in controls if restored and each.group is restored[0].group]
         return RestoredPairs(restored, group)
 
-    def check_snapshot(self, records: Sequence[SnapshotRecord]) -> None:
-        """Raise UserError if the state of a snapshot or of its volumes rules out a restore."""
-        names = f"{records[0].scope} {records[0].name}"
-        volumes = [record.volume for record in records]
-        if records[0].kind is SnapshotKind.RECOVERY_POINT:
-            raise UserError(f"{records[0].name} is a recovery point", fix=f"run pairvol backup promote {names}")
-        if records[0].kind.is_temporary:
-            raise UserError(
-                f"{records[0].name} is a resync image, which only pairvol pair takeover --force restores",
-                fix="choose another snapshot from pairvol snapshot list",
-            )
-        for record in records:
-            if record.state is SnapshotState.INVALID:
-                release = f"to release the half-restored volumes, run pairvol snapshot delete {names} --force"
-                raise UserError(
-                    f"snapshot {record.name} of volume {record.volume} is invalid: {record.problem}",
-                    fix=release if record.is_restore_failed else f"to remove it, run pairvol snapshot delete {names}",
-                )
-            others = [each.records[0] for each in self.running.values() if record.volume in each.volumes]
-            other = others[0] if others else self._snapshots.find_unfinished_restore(record.volume)
-            if other is not None and other.number != record.number:
-                raise UserError(
-                    f"volume {record.volume} is being restored to snapshot {other.name}",
-                    fix=f"first complete that with pairvol snapshot restore {other.scope} {other.name}",
-                )
-        self._volumes.check_no_operation(volumes)
+    def check_can_replace(self, volumes: Collection[str]) -> None:
+        """Raise UserError if the restore of a recovery point to ``volumes`` cannot replace that of a snapshot."""
         for name in volumes:
+            if isinstance(other := self.find(name), SnapshotSource) and not set(other.volumes) <= set(volumes):
+                raise UserError(
+                    f"volume {name} is being restored to {other.label}, together with other volumes",
+                    fix=f"restore all of them, or first complete that with pairvol {other.command}",
+                )
+
+    def check(self, source: RestoreSource) -> None:
+        """Raise UserError if the state of ``source`` or of its volumes rules out a restore."""
+        source.check()
+        for name in source.volumes:
+            if isinstance(other := self.find(name), SnapshotSource) and other.key != source.key:
+                raise UserError(
+                    f"volume {name} is being restored to {other.label}",
+                    fix=f"first complete that with pairvol {other.command}",
+                )
+        self._volumes.check_no_operation(source.volumes)
+        for name in source.volumes:
             if self._volumes[name].config.write_protected:
                 raise UserError(f"volume {name} is write-protected", fix="export the snapshot instead")
 
@@ -230,7 +275,6 @@ class Restores:
         self, restore: Restore, pairs: RestoredPairs, work: Callable[[Restore, RestoredPairs], Awaitable[None]]
     ) -> None:
         """Run ``work``. If this is cancelled, the LUs stay not ready, because the state may be being saved."""
-        first = restore.records[0]
         units = [self._volumes[volume].unit for volume in restore.volumes]
         try:
             await work(restore, pairs)
@@ -239,34 +283,35 @@ class Restores:
                 return
             cause = UserError.of(error)
             if any(unit.is_restoring for unit in units) and not await self._is_unchanged(restore):
-                failure = UserError(
-                    f"{restore.label}: the restore failed: {cause.problem}; the volumes stay not ready",
-                    fix=cause.fix or f"fix the cause, and run pairvol snapshot restore {first.scope} {first.name}",
-                )
-                log.error("%s", failure)
-                raise failure from None
-            self._make_ready(restore)
+                raise restore.subject.report_failure(cause) from None
+            self._update_readiness(restore.volumes)
             self._start_resync(pairs, pairs.to_resync)
             fix = cause.fix or "see pairvol snapshot list and pairvol health"
             raise UserError(f"{restore.label} was not restored: {cause.problem}", fix=fix) from None
 
     async def _restore(
-        self, check_hosts: Callable[[], Awaitable[None]], keeps_wwids: bool, restore: Restore, pairs: RestoredPairs
+        self,
+        source: RestoreSource,
+        check_hosts: Callable[[], Awaitable[None]],
+        keeps_wwids: bool,
+        restore: Restore,
+        pairs: RestoredPairs,
     ) -> None:
-        if restore.records[0].state is not SnapshotState.RESTORING:
-            await self._begin(restore, pairs, check_hosts, keeps_wwids)
-        await self._write_back(restore)
+        await self._stop_others(source)
+        if not source.has_begun:
+            await self._begin(source, restore, pairs, check_hosts, keeps_wwids)
+        await self._write_back(source, restore)
         await self._end(restore, restore.volumes)
         self._start_resync(pairs, pairs.controls)
 
-    async def _continue(self, restore: Restore, pairs: RestoredPairs) -> None:
+    async def _continue(self, source: SnapshotSource, restore: Restore, pairs: RestoredPairs) -> None:
         """Continue a restore if its volumes are half restored. Otherwise they may have later writes of hosts."""
         changed = restore.volumes
-        if await self._snapshots.is_half_restored(restore.records[0].number):
-            self.check_snapshot(restore.records)
+        if await source.is_half_restored():
+            self.check(source)
             log.info("%s: resuming its restore", restore.label)
-            await self._write_back(restore)
-        elif any(each.restore and each.restore.is_marked for each in restore.records):
+            await self._write_back(source, restore)
+        elif any(each.restore and each.restore.is_marked for each in source.records):
             log.warning("%s: its restore had finished, so the volumes keep their present data", restore.label)
         else:
             log.warning("%s: its restore had not begun; the volumes keep their data and their WWIDs", restore.label)
@@ -278,20 +323,22 @@ class Restores:
         paired = {each.replica.identity.volume_name for each in pairs.paired}
         await pairs.mark_damaged()
         try:
-            await self._end(restore, [each for each in restore.volumes if each not in paired])
+            await self._end(restore, [each for each in restore.volumes if each not in paired], is_complete=False)
             log.warning("%s: restore aborted; the local data is a mix of two points in time", restore.label)
             await pairs.copy_from_peer(asyncio.sleep)
         finally:
             pairs.send_status()
             self._start_resync(pairs, [each for each in pairs.controls if each not in pairs.paired])
 
-    async def _end(self, restore: Restore, changed: Sequence[str]) -> None:
-        """Give the ``changed`` volumes their new WWIDs, end the state RESTORING, and make the LUs ready."""
-        for record in self._snapshots.list_records(number=restore.records[0].number):
-            if record.restore is not None and record.restore.wwid and record.volume in changed:
-                await self._volumes.require(record.volume).set_wwid(record.restore.wwid)
-        await self._snapshots.end_restore(restore.records[0].number)
-        self._make_ready(restore)
+    async def _end(self, restore: Restore, changed: Sequence[str], *, is_complete: bool = True) -> None:
+        """Give the ``changed`` volumes their new WWIDs, end the stored restore, and make the LUs ready."""
+        # Neither a host nor a vault may take half-restored data for the old data, or for a deliberate restore.
+        wwids = restore.subject.list_wwids() if is_complete else {name: generate_volume_id() for name in changed}
+        for name, wwid in wwids.items():
+            if name in changed:
+                await self._volumes.require(name).set_wwid(wwid)
+        await restore.subject.end()
+        self._update_readiness(restore.volumes)
 
     async def _is_unchanged(self, restore: Restore) -> bool:
         """Return True if a failed restore has changed no volume, and a restart would not continue it."""
@@ -299,17 +346,20 @@ class Restores:
             await self._snapshots.undo_failed_saves()
         except VolumeError:
             return False
-        return not any(map(self._snapshots.find_unfinished_restore, restore.volumes))
+        return not any(find_unfinished(self._volumes, each) for each in restore.volumes)
 
     async def _begin(
-        self, restore: Restore, pairs: RestoredPairs, check_hosts: Callable[[], Awaitable[None]], keeps_wwids: bool
+        self,
+        source: RestoreSource,
+        restore: Restore,
+        pairs: RestoredPairs,
+        check_hosts: Callable[[], Awaitable[None]],
+        keeps_wwids: bool,
     ) -> None:
-        async def mark_changes() -> None:
+        async def mark_changes(list_changes: ListChanges) -> None:
             restore.check_wanted()
-            await pairs.mark_changes(lambda name: snapshots.get_snapshots(name).list_changes(number))
+            await pairs.mark_changes(list_changes)
 
-        snapshots = self._snapshots
-        number = restore.records[0].number
         await pairs.suspend(asyncio.sleep, asyncio.get_running_loop().time)
         async with pairs.locked():
             volumes = [self._volumes.require(name) for name in restore.volumes]
@@ -323,31 +373,23 @@ class Restores:
             await volume.unit.volume.flush()  # an emulated write cache must not undo older writes later
         await check_hosts()
         self._volumes.check_no_operation(restore.volumes)
-        wwids = {} if keeps_wwids else {name: generate_volume_id() for name in restore.volumes}
-        await snapshots.begin_restore(number, mark_changes, wwids)
+        wwids = {} if keeps_wwids else {name: make_restored_wwid(generate_volume_id()) for name in restore.volumes}
+        await source.begin(mark_changes, wwids)
         log.warning("%s: valid -> restoring; the volumes are not ready until the restore has ended", restore.label)
 
-    async def _write_back(self, restore: Restore) -> None:
-        def on_progress(length_bytes: int) -> None:
-            restore.done_bytes += length_bytes
-            restore.check_wanted()
-
-        snapshots = self._snapshots
-        number = restore.records[0].number
-        changes = [await snapshots.get_snapshots(volume).list_changes(number) for volume in restore.volumes]
-        restore.total_bytes = sum(length for ranges in changes for _, length in ranges)
-        await snapshots.write_back(number, on_progress)
+    async def _write_back(self, source: RestoreSource, restore: Restore) -> None:
+        await source.write_back(restore)
         log.info("%s: the volumes are restored", restore.label)
 
     def _on_ended(self, restore: Restore, task: asyncio.Task[None]) -> None:
         if not restore.abandoned.done():
-            del self.running[restore.records[0].number]
+            del self.running[restore.subject.key]
         if not task.cancelled() and (error := task.exception()) is not None and not isinstance(error, UserError):
             log.error("%s: internal error in the restore: %r", restore.label, error)
 
-    def _make_ready(self, restore: Restore) -> None:
-        for volume in filter(None, map(self._volumes.get, restore.volumes)):
-            volume.unit.is_restoring = False
+    def _update_readiness(self, names: Sequence[str]) -> None:
+        for volume in filter(None, map(self._volumes.get, names)):
+            volume.unit.is_restoring = find_unfinished(self._volumes, volume.name) is not None
 
     def _start_resync(self, pairs: RestoredPairs, controls: Sequence[PairControl]) -> None:
         if key := frozenset(controls):

@@ -1,47 +1,59 @@
-"""The commands ``pairvol backup add``, ``run``, ``list``, ``restore``, ``promote``, ``remove`` and ``vault``. [IO]"""
+"""The commands ``pairvol backup``. [IO]"""
 
 import argparse
 import os
 import sys
 from collections.abc import Iterator
 from dataclasses import replace
+from datetime import UTC, datetime
 
 from storage_model.options.sizes import format_bytes
 from target.cli.array_view import format_table
 from target.cli.client import array_command
-from target.cli.commands.snapshot import NAME_HELP, add_notes, format_restored_volumes
+from target.cli.commands.snapshot import AT_HELP, KEEP_HELP, NAME_HELP, add_notes, format_restored_volumes
 from target.cli.connection import SiteRule
-from target.model.backup.periods import format_age, format_interval
+from target.model.backup.periods import format_age, format_timing
 from target.model.backup.protocol import RecoveryPoint
 from target.model.management.backup import (
     BACKUP_ADD,
+    BACKUP_DELETE,
+    BACKUP_EXPECT,
+    BACKUP_HOLD,
     BACKUP_LIST,
     BACKUP_PROMOTE,
+    BACKUP_RELEASE,
     BACKUP_REMOVE,
     BACKUP_RESTORE,
     BACKUP_RUN,
     BACKUP_VAULT,
+    BACKUP_VERIFY,
     DEFAULT_INTERVAL,
+    FIRST_SOURCE,
     LATEST,
     BackupList,
     BackupRestoreResult,
+    DeleteResult,
     ScheduleResult,
     VaultResult,
+    VerifyResult,
 )
-from target.pair_control.exit_codes import OK, USER_ERROR
+from target.pair_control.exit_codes import NOT_REACHED, OK, USER_ERROR
+from target.volumes.block_device import find_stable_path
 
+_MAX_UNIX_TIME = 2.0**37
 _ADD_EPILOG = """\
 The first transfer starts at once, and sends all data. Later ones send only the changes. Repeat the command to change a
 setting.
 
 example:
-  oslo$   pairvol init oslo --address 198.51.100.7 --vault --keep 48h,30d,12w
+  oslo$   pairvol init oslo --address 198.51.100.7 --vault
   berlin$ pairvol backup add shop TOKEN --every 5min"""
 
 _RESTORE_EPILOG = """\
-With --as, or if none of the volumes exists, this adds local volumes. Otherwise it restores in place, like pairvol
-snapshot restore: ALL WRITES SINCE THE RECOVERY POINT ARE LOST at both sites, and the volumes get new WWIDs. Nothing
-changes until the data has arrived, and its checksum is verified.
+With --as, or if a volume no longer exists, this adds a local one. Otherwise it restores in place, like pairvol
+snapshot restore: ALL WRITES SINCE THE RECOVERY POINT ARE LOST at both sites, and the volumes get new WWIDs. A volume
+whose disk is lost gets a new store, and a site whose peer is lost takes over. Nothing changes until the vault has
+verified the point. An interrupted restore continues by itself.
 
 examples:
   pairvol backup restore shop 2026-12-26T03:00 --as shop-before
@@ -49,8 +61,8 @@ examples:
   pairvol backup restore shop latest --vault TOKEN"""
 
 _PROMOTE_EPILOG = """\
-Run this at the vault. It copies the recovery point to new local volumes, which have new WWIDs and no reservations. The
-recovery points stay.
+Run this at the vault. It adds local volumes, which have new WWIDs and no reservations, and serve the recovery point at
+once. Their writes never change the point. If there is room, its data is copied in the background, except with --as.
 
 example:
   pairvol backup promote shop"""
@@ -64,9 +76,13 @@ def _add_name(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", metavar="NAME", help=NAME_HELP)
 
 
+def _read_vault(text: str) -> str:
+    return os.path.abspath(text) if "/" in text or os.path.isdir(text) else _read_token(text)
+
+
 def _add_vault_option(parser: argparse.ArgumentParser) -> None:
-    text = "use the vault of this token (-: standard input), as after the loss of both sites"
-    parser.add_argument("--vault", dest="token", type=_read_token, metavar="TOKEN", help=text)
+    text = "another vault: its token (-: standard input), or a copy of its state directory on this machine"
+    parser.add_argument("--vault", dest="token", type=_read_vault, metavar="TOKEN|DIR", help=text)
 
 
 def _add_add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -74,6 +90,7 @@ def _add_add_arguments(parser: argparse.ArgumentParser) -> None:
     text = "the vault's token, or - to read it from standard input"
     parser.add_argument("token", nargs="?", type=_read_token, metavar="TOKEN", help=text)
     parser.add_argument("--every", metavar="INTERVAL", help=f"such as 5min, 1h or 1d (default: {DEFAULT_INTERVAL})")
+    parser.add_argument("--at", metavar="TIME", help=AT_HELP)
     parser.add_argument("--rate", metavar="SIZE", help="bytes per second, such as 20M (default: unlimited)")
 
 
@@ -87,38 +104,89 @@ def _add_promote_arguments(parser: argparse.ArgumentParser, *, needs_point: bool
     text = f"a recovery point from pairvol backup list, the unique start of one, or {LATEST}"
     parser.add_argument("point", nargs=None if needs_point else "?", default=LATEST, metavar="POINT", help=text)
     parser.add_argument("--as", dest="new_name", metavar="NEW", help="add the volume NEW or, for a group, NEW-VOLUME")
-    text = "the directory for the files of new volumes (default: the state directory)"
+    text = "the directory for the files of new volumes (default: the site's default store)"
     parser.add_argument("--directory", type=os.path.abspath, metavar="DIR", help=text)
 
 
 def _add_restore_arguments(parser: argparse.ArgumentParser) -> None:
     _add_promote_arguments(parser, needs_point=True)
+    text = "a new file or block device for the one volume that is restored in place, or whose disk is lost"
+    parser.add_argument("--file", type=find_stable_path, metavar="PATH", help=text)
+    text = "keep the WWIDs; only if no host has the disks attached"
+    parser.add_argument("--keep-wwid", action="store_true", help=text)
+    parser.add_argument("--abort", action="store_true", help="stop the restore, and return to the other site's data")
     _add_vault_option(parser)
 
 
+def _add_verify_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("name", nargs="?", metavar="NAME", help=f"{NAME_HELP} (default: all)")
+    _add_vault_option(parser)
+
+
+def _add_delete_arguments(parser: argparse.ArgumentParser) -> None:
+    _add_name(parser)
+    parser.add_argument("point", nargs="?", metavar="POINT", help="a recovery point from pairvol backup list")
+    parser.add_argument("--all", action="store_true", help="delete all points, and the data of an unfinished transfer")
+
+
 def _add_vault_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--keep", metavar="RETENTION", help="the periods that keep a point, such as 48h,30d,12w")
-    parser.add_argument("--rotate", action="store_true", help="revoke the token, and print a new one")
+    parser.add_argument("--keep", metavar="RETENTION", help=KEEP_HELP)
+    parser.add_argument("--hold", metavar="INTERVAL", help="how long a point from pairvol backup run is held")
+    text = "the installation that the next options concern; a new name adds one (default: the first)"
+    parser.add_argument("--source", default=FIRST_SOURCE, metavar="NAME", help=text)
+    parser.add_argument("--quota", metavar="SIZE", help="the space that its backups may use, or unlimited")
+    parser.add_argument("--rotate", action="store_true", help="revoke its token, and print a new one")
+    parser.add_argument("--revoke", action="store_true", help="revoke its token, and keep its recovery points")
+
+
+def _add_hold_arguments(parser: argparse.ArgumentParser) -> None:
+    _add_name(parser)
+    parser.add_argument("point", metavar="POINT", help=f"a recovery point from pairvol backup list, or {LATEST}")
+
+
+def _add_expect_arguments(parser: argparse.ArgumentParser) -> None:
+    _add_name(parser)
+    parser.add_argument("--every", required=True, metavar="INTERVAL", help="such as 5min, 1h or 1d")
 
 
 def _format_schedule(result: ScheduleResult) -> str:
     if (status := result.schedule) is None:
         return add_notes(result, f"the backups of {result.name} have ended; the vault keeps the recovery points")
-    text = f"{result.name} is backed up to {status.vault} every {format_interval(status.every_seconds)}"
+    text = f"{result.name} is backed up to {status.vault} {format_timing(status.every_seconds, status.at_seconds)}"
     return add_notes(result, f"{text}; pairvol backup list {result.name} shows the progress")
 
 
 def _format_point(point: RecoveryPoint) -> str:
-    return f"recovery point {point.point} of {point.name} created: {format_bytes(point.sent_bytes)} sent"
+    created = f"recovery point {point.point} of {point.name} created: {format_bytes(point.sent_bytes)} sent"
+    lacks = f"; it LACKS {', '.join(point.provenance.lacks)}" if point.provenance.lacks else ""
+    return f"{created}{lacks}; kept {_format_kept(point)}"
+
+
+def _format_kept(point: RecoveryPoint) -> str:
+    if not point.kept:
+        return "no longer (expired)"
+    if point.kept_until is None:
+        return f"without limit ({point.kept})"
+    until = datetime.fromtimestamp(min(point.kept_until, _MAX_UNIX_TIME), UTC)
+    return f"until {until:%Y-%m-%d %H:%M} ({point.kept})"
+
+
+def _format_hold(point: RecoveryPoint) -> str:
+    return f"recovery point {point.point} of {point.name} is kept {_format_kept(point)}"
+
+
+def _format_expected(result: ScheduleResult) -> str:
+    return f"{result.name}: {result.schedule.describe() if result.schedule else 'no backup is expected'}"
 
 
 def _format_list(result: BackupList) -> Iterator[str]:
-    rows = [("NAME", "RECOVERY POINT (UTC)", "AGE", "SENT", "FROM", "VAULT", "VOLUMES", "STATE")]
+    rows = [("NAME", "RECOVERY POINT (UTC)", "AGE", "SENT", "FROM", "VAULT", "VOLUMES", "KEPT", "STATE")]
     for each in result.points:
         figures = format_age(each.age_seconds), format_bytes(each.sent_bytes)
         volumes = ",".join(volume.name for volume in each.volumes)
         state = f"damaged: {each.problem}" if each.problem else "valid"
-        rows.append((each.name, each.point, *figures, each.site, each.vault, volumes, state))
+        state += f"; lacks {','.join(each.provenance.lacks)}" if each.provenance.lacks else ""
+        rows.append((each.name, each.point, *figures, each.site, each.vault, volumes, _format_kept(each), state))
     if result.points:
         yield from format_table(rows)
     elif not result.errors:
@@ -129,30 +197,63 @@ def _format_list(result: BackupList) -> Iterator[str]:
 
 
 def _format_restored(result: BackupRestoreResult) -> str:
+    missing = f"\nMISSING, because the point is damaged: {result.point.problem}" if result.point.damaged else ""
+    return _format_volumes(result) + missing
+
+
+def _format_volumes(result: BackupRestoreResult) -> str:
     point = f"recovery point {result.point.point}"
+    parts = []
     if result.restored is not None:
         written = format_bytes(result.restored.restored_bytes)
-        return format_restored_volumes(result.restored, f"{result.point.name} restored to {point}: {written} written")
+        title = f"{result.restored.name} restored to {point}: {written} written"
+        if result.restored.is_aborted:
+            title = f"the restore of {result.restored.name} to {point} is aborted"
+        parts.append(format_restored_volumes(result.restored, title))
+    if result.added:
+        parts.append(_format_added(result, point))
+    return "\n".join(parts)
+
+
+def _format_added(result: BackupRestoreResult, point: str) -> str:
     options = " ".join(f"--volume {each.name}" for each in result.added)
     lines = [
         f"{point} of {result.point.name} restored as local volumes:",
         *(f"  volume {each.name}: LUN {each.lun}, WWID {each.wwid}" for each in result.added),
+        *(f"note: {each}" for each in result.notes),
         f"Give them to a host with: pairvol host add HOST {options}",
         "If this is the only site, add a second with: pairvol site token, and then pairvol witness set TOKEN",
-        "With two sites, replicate each with: pairvol volume set VOLUME --active-active",
+        "With two sites, replicate them with:",
+        *(f"  {each}" for each in result.replicate_commands),
     ]
     if result.needs_backup:
         lines.append("Health warns while they have no backup. Add one with: pairvol backup add NAME TOKEN")
     return "\n".join(lines)
 
 
+def _format_verified(result: VerifyResult) -> str:
+    damaged = [each for each in result.points if each.problem]
+    lines = [f"recovery point {each.point} of {each.name} is damaged: {each.problem}" for each in damaged]
+    lines.append(f"{len(result.points) - len(damaged)} of {len(result.points)} recovery points are intact")
+    names = dict.fromkeys(each.name for each in damaged if each.damaged)
+    lines += [f"To repair the data that the source still has, run there: pairvol backup run {each}" for each in names]
+    return "\n".join(lines)
+
+
+def _format_deleted(result: DeleteResult) -> str:
+    return f"recovery points of {result.name}: {len(result.deleted)} deleted, {result.remaining} left"
+
+
 def _format_vault(result: VaultResult) -> str:
-    return "\n".join(
-        (
-            f"The vault at {result.address} keeps {result.keep}. At a source, run this for each group:",
-            f"  pairvol backup add NAME {result.token}",
-        )
-    )
+    lines = [f"The vault at {result.address} keeps {result.keep}, and holds manual points for {result.hold}."]
+    for each in result.sources:
+        quota = f" of {format_bytes(each.quota_bytes)}" if each.quota_bytes else ""
+        lines.append(f"  source {each.name}: {format_bytes(each.used_bytes)}{quota}{'; revoked' * each.is_revoked}")
+    if result.token:
+        lines += [f"At source {result.source}, run this for each group:", f"  pairvol backup add NAME {result.token}"]
+    else:
+        lines.append(f"For a new token, run: pairvol backup vault --source {result.source} --rotate")
+    return "\n".join(lines)
 
 
 COMMANDS = [
@@ -188,6 +289,24 @@ COMMANDS = [
         _add_promote_arguments,
         epilog=_PROMOTE_EPILOG,
     ),
+    array_command(
+        BACKUP_VERIFY,
+        "have the vault read all data, and name the damaged points and blocks",
+        _format_verified,
+        _add_verify_arguments,
+        exit_status=lambda result: NOT_REACHED if any(each.problem for each in result.points) else OK,
+        sites=SiteRule.ANY,
+    ),
+    array_command(BACKUP_DELETE, "delete recovery points at the vault", _format_deleted, _add_delete_arguments),
     array_command(BACKUP_REMOVE, "end the backups, and keep the recovery points", _format_schedule, _add_name),
-    array_command(BACKUP_VAULT, "show or change this vault's token and retention", _format_vault, _add_vault_arguments),
+    array_command(
+        BACKUP_HOLD, "keep a recovery point at the vault until it is released", _format_hold, _add_hold_arguments
+    ),
+    array_command(BACKUP_RELEASE, "end the holds on a recovery point at the vault", _format_hold, _add_hold_arguments),
+    array_command(
+        BACKUP_EXPECT, "set the interval after which the vault warns", _format_expected, _add_expect_arguments
+    ),
+    array_command(
+        BACKUP_VAULT, "show or change this vault's retention, sources and tokens", _format_vault, _add_vault_arguments
+    ),
 ]

@@ -17,12 +17,14 @@ from target.model.management.catalog import Account
 from target.model.management.hosts import (
     HOST_ADD,
     HOST_LIST,
+    HOST_REATTACH,
     HOST_REMOVE,
     HOST_SET,
     HostAddRequest,
     HostAddResult,
     HostListResult,
     HostPaths,
+    HostReattachResult,
     HostRemoveResult,
     ListedHost,
     Portal,
@@ -38,6 +40,7 @@ devices {
     path_checker tur
     failback immediate
     no_path_retry queue
+    recheck_wwid yes
   }
   device {
     vendor "PAIRVOL"
@@ -53,6 +56,11 @@ is not given. --group adds the volumes that the group has now.
 A host that gets an active/passive quorum disk needs --near. The output then also has the command that starts its shim.
 
 To move a host from another target, give its existing account with --chap-user and --chap-secret-file.
+"""
+_REATTACH_EPILOG = """\
+A volume gets a new WWID when its data goes back in time, as in a restore. The hosts that had the old disk are then
+rejected, because their caches would corrupt the new one. First unmount the old disk on the host, and remove its map and
+its paths, or reboot the host. Then run this command, and the commands that it prints.
 """
 _VOLUME_ADVICE = {SURPLUS_WORD: "--volume before the names of volumes"}
 _START_SHIM = "pairvol shim --systemd {}"
@@ -72,7 +80,7 @@ class _ExtendNames(argparse.Action):
 
 def _add_common_arguments(parser: argparse.ArgumentParser, volume_help: str) -> None:
     text = "the host's initiator name, from /etc/iscsi/initiatorname.iscsi"
-    text += "; host set and host remove also accept its part after the colon"
+    text += "; commands other than host add also accept its part after the colon"
     parser.add_argument("name", type=lambda line: line.removeprefix("InitiatorName="), metavar="IQN", help=text)
     parser.add_argument(
         "--volume", dest="volumes", action=_ExtendNames, nargs="+", default=[], metavar="VOLUME", help=volume_help
@@ -275,6 +283,23 @@ def _format_removed(result: HostRemoveResult) -> str:
     return text
 
 
+def _add_reattach_arguments(parser: argparse.ArgumentParser) -> None:
+    _add_common_arguments(parser, "only these volumes (default: each one whose WWID has changed)")
+
+
+def _format_reattached(result: HostReattachResult) -> str:
+    lines = [f"host {result.name} is not attached to an old disk, so nothing was changed"]
+    if result.disks:
+        lines = [f"host {result.name} can use {', '.join(disk.label for disk in result.disks)} again"]
+    if result.absent_site:
+        lines.append(f"note: {result.absent_site} was not reached; repeat the command there if health advises it")
+    if result.disks:
+        lines += ["", "# On the host, add the new devices, as root. Keep this order, or the host has no failover:"]
+        lines += [f"multipath -a {wwid}" for wwid in dict.fromkeys(disk.wwid for disk in result.disks)]
+        lines.append(_RESCAN)
+    return "\n".join(lines)
+
+
 def _format_list(result: HostListResult) -> str:
     sites = result.sites
     rows = sorted((_format_row(site.site, host) for site in sites for host in site.hosts), key=lambda row: row[0])
@@ -312,6 +337,14 @@ COMMANDS = [
         "change the settings of a host, or give it more volumes",
         lambda args: Call(HOST_SET, partial(_format_changed, args), _build_add_request),
         _add_add_arguments,
+        replaced_options=_VOLUME_ADVICE,
+    ),
+    array_command(
+        HOST_REATTACH,
+        "admit a host to volumes with new WWIDs, after it has detached the old disks",
+        _format_reattached,
+        _add_reattach_arguments,
+        epilog=_REATTACH_EPILOG,
         replaced_options=_VOLUME_ADVICE,
     ),
     array_command(

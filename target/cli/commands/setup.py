@@ -53,7 +53,7 @@ def _add_init_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--vault", action="store_true", help="receive the backups of other sites, and print their token"
     )
-    text = f"the periods for which the vault keeps a recovery point (default: {DEFAULT_RETENTION})"
+    text = f"the last N points, all:AGE, and periods that keep one each (default: {DEFAULT_RETENTION})"
     parser.add_argument("--keep", metavar="RETENTION", help=text)
     parser.add_argument("--vault-port", type=parse_port, metavar="N", help=f"for backups (default: {VAULT_PORT})")
     add_state_arguments(parser)

@@ -18,6 +18,7 @@ from target.model.management.exports import (
     ExportResult,
     UnexportResult,
 )
+from target.model.management.hosts import list_replacement_steps
 from target.model.management.snapshot import (
     ABSENT,
     SNAPSHOT_CREATE,
@@ -39,9 +40,9 @@ example:
 
 _RESTORE_EPILOG = """\
 ALL WRITES SINCE THE SNAPSHOT ARE LOST, at both sites, unless you take another snapshot first. Run the command at the
-site that has the snapshot. The volumes get new WWIDs, so detach them on the hosts first, and rescan afterwards. Pairs
-are resynced from the restored replica. The reservations and all snapshots stay. After a crash, the array continues the
-restore by itself.
+site that has the snapshot. The volumes get new WWIDs, so detach them on the hosts first, and then run pairvol host
+reattach for each host. Pairs are resynced from the restored replica. The reservations and all snapshots stay. After a
+crash, the array continues the restore by itself.
 
 example:
   pairvol snapshot restore shop before-upgrade --force"""
@@ -102,16 +103,12 @@ def format_restored_volumes(result: RestoreResult, title: str) -> str:
 
 def _format_rescan(result: RestoreResult) -> Iterator[str]:
     """Yield the commands with which a Linux host replaces the devices whose WWIDs have changed."""
-    changed = {old: new for name, new in result.wwids.items() if (old := result.old_wwids.get(name, new)) != new}
-    if not changed:
+    old = {name: wwid for name, wwid in result.old_wwids.items() if result.wwids.get(name, wwid) != wwid}
+    if not old:
         return
-    yield from ("", "# On each host that still has the old devices, unmount them, and remove them as root:")
-    for old in changed:
-        yield f"multipath -f {old}"
-        paths = f"$(udevadm trigger -nv -y 'sd*[a-z]' -p ID_SERIAL={old})"
-        yield f"for path in {paths}; do echo 1 >$path/device/delete; done"
-    yield from ("", "# Then, on each host, add the new devices. Keep this order, or the host has no failover:")
-    yield from (f"multipath -a {new}" for new in changed.values())
+    yield from ("", *list_replacement_steps(old, result.stale_hosts))
+    yield "# Then, on each host, add the new devices. Keep this order, or the host has no failover:"
+    yield from (f"multipath -a {result.wwids[name]}" for name in old)
     yield "iscsiadm -m session --rescan"
 
 
@@ -181,14 +178,19 @@ _SCHEDULE_EPILOG = """\
 The primary site takes the snapshots, also after a failover, and the schedule deletes only its own. Without options, the
 command lists the schedules.
 
-example:
-  pairvol snapshot schedule shop --every 1h --keep 24"""
+examples:
+  pairvol snapshot schedule shop --every 1h --keep 24
+  pairvol snapshot schedule shop --every 1h --keep 24,7d,4w
+  pairvol snapshot schedule shop --at 02:30 --keep 7"""
+AT_HELP = "a time of day in UTC, such as 02:30; a new schedule then defaults to --every 1d"
+KEEP_HELP = "the last N, all:AGE, and periods that keep one each, such as 24 or 12,all:1d,30d"
 
 
 def _add_schedule_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", nargs="?", metavar="NAME", help=NAME_HELP)
     parser.add_argument("--every", metavar="INTERVAL", help="such as 15min, 1h or 1d")
-    parser.add_argument("--keep", type=int, metavar="N", help="the number of snapshots to keep, such as 24")
+    parser.add_argument("--at", metavar="TIME", help=AT_HELP)
+    parser.add_argument("--keep", metavar="RETENTION", help=KEEP_HELP)
     parser.add_argument("--off", action="store_true", help="end the schedule, and keep its snapshots")
 
 
@@ -201,7 +203,7 @@ def _choose_schedule_call(args: argparse.Namespace) -> Call[Any, Any]:
         state = result.schedule.describe() if result.schedule else "the schedule has ended, and its snapshots stay"
         return add_notes(result, f"{result.name}: {state}")
 
-    if args.every is None and args.keep is None and not args.off:
+    if (args.every, args.at, args.keep) == (None, None, None) and not args.off:
         return Call(SNAPSHOT_SCHEDULES, format_schedules)
     if args.name is None:
         raise UserError("NAME is missing", fix="give a volume or a group, as in pairvol snapshot schedule shop")

@@ -24,12 +24,14 @@ from target.model.management.stores import (
 )
 from target.model.management.volumes import (
     VOLUME_ADD,
+    VOLUME_FLATTEN,
     VOLUME_GROW,
     VOLUME_LIST,
     VOLUME_REMOVE,
     VOLUME_SET,
     ListedVolume,
     VolumeAddRequest,
+    VolumeFlattenResult,
     VolumeGrowResult,
     VolumeListResult,
     VolumeRemoveResult,
@@ -199,8 +201,7 @@ def _format_removed(result: VolumeRemoveResult) -> str:
 def _describe_state(volume: ListedVolume) -> str:
     if volume.pending:
         return "being removed" if volume.pending == "remove" else "being added"
-    unpaired = "stores recovery points" if volume.backup else "not replicated"
-    return "offline" if volume.is_offline else volume.pair_state or unpaired
+    return "offline" if volume.is_offline else volume.pair_state or "not replicated"
 
 
 def _format_used(volume: ListedVolume) -> str:
@@ -216,9 +217,9 @@ def _format_list(result: VolumeListResult) -> str:
             str(each.lun),
             format_bytes(each.size_bytes),
             _format_used(each),
-            "vault" if each.backup else each.mode,
-            each.backup or each.group or "-",
-            "-" if each.backup else each.wwid,
+            each.mode,
+            each.group or "-",
+            each.wwid,
             _describe_state(each),
         )
         for each in result.volumes
@@ -247,6 +248,15 @@ def _format_grown(result: VolumeGrowResult) -> str:
     )
 
 
+def _add_flatten_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("name", metavar="NAME", help="name of the volume")
+
+
+def _format_flattened(result: VolumeFlattenResult) -> str:
+    zeroed = f"; zeros have replaced {result.zeroed}" if result.zeroed else ""
+    return f"volume {result.name} depends on no recovery point: {format_bytes(result.copied_bytes)} copied{zeroed}"
+
+
 def _add_move_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", metavar="NAME", help="name of the volume")
     parser.add_argument("--site", required=True, help="the site whose replica moves")
@@ -269,9 +279,9 @@ def _format_moved(result: VolumeMoveResult) -> str:
 
 
 def _add_accept_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("name", metavar="NAME", help="the offline volume")
+    parser.add_argument("name", metavar="NAME", help="the offline volume, or a local one that has lost writes")
     parser.add_argument(
-        "--same-data", action="store_true", help="the file is an exact copy: keep the WWID and the snapshots"
+        "--same-data", action="store_true", help="the store has the right data: keep the WWID and the snapshots"
     )
 
 
@@ -319,6 +329,12 @@ COMMANDS = [
         replaced_options=_SIZE_ADVICE,
     ),
     array_command(
+        VOLUME_FLATTEN,
+        "copy the data that a promoted volume still reads from its recovery point",
+        _format_flattened,
+        _add_flatten_arguments,
+    ),
+    array_command(
         VOLUME_MOVE,
         "move one site's replica to a new disk, or replace a failed disk",
         _format_moved,
@@ -329,7 +345,7 @@ COMMANDS = [
     VERIFY,
     array_command(
         VOLUME_ACCEPT,
-        "serve an offline volume from a different disk, or without its snapshots",
+        "serve a volume from a different disk, without its snapshots, or despite lost writes",
         _format_accepted,
         _add_accept_arguments,
         exit_status=lambda result: NOT_REACHED if result.problem else OK,

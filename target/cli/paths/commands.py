@@ -54,7 +54,8 @@ def _list_volume_needs(account: ServiceAccount, request: JsonObject, *, has_size
 
 
 def _list_restore_needs(account: ServiceAccount, request: JsonObject) -> list[Need]:
-    return [Need(directory, PathUse.DIRECTORY)] if (directory := request.get("directory")) else []
+    needs = [Need(directory, PathUse.DIRECTORY)] if (directory := request.get("directory")) else []
+    return needs + _list_volume_needs(account, request, has_size=True)
 
 
 _NEEDS: dict[str, Callable[[ServiceAccount, JsonObject], list[Need]]] = {

@@ -6,18 +6,22 @@ periods and a jump of the clock in either direction therefore cause exactly one 
 """
 
 import asyncio
+import heapq
 import logging
+import secrets
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, Generic, TypeAlias, TypeVar
 
 from storage_model.errors import PairvolError, UserError
 from storage_model.options.sizes import format_bytes
 from storage_model.options.token import VaultToken
-from storage_model.pair.states import PairRole, PairState
+from storage_model.pair.replica_state import DataState
+from storage_model.pair.states import PairRole
 from storage_model.snapshot import SnapshotKind, SnapshotState
 from storage_model.volume import VolumeError
 from target.array.array import Array
@@ -26,21 +30,21 @@ from target.array.served_volume import ServedVolume, make_throttle
 from target.array.snapshots.operations import check_consistent, take_snapshot
 from target.backup.copier import Copier
 from target.backup.transfer import Upload
-from target.management.backup.restored_volumes import settle_volumes
+from target.configuration.pairs import describe_member
+from target.management.backup.provenance import DAMAGED_STATES, Marks, describe_data, list_source_epochs, observe
 from target.management.backup.transport import VaultClient
 from target.management.backup.vault_service import VaultService
 from target.management.reconcile.shared_catalog import SharedCatalog
-from target.management.reconcile.site_volume import SiteVolume
 from target.management.setup.vault_settings import load_settings
+from target.model.backup.lineage import Mark, continue_line, list_newer
 from target.model.backup.periods import find_period
-from target.model.backup.protocol import LIST, Inventory, ListRequest, RecoveryPoint, VolumeShape
-from target.model.management.backup import ScheduleKind, ScheduleStatus
+from target.model.backup.protocol import LIST, Inventory, ListRequest, Provenance, RecoveryPoint, VolumeShape
+from target.model.management.backup import NewerPoint, ScheduleKind, ScheduleStatus
 from target.model.management.catalog import (
     BACKUP,
     SCHEDULE,
     BackupSchedule,
     Mode,
-    Schedule,
     SnapshotSchedule,
     name_entry,
 )
@@ -57,13 +61,13 @@ MAX_RETRY_SECONDS = 15.0
 REFRESH_SECONDS = 60.0
 """How often the inactive site checks the results of the active one."""
 MAX_TRANSFERS_PER_VAULT = 4
+EVICTION_REPORT_SECONDS = 86400.0
+"""How long health reports that a snapshot was deleted for space, unless the schedule changes."""
 SCHEDULED_PREFIX = "auto-"
 
 ListSnapshots: TypeAlias = Callable[[str], Awaitable[Sequence[SnapshotInfo]]]
 """A function that returns the snapshots of a volume or group at both sites, as far as they are reachable."""
-VaultPosition: TypeAlias = tuple[str, str]
-"""The state of a backup at its vault: the site that has sent last, and the ID of the newest point."""
-_ScheduleT = TypeVar("_ScheduleT", bound=Schedule)
+_ScheduleT = TypeVar("_ScheduleT", bound=SnapshotSchedule | BackupSchedule)
 _JobT = TypeVar("_JobT", bound="_Job[Any]")
 
 
@@ -73,7 +77,7 @@ def find_served(array: Array, name: str) -> list[ServedVolume]:
     served = filter(None, (array.volumes.get(each.volume) for each in groups.select(name)))
     visible = [each for each in served if each.config.pending is None]
     joined = list(filter(_has_group_data, visible))
-    return joined or [each for each in visible if name in (each.name, _name_at_both_sites(each))]
+    return joined or [each for each in visible if name in (each.name, each.shared_name)]
 
 
 def _has_group_data(volume: ServedVolume) -> bool:
@@ -100,31 +104,29 @@ def _find_leading(members: Sequence[ServedVolume]) -> ServedVolume:
     return next((each for each in members if each.control and each.control.replica.is_member), members[0])
 
 
-def _name_at_both_sites(volume: ServedVolume) -> str:
-    return volume.name if volume.pair is None else volume.pair.config.name
-
-
-async def _confirm_primary(volume: ServedVolume) -> bool:
-    """Return True if a served volume is unpaired, was taken over or handed over here, or has a connected peer."""
-    if volume.control is None or (replica := volume.control.replica).role is PairRole.SMPL:
-        return True
-    epoch = replica.record.committed
-    was_handed_over = replica.identity.is_active_active and epoch.state is PairState.PSUE
-    if was_handed_over or epoch.superseded == replica.identity.peer_serial:
-        return True
-    await replica.confirm_epoch()  # after a pause, only a round trip shows that the link is down
-    return replica.is_connected
-
-
 def describe_source(volume: ServedVolume) -> VolumeShape:
     """Return a volume as both sites name it to the vault. Raises UserError if it cannot be backed up."""
-    if volume.config.encrypted or volume.config.rbd:
-        reason = "its key never leaves this site" if volume.config.encrypted else "it is a Ceph RBD image"
+    if volume.config.encrypted or volume.backend.gateway is not None:
+        reason = "its key never leaves this site" if volume.config.encrypted else "other gateways may write its image"
         raise UserError(
             f"volume {volume.name} cannot be sent to a vault, because {reason}",
             fix="copy it from a host, with pairvol snapshot export",
         )
-    return VolumeShape(_name_at_both_sites(volume), volume.unit.volume.size_bytes, volume.config.block_length)
+    config = volume.config
+    pair = None if volume.pair is None else volume.pair.config
+    member = describe_member(config, pair)
+    return VolumeShape(
+        name=member.shared_name,
+        size_bytes=volume.unit.volume.size_bytes,
+        block=config.block_length,
+        physical=config.physical_block_length,
+        is_thin=config.thin,
+        is_quorum=config.quorum,
+        group=member.group or None,
+        mode=member.mode,
+        fence="never" if pair is None else pair.fence.name.lower(),
+        reads="lease" if pair is not None and pair.uses_read_lease else "confirmed",
+    )
 
 
 class _Job(ABC, Generic[_ScheduleT]):
@@ -137,7 +139,9 @@ class _Job(ABC, Generic[_ScheduleT]):
         self._tasks = tasks
         self.name = name
         self.schedule = schedule
-        self._status = ScheduleStatus(self.kind, name, schedule.every_seconds, time.time(), is_active=False)
+        self._status = ScheduleStatus(
+            self.kind, name, schedule.every_seconds, time.time(), is_active=False, at_seconds=schedule.at_seconds
+        )
         self._attempt: asyncio.Task[None] | None = None
         self._error: UserError | None = None
         self._done_period: int | None = None
@@ -152,13 +156,16 @@ class _Job(ABC, Generic[_ScheduleT]):
         if (is_active := self._is_active(members)) != self._status.is_active:
             self.cancel()  # a resync must not find the snapshot of a transfer
             self._status = replace(self._status, is_active=is_active)
-            self._done_period = None
-            self._paused_until = 0.0
+            self._look_again()
             self._error = None
-        has_finding = self._error is not None or self._status.damaged_point  # only another attempt can clear it
+        has_finding = self._error is not None or self._status.has_vault_finding  # only another attempt can clear it
         is_wanted = not is_active or has_finding or self._done_period != self._find_period(time.time())
         if is_wanted and time.monotonic() >= self._paused_until and not self._is_running:
             _ = self._start()
+
+    def _look_again(self) -> None:
+        self._done_period = None
+        self._paused_until = 0.0
 
     def cancel(self) -> None:
         if self._attempt is not None and not self._attempt.cancelling():
@@ -184,7 +191,7 @@ class _Job(ABC, Generic[_ScheduleT]):
         return is_primary and not may_be_stale and members[0].unit.offline is None
 
     def _find_period(self, unix_time: float) -> int:
-        return find_period(unix_time, self.schedule.every_seconds)
+        return find_period(unix_time - self.schedule.at_seconds, self.schedule.every_seconds)
 
     def _is_due(self) -> bool:
         newest_at = self._status.newest_at
@@ -210,7 +217,7 @@ class _Job(ABC, Generic[_ScheduleT]):
             self._error = None
             self._done_period = period
             self._pause_seconds = 0 if self._status.is_active else min(REFRESH_SECONDS, every_seconds / 4)
-            if self._status.damaged_point:
+            if self._status.has_vault_finding:
                 self._pause_seconds = min(MAX_RETRY_SECONDS, every_seconds / 4)
         self._paused_until = time.monotonic() + self._pause_seconds
 
@@ -230,8 +237,17 @@ class _SnapshotJob(_Job[SnapshotSchedule]):
         self, array: Array, tasks: RunningTasks, name: str, schedule: SnapshotSchedule, list_snapshots: ListSnapshots
     ) -> None:
         super().__init__(array, tasks, name, schedule)
-        self._status = replace(self._status, keep=schedule.keep)
+        self._status = replace(self._status, keep=schedule.keep.argument)
         self._list_snapshots = list_snapshots
+        self._evicted_at = 0.0  # monotonic
+
+    def tick(self, members: Sequence[ServedVolume]) -> None:
+        if evicted := self._array.volumes.eviction.evicted.pop(self.name, None):
+            self._status = replace(self._status, evicted=evicted.name)
+            self._evicted_at = time.monotonic()
+        elif time.monotonic() > self._evicted_at + EVICTION_REPORT_SECONDS:
+            self._status = replace(self._status, evicted="")
+        super().tick(members)
 
     async def _work(self) -> None:
         array = self._array
@@ -260,23 +276,23 @@ class _SnapshotJob(_Job[SnapshotSchedule]):
         return [each.created_at for each in listed if (each.site, each.name, each.kind, each.state) == wanted]
 
     async def _expire(self, peer_times: Sequence[float]) -> None:
-        """Delete each snapshot of the schedule that has ``keep`` valid successors, unless it is in use.
+        """Delete the snapshots that the retention does not keep, and invalid ones that have a valid successor.
 
-        Nothing is deleted while a conflict concerns the schedule, or after the schedule has changed.
+        A snapshot in use is held. So are all while a conflict concerns the schedule, or after the schedule has changed.
         """
         snapshots = self._array.snapshots
-        times: list[float] = []
-        for records in reversed(snapshots.list_snapshots(SnapshotKind.SCHEDULED).get(self.name, [])):
-            successors = len(times) + sum(each > records[0].created_at for each in peer_times)
-            is_valid = all(each.is_usable for each in records)
-            is_in_use = records[0].number in self._array.restores.running or any(
-                each.restore or each.export for each in records
-            )
-            if successors >= (self.schedule.keep if is_valid else 1) and not is_in_use and self._may_delete:
-                await snapshots.delete(records[0].number)
-            elif is_valid:
-                times.append(records[0].created_at)
-        self._status = replace(self._status, newest_at=max((*times[:1], *peer_times), default=None))
+        listed = snapshots.list_snapshots(SnapshotKind.SCHEDULED).get(self.name, [])
+        own = [(each[0].created_at, each[0].number) for each in listed if all(part.is_usable for part in each)]
+        valid = list(heapq.merge(own, [(each, 0) for each in sorted(peer_times)]))
+        kept = {valid[index][1] for index in self.schedule.keep.select([each for each, _ in valid])}
+        newest_at = valid[-1][0] if valid else None
+        self._status = replace(self._status, count=len(kept - {0}), newest_at=newest_at)
+        for records in listed:
+            number = records[0].number
+            has_successor = any(other > number or (not other and at > records[0].created_at) for at, other in valid)
+            is_in_use = number in self._array.restores.running or any(each.restore or each.export for each in records)
+            if number not in kept and has_successor and not is_in_use and self._may_delete:
+                await snapshots.delete(number)
 
 
 class BackupJob(_Job[BackupSchedule]):
@@ -285,17 +301,35 @@ class BackupJob(_Job[BackupSchedule]):
     kind = ScheduleKind.BACKUP
 
     def __init__(
-        self, array: Array, tasks: RunningTasks, name: str, schedule: BackupSchedule, slots: asyncio.Semaphore
+        self,
+        array: Array,
+        tasks: RunningTasks,
+        name: str,
+        schedule: BackupSchedule,
+        slots: asyncio.Semaphore,
+        marks: Marks,
     ) -> None:
         super().__init__(array, tasks, name, schedule)
         self._status = replace(self._status, vault=schedule.vault)
         self.slots = slots
+        self._marks = marks
         self._copier: Copier | None = None
-        self._is_requested = self._is_displaced = False
+        self._is_requested = False
         self._newest: RecoveryPoint | None = None
-        self._accepted: VaultPosition | None = None  # the data of this site is known to be no older than that
-        self.disputed: VaultPosition | None = None
-        """Set while transfers are refused, because the peer may have sent newer data."""
+        self._observed: list[tuple[str, DataState | None]] = []
+        self.inventory: Inventory | None = None
+        """The latest reply of the vault."""
+
+    def tick(self, members: Sequence[ServedVolume]) -> None:
+        """Also note damage of the data, and compare the data with the vault's points after each change of its state."""
+        self._marks.set(self.name, observe(self._marks.get(self.name), members))
+        for volume in members:
+            volume.has_foreign_writes = False
+        observed = [(each.wwid, each.control.replica.current.data if each.control else None) for each in members]
+        if observed != self._observed and not self._is_running:
+            self._observed = observed
+            self._look_again()
+        super().tick(members)
 
     @property
     def status(self) -> ScheduleStatus:
@@ -303,12 +337,8 @@ class BackupJob(_Job[BackupSchedule]):
         copier = self._copier
         return replace(status, done_bytes=copier.done_bytes, total_bytes=copier.total_bytes) if copier else status
 
-    async def run_now(self, overridden: VaultPosition | None) -> RecoveryPoint:
-        """Wait for a running transfer, and then add a recovery point. Raises UserError.
-
-        ``overridden`` is the value of ``disputed`` that the operator has confirmed.
-        """
-        self._accepted = overridden or self._accepted
+    async def run_now(self) -> RecoveryPoint:
+        """Wait for a running transfer, and then add a manual recovery point. Raises UserError."""
         interrupted = UserError(
             f"the backup of {self.name} was interrupted by a failover or a change", fix="see pairvol backup list"
         )
@@ -323,63 +353,109 @@ class BackupJob(_Job[BackupSchedule]):
             raise self._error or interrupted
         return self._newest
 
+    def connect(self) -> VaultClient:
+        return VaultClient(VaultToken.decode(self.schedule.token), self.schedule.vault)
+
     async def _work(self) -> None:
         is_requested = self._is_requested
         self._is_requested = False
-        with VaultClient(VaultToken.decode(self.schedule.token), self.schedule.vault) as vault:
-            inventory = await vault.call(LIST, ListRequest(self.name))
-            ages = [inventory.now - each.created_at for each in inventory.points if not each.problem]
-            self._status = replace(self._status, newest_at=time.time() - ages[-1] if ages else None)
-            damaged_point = next((each.point for each in reversed(inventory.points) if each.problem), "")
-            self._status = replace(self._status, damaged_point=damaged_point)
-        # The vault learns of a longer interval only from a transfer, and would report the backup as overdue.
-        is_expected_sooner = self._status.is_active and 0 < inventory.every_seconds < self.schedule.every_seconds
-        await self._check_succession(inventory)
-        if is_requested or is_expected_sooner or self._is_displaced or self._is_due():
+        with self.connect() as vault:
+            provenance = await self._compare(vault)
+        if is_requested or self._is_due() or self._is_history_outdated(provenance):
             async with self.slots:
                 with vault:
-                    await self._transfer(vault)
+                    await self._transfer(vault, is_manual=is_requested)
 
-    async def _check_succession(self, inventory: Inventory) -> None:
-        """Raise UserError if the peer has sent last, and may have taken over unnoticed.
+    def _is_history_outdated(self, provenance: Provenance) -> bool:
+        """Return True if only a new point can prevent a false report of a break."""
+        if not self._status.is_active or self._status.newer is not None or self.inventory is None:
+            return False
+        here = provenance.sender
+        senders = {each.provenance.sender.identity for each in self.inventory.points if each.id == provenance.continues}
+        has_new_peer = bool(here.peer_identity and senders - {here.identity, here.peer_identity})
+        was_restored = any(each.unresolved for each in self.inventory.points)
+        return has_new_peer or was_restored  # a new peer could not tell that it has the data of its predecessor
 
-        Set ``_is_displaced`` if the peer has sent while this site was the primary, so the newest point may be stale.
-        """
-        if not self._status.is_active:
-            self._accepted = None
-            self.disputed = None
-            self._is_displaced = False
-            return
-        peer = self._array.config.peer_site_name
-        position = inventory.last_site, inventory.points[-1].id if inventory.points else ""
-        if inventory.last_site == peer and position != self._accepted:
-            if not await _confirm_primary(_find_leading(list_members(self._array, self.name))):
-                self.disputed = position
-                raise UserError(
-                    f"{peer} may have taken over {self.name}, because it has sent the last backup and is not connected",
-                    fix=f"reconnect it or, if the data here is current, run pairvol backup run {self.name} --force",
-                )
-            log.info("backup %s: continuing after %s", self.name, peer)
-            self._is_displaced = self._accepted is not None
-        self._accepted = position
-        self.disputed = None
+    async def _compare(self, vault: VaultClient) -> Provenance:
+        """Update the status from the vault's points, and return the provenance that a transfer would have now."""
+        self.inventory = inventory = await vault.call(LIST, ListRequest(self.name))
+        points = inventory.points
+        provenance, mark = self._place(points)
+        if self._status.is_active and provenance.wwids:
+            self._marks.set(self.name, mark)
+            has_sent_last = bool(points) and points[-1].provenance.sender.identity == provenance.sender.identity
+            if has_sent_last and not provenance.continues:
+                self._on_rolled_back()
+        intact = [each for each in points if each.satisfies_schedule]
+        if self._status.is_active and provenance.continues:  # the points of a superseded peer do not count
+            intact = [each for each in intact if each.provenance.line == provenance.line]
+        self._status = replace(
+            self._status,
+            newest_at=time.time() - (inventory.now - intact[-1].created_at) if intact else None,
+            damaged_point=next((each.point for each in reversed(points) if each.problem), ""),
+            newer=self.find_newer(inventory) if self._status.is_active or self._is_alone else None,
+        )
+        return provenance
 
-    async def _transfer(self, vault: VaultClient) -> None:
+    def _on_rolled_back(self) -> None:
+        """Presume that each host of the volumes has cached them, because the rollback has lost the later logins."""
+        array = self._array
+        catalog = array.remote.catalog
+        for volume in find_served(array, self.name):
+            for host, settings in catalog.hosts.items():
+                if volume.name in catalog.list_host_volumes(settings, array.config.serial):
+                    array.server.attachments.presume_attached(host, volume.unit)
+
+    @property
+    def _is_alone(self) -> bool:
+        """True if the group is replicated, and its other replicas are out of reach."""
+        return any(
+            each.control and not each.control.replica.is_connected for each in find_served(self._array, self.name)
+        )
+
+    def _place(self, points: Sequence[RecoveryPoint]) -> tuple[Provenance, Mark]:
+        members = find_served(self._array, self.name)
+        present = replace(describe_data(self._array, self.name, members), line=secrets.token_hex(8))
+        mark = observe(self._marks.get(self.name), members)
+        return continue_line(points, mark, present, list_source_epochs(members))
+
+    def find_newer(self, inventory: Inventory) -> NewerPoint | None:
+        """Return the last point of ``inventory`` that may have data which the volumes at this site lack."""
+        points = [each for each in inventory.points if each.volumes]
+        if not points or not (members := find_served(self._array, self.name)):
+            return None
+        provenance, _ = self._place(points)
+        states = {each.control.replica.current.data for each in members if each.control}
+        is_stale = DataState.STALE in states and not points[-1].provenance.sender.is_mirrored
+        if not self._status.is_active and (is_stale or states.intersection(DAMAGED_STATES)):
+            provenance = replace(provenance, line="")  # a takeover would change the WWIDs
+        newer = list_newer(points, replace(provenance, lacks=()))
+        return NewerPoint.of(newer[-1], inventory.site, inventory.suffix) if newer else None
+
+    async def _transfer(self, vault: VaultClient, *, is_manual: bool) -> None:
         array = self._array
         schedule = self.schedule
         started_at = time.time()
         for volume in list_members(array, self.name):
             await volume.check_responds()
-        await self._check_succession(await vault.call(LIST, ListRequest(self.name)))  # again, after the wait for a slot
+        provenance = replace(await self._compare(vault), is_manual=is_manual)  # again, after the wait for a slot
+        self._list_volumes(provenance)
+        self._marks.set(self.name, replace(self._marks.get(self.name), line=provenance.line, number=provenance.number))
+        await self._marks.flush()
         self._copier = copier = Copier(make_throttle(schedule.bytes_per_second))
         site = array.config.site_name
-        upload = Upload(array.snapshots, vault, copier, self.name, site, schedule.every_seconds, self._list_volumes)
+        list_volumes = partial(self._list_volumes, provenance)
+        upload = Upload(
+            array.snapshots, vault, copier, self.name, site, schedule.every_seconds, list_volumes, provenance
+        )
         try:
             self._newest = point = await upload.run(time.monotonic())
         finally:
             self._copier = None
+        if self._status.newer is not None:
+            with suppress(UserError):  # the next attempt repeats it
+                await self._compare(vault)
         self._status = replace(self._status, newest_at=started_at)
-        self._is_displaced = False
         log.info(
             "backup %s: recovery point %s is at %s; sent %s",
             self.name,
@@ -388,7 +464,8 @@ class BackupJob(_Job[BackupSchedule]):
             format_bytes(point.sent_bytes),
         )
 
-    def _list_volumes(self) -> dict[str, VolumeShape]:
+    def _list_volumes(self, provenance: Provenance) -> dict[str, VolumeShape]:
+        """Return the volumes by local name. Raises UserError unless they are consistent, and fit ``provenance``."""
         members = list_members(self._array, self.name)
         if name_entry(BACKUP, self.name) in list_held(self._array.remote.conflicts):
             problem = f"the backups of {self.name} are paused, because new recovery points could displace other data"
@@ -396,6 +473,9 @@ class BackupJob(_Job[BackupSchedule]):
         if not self._is_active(members):
             raise UserError(f"this is no longer the primary site of {self.name}", fix="see pairvol status")
         check_consistent(self._array, [each.name for each in members])
+        present = describe_data(self._array, self.name, members)
+        if present.wwids != provenance.wwids or present.sender.is_mirrored < provenance.sender.is_mirrored:
+            raise UserError(f"the state of {self.name} has just changed", fix="try again")
         return {each.name: describe_source(each) for each in members}
 
 
@@ -410,20 +490,19 @@ class Scheduler:
         self._tasks = RunningTasks()
         self.snapshots: dict[str, _SnapshotJob] = {}
         self.backups: dict[str, BackupJob] = {}
-        hidden = (each.name for each in reloader.config.volumes if each.pending is not None)
-        self._hidden_at_start = [SiteVolume(array, reloader, name) for name in hidden]
+        self._marks = Marks(reloader.files)
         settings = load_settings(reloader.files)
         self.vault_service = None if settings is None else VaultService(array, reloader, settings)
 
     async def start(self) -> None:
-        """Listen as a vault, follow the schedules, and settle an interrupted restore. Raises UserError."""
+        """Listen as a vault, and follow the schedules. Raises UserError."""
         if self.vault_service is not None:
             await self.vault_service.start()
         self._tasks.add(asyncio.create_task(self._run()))
-        self._tasks.add(asyncio.create_task(settle_volumes(self._hidden_at_start)))
 
     async def stop(self) -> None:
         await self._tasks.stop()
+        await self._marks.flush()
         if self.vault_service is not None:
             await self.vault_service.stop()
 
@@ -446,6 +525,7 @@ class Scheduler:
             job.tick(find_served(array, job.name))
         statuses = (replace(job.status, has_volumes=bool(array.volumes.groups.select(job.name))) for job in jobs)
         array.remote.schedules = (*statuses, *(self.vault_service.list_statuses() if self.vault_service else ()))
+        array.remote.vault = self.vault_service.gather_facts() if self.vault_service else None
         return array.remote.schedules
 
     def _make_snapshot_job(self, name: str, schedule: SnapshotSchedule) -> _SnapshotJob:
@@ -454,7 +534,7 @@ class Scheduler:
     def _make_backup_job(self, name: str, schedule: BackupSchedule) -> BackupJob:
         shared = (job.slots for job in self.backups.values() if job.schedule.token == schedule.token)
         slots = next(shared, asyncio.Semaphore(MAX_TRANSFERS_PER_VAULT))
-        return BackupJob(self._array, self._tasks, name, schedule, slots)
+        return BackupJob(self._array, self._tasks, name, schedule, slots, self._marks)
 
 
 def _match_jobs(

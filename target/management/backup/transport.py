@@ -14,7 +14,7 @@ import asyncio
 import hmac
 import logging
 import ssl
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Self, TypeVar
 
@@ -26,9 +26,8 @@ from storage_model.options.token import VaultToken
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, RateLimitedLog
 from storage_model.volume import VolumeError
-from target.backup.vault import Vault
 from target.model.api import Failure
-from target.model.backup.protocol import BATCH_REGIONS, HASH, LIST, READ, SCAN, WRITE, Done
+from target.model.backup.protocol import BATCH_REGIONS, HASH, LIST, READ, SCAN, VERIFY, WRITE, Done, VaultAccess
 from target.model.management.command import CommandSpec, RequestT, ResultT
 from target.model.management.events import make_printable
 from target.network.dialer import CONNECT_TIMEOUT_SECONDS, WrongServer, describe_network_error, dial
@@ -51,7 +50,7 @@ _MAX_HELLO_BYTES = 256
 _MAX_REQUEST_BYTES = (BATCH_REGIONS + 1) * REGION_BYTES
 _MAX_REPLY_BYTES = 256 << 20
 _LENGTH_BYTES = 4
-_REPEATABLE = (SCAN, HASH, READ, WRITE)
+_REPEATABLE = (SCAN, HASH, READ, WRITE, VERIFY)
 _TOKEN_FIX = "pairvol backup vault prints the current token there"  # noqa: S105 - advice
 
 _T = TypeVar("_T")
@@ -118,7 +117,7 @@ class _Connection:
             self.abort()
             raise
         if failure is not None:
-            raise UserError(make_printable(failure.problem), fix=make_printable(failure.fix))
+            raise UserError(make_printable(failure.problem), fix=make_printable(failure.fix), code=failure.code)
         return _decode(result, kind)
 
 
@@ -149,7 +148,7 @@ class VaultClient:
     """The ``VaultAccess`` of the vault that has issued ``token``. A ``with`` block closes its connections."""
 
     def __init__(self, token: VaultToken, site: str = "") -> None:
-        self._token = token
+        self.token = token
         self._label = f"vault {site} ({token.address})" if site else f"vault {token.address}"
         self._data_pool = [_PoolSlot() for _ in range(CONNECTIONS_PER_POOL)]
         self._control_pool = [_PoolSlot() for _ in range(CONNECTIONS_PER_POOL)]
@@ -213,12 +212,12 @@ class VaultClient:
 
     async def _open(self) -> _Connection:
         try:
-            dialed = await dial(self._token.address, self._token.fingerprint, buffer_bytes=_MAX_REQUEST_BYTES)
+            dialed = await dial(self.token.address, self.token.fingerprint, buffer_bytes=_MAX_REQUEST_BYTES)
         except WrongServer:
             raise UserError("it has not issued this token", fix=_TOKEN_FIX) from None
         connection = _Connection(dialed.reader, dialed.writer)
         try:
-            await connection.call((PROTOCOL_VERSION, self._token.secret), Done)
+            await connection.call((PROTOCOL_VERSION, self.token.secret), Done)
         except BaseException:
             connection.abort()
             raise
@@ -226,12 +225,11 @@ class VaultClient:
 
 
 class VaultServer:
-    """The service that gives the holders of ``secret`` access to ``vault``."""
+    """The service that executes the requests ``specs``. Call :meth:`set_sources` to admit clients."""
 
-    def __init__(self, vault: Vault, tls: ssl.SSLContext, secret: bytes) -> None:
-        self._vault = vault
-        self._secret = secret
-        self._specs: Mapping[str, CommandSpec[Any, Any]] = {spec.name: spec for spec in vault.handlers}
+    def __init__(self, specs: Iterable[CommandSpec[Any, Any]], tls: ssl.SSLContext) -> None:
+        self._sources: Mapping[bytes, VaultAccess] = {}
+        self._specs = {spec.name: spec for spec in specs}
         self._listener = Listener("vault", self._serve, lambda: tls, buffer_bytes=_MAX_REQUEST_BYTES)
         self._refusals = RateLimitedLog(log, *PRE_LOGIN_LOG_BURSTS)
 
@@ -246,41 +244,45 @@ class VaultServer:
     async def stop(self) -> None:
         await self._listener.stop()
 
-    def set_secret(self, secret: bytes) -> None:
-        """Accept only ``secret`` from now on."""
-        if secret != self._secret:
-            self._secret = secret
+    def set_sources(self, sources: Mapping[bytes, VaultAccess]) -> None:
+        """From now on, accept only these secrets, and give each its access."""
+        if self._sources.keys() - sources.keys():
             self._listener.disconnect_all()
+        self._sources = sources
 
     async def _serve(self, client: Client) -> None:
         connection = _Connection(client.reader, client.writer)
-        await self._authenticate(connection, client)
+        secret = await self._authenticate(connection, client)
         keepalives = asyncio.create_task(connection.send_keepalives())
         try:
             while True:
                 name, request = await connection.receive(tuple[str, Raw], _MAX_REQUEST_BYTES)
-                await connection.send(await self._execute(name, request, client.host))
+                if (vault := self._sources.get(secret)) is None:  # the request was already buffered
+                    raise ConnectionAbortedError
+                await connection.send(await self._execute(vault, name, request, client.host))
         finally:
             keepalives.cancel()
 
-    async def _authenticate(self, connection: _Connection, client: Client) -> None:
+    async def _authenticate(self, connection: _Connection, client: Client) -> bytes:
+        """Return the secret of an admitted client. Raises OSError."""
         version, secret = await connection.receive(tuple[int, bytes], _MAX_HELLO_BYTES)
-        if not hmac.compare_digest(secret, self._secret):
+        if not any(hmac.compare_digest(secret, each) for each in self._sources):
             error = UserError("the token has been revoked", fix=_TOKEN_FIX)
         elif version != PROTOCOL_VERSION:
             error = UserError(f"protocol {version} is not supported", fix="upgrade the vault")
         else:
             client.admit()
-            return await connection.send((None, Done()))
+            await connection.send((None, Done()))
+            return secret
         await connection.send(self._refuse(client.host, "login", error))
         await connection.receive(bytes, 0)  # fails when the client has read the reply, and disconnects
         raise ConnectionAbortedError
 
-    async def _execute(self, name: str, request: Raw, host: str) -> tuple[Failure | None, object]:
+    async def _execute(self, vault: VaultAccess, name: str, request: Raw, host: str) -> tuple[Failure | None, object]:
         if (spec := self._specs.get(name)) is None:
             return self._refuse(host, "request", UserError(f"{name[:20]!r} is unknown", fix="upgrade the vault"))
         try:
-            return None, await self._vault.call(spec, _decode(request, spec.request))
+            return None, await vault.call(spec, _decode(request, spec.request))
         except (UserError, VolumeError, OSError, ValueError) as error:
             return self._refuse(host, name, UserError.of(error))
 

@@ -12,7 +12,6 @@ from storage_model.formats import Message
 from storage_model.pair.record import PairRefused
 from storage_model.pair.states import PairRole, Refusal, Side
 from storage_model.protocol.pair_cdb import (
-    ADMIN_INITIATOR_NAME,
     PairControlOut,
     PairOption,
     PairOut,
@@ -205,7 +204,7 @@ async def read_usage(context: Context, request: UsageRequest) -> dict[str, Repli
     for volume in context.array.volumes.values():
         if (control := volume.control) is not None and (name := control.replica.identity.name) in request.pairs:
             is_served = control.status().host_service is not HostService.NONE
-            hosts = set(context.array.list_initiators(volume.unit.lun) if is_served else ()) - {ADMIN_INITIATOR_NAME}
+            hosts = set(context.array.list_initiators(volume.unit.lun) if is_served else ())
             sources = tuple(filter(control.replica.needs_new_wwid, (Side.P_VOL, Side.S_VOL)))
             is_won_by_claim = control.replica.identity.is_won_by_claim
             usage[name] = ReplicaUsage(

@@ -31,18 +31,24 @@ class Work:
 
 
 def list_background_work(context: Context) -> Iterator[Work]:
-    """Yield the running copies, verifies, growths, restores and backup transfers of this array."""
+    """Yield the running copies, verifies, growths, restores, backup transfers and scrubs of this array."""
     array = context.array
     for control in () if array.peer is None else array.peer.controls.values():
         yield from _list_work_of_pair(control)
     for restore in array.restores.running.values():
-        record = restore.records[0]
-        command = f"snapshot restore {record.scope} {record.name}"
+        command = restore.subject.command
         yield Work(command, restore.progress, f"to give up the restore, run pairvol {command} --abort")
+    for volume in array.volumes.values():
+        if volume.flattening is not None:
+            yield Work(f"flatten {volume.name}", volume.flattening, "wait for its end; it stops if space gets short")
     for job in () if array.config.state_dir is None else context.scheduler.backups.values():
         if (status := job.status).total_bytes is not None:
             progress = Progress(f"backing up {job.name}", status.done_bytes, status.total_bytes)
             yield Work(f"backup {job.name}", progress, f"to end its schedule, run pairvol backup remove {job.name}")
+    vault = None if array.config.state_dir is None else context.scheduler.vault_service
+    for name, copier in vault.scrubber.running.items() if vault else ():
+        progress = Progress(f"verifying {name}", copier.done_bytes, copier.total_bytes)
+        yield Work(f"scrub {name}", progress, "wait for its end, because it only reads the recovery points")
 
 
 def _list_work_of_pair(control: PairControl) -> Iterator[Work]:

@@ -12,7 +12,7 @@ from target.management.reconcile.shared_catalog import HOSTS, PassResult
 from target.model.health.facts import name_volume
 from target.model.management.catalog import ApiToken, Catalog, Host, Reconfiguration, VolumeEntry
 from target.replication.link.interface import LinkDown
-from target.replication.witness.registers import StoreUnreachable
+from target.replication.witness.store import StoreUnreachable
 from target.state.site_files import CATALOG_FILE
 
 APPLY_SECONDS = 60.0
@@ -80,9 +80,10 @@ class CatalogChange:
 
     async def _publish_revocations(self) -> None:
         context = self.context
-        if self.absent_site and context.array.config.witness is not None:
+        peer = context.array.peer
+        if self.absent_site and peer is not None and context.array.config.witness is not None:
             try:
-                await publish_outline(context.array, context.catalog)
+                await publish_outline(peer.witness, context.catalog)
             except StoreUnreachable as error:
                 context.note(f"warning: the witness cannot pass this change to {self.absent_site} yet: {error}")
 

@@ -7,7 +7,6 @@ from pathlib import Path
 
 from storage_model.errors import UserError
 from storage_model.options.address import Address, split_address
-from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from target.configuration.config import ArrayConfig, config_document
 from target.configuration.credentials import changed_secrets, load_secrets
 from target.configuration.portals import all_portal_groups
@@ -61,7 +60,7 @@ async def _plan_reload(context: Context, new: ArrayConfig) -> Plan:
     losses = tuple(
         Loss(LossKind.HOST_DISK, f"host {host} loses volume {volume.name} at {context.site}")
         for volume in removed
-        for host in sorted(set(array.list_initiators(volume.lun)) - {ADMIN_INITIATOR_NAME})
+        for host in sorted(set(array.list_initiators(volume.lun)))
     )
     changes = await asyncio.to_thread(describe_changes, old, new)
     secrets = await asyncio.to_thread(load_secrets, new)

@@ -5,7 +5,7 @@ Each runs two steps at the snapshot's site. The first returns the plan, and the 
 
 from collections.abc import Sequence
 
-from storage_model.errors import UnknownName, UserError, did_you_mean
+from storage_model.errors import UserError, did_you_mean
 from storage_model.nexus import is_full_name, normalise_name
 from storage_model.options.sizes import format_bytes, parse_size
 from storage_model.pair.dirty_bitmap import REGION_BYTES
@@ -20,7 +20,6 @@ from target.configuration.derivation import NOBODY
 from target.iscsi.access import ALLOW_ALL, AccessRule
 from target.management.commands.snapshots import execute_at_site, list_space_needs
 from target.management.execution.context import Context, handles, step
-from target.model.management.backup import LATEST
 from target.model.management.exports import (
     SNAPSHOT_EXPORT,
     SNAPSHOT_UNEXPORT,
@@ -52,36 +51,20 @@ async def unexport_snapshot(context: Context, request: SnapshotRequest) -> Unexp
     return await execute_at_site(context, request, _plan_unexport, _unexport, "ending the export of")
 
 
-def _find_records(
-    context: Context, request: SnapshotRequest, *, prefers_exported: bool = False
-) -> list[SnapshotRecord]:
-    """Return the requested snapshot. At a vault, ``LATEST`` selects the newest recovery point. Raises UserError.
-
-    An unexport ``prefers_exported`` points, because newer ones may have arrived since the export.
-    """
-    try:
-        return find_snapshot(context.array, request.name, request.snapshot)
-    except UnknownName:
-        points = context.array.snapshots.list_snapshots(SnapshotKind.RECOVERY_POINT).get(request.name)
-        if request.snapshot != LATEST or not points:
-            raise
-    return ([each for each in points if prefers_exported and each[0].export] or points)[-1]
-
-
 @step("snapshot.plan-export", is_read_only=True)
 async def _plan_export(context: Context, request: ExportRequest) -> Plan:
     """Return the plan of an export. Raises UserError if it is impossible."""
-    records = _find_records(context, request)
+    records = find_snapshot(context.array, request.name, request.snapshot)
     exports = _choose_exports(context, request, records)
     if records[0].export is not None:
         return Plan()
     host = exports[records[0].volume].host
     actions = tuple(
-        f"export snapshot {each.name} of {each.source_volume} to {host} as LUN {export.lun} at {context.site}"
+        f"export snapshot {each.name} of {each.volume} to {host} as LUN {export.lun} at {context.site}"
         for each, export in zip(records, exports.values(), strict=True)
     )
     # Without access rules, every initiator could see the live volumes, but only one that has found them is at risk.
-    known = context.array.server.lun_identities.list_known_luns(host)
+    known = context.array.server.attachments.list_known_luns(host)
     has_rules = bool(context.array.portal.access.rules)
     at_risk = [name for name, lun in _find_live_volumes(context, host, records).items() if has_rules or lun in known]
     risk = f"{host} gets a second disk with the UUIDs of its live {', '.join(at_risk)}, and may mount the wrong one"
@@ -93,16 +76,17 @@ async def _plan_export(context: Context, request: ExportRequest) -> Plan:
 async def _export(context: Context, request: ExportRequest) -> ExportResult:
     """Export a snapshot, unless it is exported already."""
     array = context.array
-    records = _find_records(context, request)
+    records = find_snapshot(context.array, request.name, request.snapshot)
     exports = _choose_exports(context, request, records)
     first = records[0]
     warnings = []
     host = exports[first.volume].host
     is_writable = exports[first.volume].is_writable
     if first.export is None:
-        known = array.server.lun_identities.list_known_luns(host)
+        known = array.server.attachments.list_known_luns(host)
         if reused := ", ".join(str(each.lun) for each in exports.values() if each.lun in known):
-            warnings.append(f"{host} may still have an earlier disk at LUN {reused}; delete that disk before a rescan")
+            fix = f"detach it, and run pairvol host reattach {host} --force"
+            warnings.append(f"{host} may still have an earlier disk at LUN {reused}; {fix}")
         try:
             await array.volumes.exports.export(first, exports)
         except VolumeError as error:
@@ -182,7 +166,7 @@ def _find_rule(context: Context, host: str) -> AccessRule:
 def _find_live_volumes(context: Context, host: str, records: Sequence[SnapshotRecord]) -> dict[str, int]:
     """Return the LUNs, by name, of the volumes of a snapshot that ``host`` may see."""
     luns = (_find_rule(context, host).mask or NO_RULES).luns
-    names = {each.source_volume for each in records}
+    names = {each.volume for each in records}
     volumes = (each for each in context.array.config.volumes if each.name in names)
     return {each.name: each.lun for each in volumes if luns is None or each.lun in luns}
 
@@ -196,11 +180,11 @@ async def _plan_unexport(context: Context, request: SnapshotRequest) -> Plan:
     """
     array = context.array
     plan = Plan()
-    for record in _find_records(context, request, prefers_exported=True):
+    for record in find_snapshot(context.array, request.name, request.snapshot):
         if (current := record.export) is None:
             continue
         written_bytes = array.snapshots.get_overlay_bytes(record)
-        disk = f"the export of {record.source_volume} at LUN {current.lun} of {context.site}"
+        disk = f"the export of {record.volume} at LUN {current.lun} of {context.site}"
         writes = f", with {format_bytes(written_bytes)} of writes" if written_bytes else ""
         plan += Plan((f"remove {disk}{writes}",))
         if written_bytes and array.volumes.exports.is_in_use(record):
@@ -213,7 +197,7 @@ async def _plan_unexport(context: Context, request: SnapshotRequest) -> Plan:
 @step("snapshot.unexport")
 async def _unexport(context: Context, request: SnapshotRequest) -> UnexportResult:
     """End the export of a snapshot, and discard the writes to it."""
-    records = _find_records(context, request, prefers_exported=True)
+    records = find_snapshot(context.array, request.name, request.snapshot)
     try:
         await context.array.volumes.unexport(records[0])
     except VolumeError as error:
@@ -225,7 +209,7 @@ def _describe_luns(context: Context, records: Sequence[SnapshotRecord]) -> tuple
     targets = [f"iscsi://{portal.address}/{context.array.config.iqn}" for portal in list_portals(context.array)]
     return tuple(
         ExportedLun(
-            each.source_volume,
+            each.volume,
             each.export.lun,
             make_export_identity(each.export).linux_wwid,
             each.export.quota_bytes,

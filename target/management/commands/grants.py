@@ -17,6 +17,7 @@ from target.configuration.derivation import NOBODY, WEB_PASSWORD
 from target.management.execution.context import Context, PeerUnavailable, handles, step
 from target.management.setup.greeting import format_fingerprint
 from target.management.setup.site_directory import SiteDirectory
+from target.model.management.backup import FIRST_SOURCE
 from target.model.management.command import Request
 from target.model.management.grants import (
     GRANT_LIST,
@@ -142,9 +143,11 @@ def _list_vault_tokens(context: Context) -> Iterator[Grant]:
     if context.array.config.state_dir is None:
         return
     if (service := context.scheduler.vault_service) is not None:
-        address = str(service.settings.token.address)
-        detail = "token that adds and reads recovery points"
-        yield Grant(GrantKind.VAULT, address, detail, "pairvol backup vault --rotate")
+        address = str(service.settings.address)
+        for name in (name for name, source in service.settings.sources.items() if source.secret):
+            command = "pairvol backup vault" + ("" if name == FIRST_SOURCE else f" --source {name}")
+            detail = f"token that adds and reads the recovery points of source {name}"
+            yield Grant(GrantKind.VAULT, address, detail, f"{command} --rotate", f"{command} --revoke")
     for name, backup in context.catalog.version.catalog.backups.items():
         rotate = f"pairvol backup add {name} TOKEN"
         revoke = f"pairvol backup remove {name}"

@@ -105,7 +105,7 @@ async def inspect_site(context: Context, request: _HostRequest) -> _SiteFacts:
         raise UserError(
             "the array's --access options replace all other rules", fix="move them to its configuration file"
         )
-    known = (volume for volume in config.volumes if volume.lun in units and volume.backup is None)
+    known = (volume for volume in config.volumes if volume.lun in units)
     passive = {pair.volume for pair in config.pairs if not pair.is_active_active}
     volumes = tuple(
         HostVolume(each.name, each.lun, units[each.lun].identity.linux_wwid, each.quorum and each.name in passive)
@@ -227,9 +227,6 @@ def _select_volumes(
 ) -> Iterator[VolumeMapping]:
     """Yield the named volumes and their replicas. A name that both sites have means this site's. Raises UserError."""
     indexes = {site.serial: Groups(site.inventory.members) for site in sites}
-    for config in context.reloader.config.volumes:
-        if config.name in volumes:
-            config.check_not_in_vault()
     selected: list[tuple[str, Member]] = []
     for name in groups:
         if (serial := next((key for key, each in indexes.items() if name in each.by_name), None)) is None:

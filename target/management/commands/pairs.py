@@ -1,10 +1,13 @@
 """The handlers of the commands on pairs, ``health`` and ``status``. Their logic is in ``target.pair_control``. [IO]"""
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 
 from storage_model.errors import UserError
 from target.management.commands.array_pairs import ArrayPairs, gather_usage
+from target.management.commands.newer_backups import present_with_backups
 from target.management.execution.context import Context, handles
 from target.model.health.report import Health
 from target.model.management.pair import (
@@ -32,14 +35,15 @@ from target.model.management.pair import (
     VerifyResult,
     WaitRequest,
 )
+from target.model.management.plan import Plan
 from target.model.management.status import HEALTH, STATUS, HealthRequest, Status, StatusRequest
 from target.pair_control import commands, status
 from target.pair_control.commands import Operator
 from target.pair_control.selection import Selection, find_selected
 
 
-def _make_operator(context: Context, verb: str) -> Operator:
-    return Operator(verb, context.progress, context.present, context.is_forced, context.is_dry_run)
+def _make_operator(context: Context, verb: str, present: Callable[[Plan], Awaitable[None]] | None = None) -> Operator:
+    return Operator(verb, context.progress, present or context.present, context.is_forced, context.is_dry_run)
 
 
 @handles(PAIR_SPLIT)
@@ -49,7 +53,8 @@ async def split(context: Context, request: SplitRequest) -> PairResult:
 
 @handles(PAIR_RESYNC)
 async def resync(context: Context, request: ResyncRequest) -> PairResult:
-    return await commands.resync(ArrayPairs(context), _make_operator(context, "resync"), request)
+    present = partial(present_with_backups, context, request.name, request.source)
+    return await commands.resync(ArrayPairs(context), _make_operator(context, "resync", present), request)
 
 
 @handles(PAIR_SWAP)
@@ -59,7 +64,8 @@ async def swap(context: Context, request: SwapRequest) -> PairResult:
 
 @handles(PAIR_TAKEOVER)
 async def take_over(context: Context, request: TakeoverRequest) -> PairResult:
-    return await commands.takeover(ArrayPairs(context), _make_operator(context, "takeover"), request)
+    present = partial(present_with_backups, context, request.name, context.site)
+    return await commands.takeover(ArrayPairs(context), _make_operator(context, "takeover", present), request)
 
 
 @handles(PAIR_THROTTLE)

@@ -1,4 +1,4 @@
-"""The command ``snapshot restore``: its plan, its abort, and the wait for the pairs. [IO]"""
+"""The command ``snapshot restore``, and the plan, the abort and the wait for the pairs of every restore. [IO]"""
 
 import logging
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping, Sequence
@@ -12,10 +12,12 @@ from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name
-from storage_model.snapshot import RestoreSize, SnapshotRecord, SnapshotState
+from storage_model.snapshot import RestoreSize, describe_lost_regions
+from target.array.array import Array
 from target.array.served_volume import ServedVolume
 from target.array.snapshots.operations import find_snapshot, find_volumes
 from target.array.snapshots.pairs import SETTLE_SECONDS, RestoredPairs
+from target.array.snapshots.sources import RestoreSource, RestoreSubject, SnapshotSource
 from target.management.commands.snapshots import (
     check_disks_respond,
     check_names,
@@ -28,12 +30,14 @@ from target.management.execution.context import Context, PeerUnavailable, Wait, 
 from target.model.health.report import list_names
 from target.model.management.command import Request
 from target.model.management.groups import Groups
+from target.model.management.hosts import list_replacement_steps
 from target.model.management.plan import Loss, LossKind, Plan, SpaceNeed
-from target.model.management.snapshot import SNAPSHOT_RESTORE, RestoreRequest, RestoreResult
+from target.model.management.snapshot import SNAPSHOT_RESTORE, RestoreRequest, RestoreResult, SnapshotInfo
 from target.pair_control.progress import measure_progress
 from target.replication.control.control import PairControl
 from target.replication.data_path.status_report import build_pair_status
 from target.replication.replica.replica import Replica
+from target.scsi.unit.logical_unit import LogicalUnit
 from target.volumes.store_access import StoreUnresponsive
 
 log = logging.getLogger("pairvol.management")
@@ -88,79 +92,103 @@ async def restore_snapshot(context: Context, request: RestoreRequest) -> Restore
         fix = f"run the command there, on its machine or with -a {site} and a profile: {command}"
         raise UserError(f"--site {site}: a restore runs at the snapshot's site", fix=fix)
     records = find_snapshot(array, request.name, request.snapshot)
-    volumes = [record.volume for record in records]
-    pairs = array.restores.find_pairs(volumes)
-    restored_bytes = 0
-    notes: list[str] = []
-    old_wwids = _read_wwids(context, volumes)
+    source = array.restores.open_snapshot(records)
     if request.abort:
-        await context.present(_plan_abort(context, request, records, pairs))
+        plan = plan_abort(context, source, keeps_wwids=request.keep_wwid)
     else:
-        await context.present(plan := await _plan_restore(context, request, records, pairs))
-        notes = [loss.text for loss in plan.losses if loss.kind is LossKind.HOST_DISK]
-    async with _returning_pairs(context, pairs, notes):
+        plan = await _plan_restore(context, source, keeps_wwids=request.keep_wwid)
+    await context.present(plan)
+    outcome = RestoreOutcome(context, source.volumes, plan, is_aborted=request.abort)
+    async with returning_pairs(context, array.restores.find_pairs(source.volumes), outcome.notes):
         if request.abort:
-            await report_while(context, array.restores.abort(records[0].number), lambda: "stopping the restore")
+            await run_abort(context, source)
         else:
-            restored_bytes = await _restore(context, request, pairs)
-    if added := [each for each in find_volumes(array, request.name) if each not in volumes]:
-        notes.append(f"the snapshot does not include {', '.join(added)}, which kept the present data")
-    return RestoreResult(
-        **asdict(describe_snapshot(array, array.snapshots.list_records(number=records[0].number) or records)),
-        notes=tuple(notes),
-        is_aborted=request.abort,
-        restored_bytes=restored_bytes,
-        pairs={each.replica.identity.name: each.replica.state_label for each in pairs.controls},
-        wwids=_read_wwids(context, volumes),
-        old_wwids=old_wwids,
-    )
+            source = array.restores.open_snapshot(find_snapshot(array, request.name, request.snapshot))
+            outcome.restored_bytes = await run_restore(context, source, keeps_wwids=request.keep_wwid)
+    if added := [each for each in find_volumes(array, request.name) if each not in source.volumes]:
+        outcome.notes.append(f"the snapshot does not include {', '.join(added)}, which kept the present data")
+    return outcome.describe(describe_snapshot(array, array.snapshots.list_records(number=records[0].number) or records))
 
 
-def _read_wwids(context: Context, names: Sequence[str]) -> dict[str, str]:
-    volumes = context.array.volumes
-    return {name: volumes[name].unit.identity.linux_wwid for name in names if name in volumes}
+class RestoreOutcome:
+    """The result of the restore of ``volumes`` or of its abort, as it accumulates. Create it before any change."""
+
+    def __init__(self, context: Context, volumes: Sequence[str], plan: Plan, *, is_aborted: bool = False) -> None:
+        self._array = context.array
+        self._volumes = volumes
+        self._is_aborted = is_aborted
+        self._old_wwids = _read_wwids(_find_units(context.array, volumes))
+        self.restored_bytes = 0
+        self.notes = [] if is_aborted else [loss.text for loss in plan.losses if loss.kind is LossKind.HOST_DISK]
+
+    def describe(self, source: SnapshotInfo) -> RestoreResult:
+        """Return the result, with the present state of the volumes."""
+        pairs = self._array.restores.find_pairs(self._volumes)
+        units = _find_units(self._array, self._volumes)
+        attachments = self._array.server.attachments
+        stale_hosts = {host for unit in units.values() for host in attachments.list_stale_hosts(unit)}
+        return RestoreResult(
+            **asdict(source),
+            notes=tuple(self.notes),
+            is_aborted=self._is_aborted,
+            restored_bytes=self.restored_bytes,
+            pairs={each.replica.identity.name: each.replica.state_label for each in pairs.controls},
+            wwids=_read_wwids(units),
+            old_wwids=self._old_wwids,
+            stale_hosts=tuple(sorted(stale_hosts)),
+        )
 
 
-def _plan_abort(
-    context: Context, request: RestoreRequest, records: Sequence[SnapshotRecord], pairs: RestoredPairs
-) -> Plan:
-    label = f"snapshot {request.snapshot} of {request.name}"
-    if request.keep_wwid:
+def _find_units(array: Array, volumes: Iterable[str]) -> dict[str, LogicalUnit]:
+    """Return the LU of each of ``volumes`` that has one, by name."""
+    members = array.volumes.groups.members
+    units = {name: array.units.get(members[name].lun) for name in volumes if name in members}
+    return {name: unit for name, unit in units.items() if unit is not None}
+
+
+def _read_wwids(units: Mapping[str, LogicalUnit]) -> dict[str, str]:
+    return {name: unit.identity.linux_wwid for name, unit in units.items()}
+
+
+def plan_abort(context: Context, subject: RestoreSubject, *, keeps_wwids: bool) -> Plan:
+    """Plan to give up the restore ``subject``. Raises UserError."""
+    restores = context.array.restores
+    if keeps_wwids:
         raise UserError("--keep-wwid does not apply to --abort", fix="omit it")
-    if records[0].number not in context.array.restores.running and not any(each.restore for each in records):
-        raise UserError(f"{label} is not being restored", fix="see pairvol snapshot list")
-    pairs.check_peer_usable()
-    return Plan((f"abort the restore of {label}",), list_abort_losses(context.array, records))
+    if not any(each is not None and each.key == subject.key for each in map(restores.find, subject.volumes)):
+        raise UserError(f"{subject.label} is not being restored", fix="see pairvol snapshot list")
+    restores.find_pairs(subject.volumes).check_peer_usable()
+    return Plan((f"abort the restore of {subject.label}",), list_abort_losses(context.array, subject.volumes))
 
 
-async def _plan_restore(
-    context: Context, request: RestoreRequest, records: Sequence[SnapshotRecord], pairs: RestoredPairs
-) -> Plan:
+async def run_abort(context: Context, subject: RestoreSubject) -> None:
+    await report_while(context, context.array.restores.abort(subject.key), lambda: "stopping the restore")
+
+
+async def _plan_restore(context: Context, source: SnapshotSource, *, keeps_wwids: bool) -> Plan:
     array = context.array
-    label = f"snapshot {request.snapshot} of {request.name}"
-    if records[0].number in array.restores.running:
-        return Plan((f"wait for the running restore of {label}",))
-    array.restores.check_snapshot(records)
-    if records[0].state is SnapshotState.RESTORING:
-        return Plan((f"continue the restore of {label}",))
+    pairs = array.restores.find_pairs(source.volumes)
+    if source.key in array.restores.running:
+        return Plan((f"wait for the running restore of {source.label}",))
+    array.restores.check(source)
+    if source.has_begun:
+        return Plan((f"continue the restore of {source.label}",))
     pairs.check_usable()
-    await check_disks_respond(array, (each.volume for each in records))
-    sizes = {each.volume: await array.snapshots.measure_restore(each) for each in records}
-    changed_bytes = sum(each.changed_bytes for each in sizes.values())
-    amount = f" ({format_bytes(changed_bytes) if changed_bytes else 'none so far'})"
-    return await plan_rollback(context, label, sizes, pairs, amount, keeps_wwids=request.keep_wwid)
+    await check_disks_respond(array, source.volumes)
+    sizes = {each.volume: await array.snapshots.measure_restore(each) for each in source.records}
+    plan = await plan_rollback(context, source.label, sizes, pairs, keeps_wwids=keeps_wwids)
+    needs = {name: count_growth(array.volumes[name], size) + size.copied_bytes for name, size in sizes.items()}
+    if lost := describe_lost_regions(source.records):
+        plan += Plan(losses=(Loss(LossKind.DATA, f"{lost} become zeros, because the snapshot has lost them"),))
+    return Plan(space=await list_space_needs(context, needs)) + plan
 
 
 async def plan_rollback(
-    context: Context,
-    label: str,
-    sizes: Mapping[str, RestoreSize],
-    pairs: RestoredPairs,
-    amount: str = "",
-    *,
-    keeps_wwids: bool = False,
+    context: Context, label: str, sizes: Mapping[str, RestoreSize], pairs: RestoredPairs, *, keeps_wwids: bool
 ) -> Plan:
-    """Plan to return the volumes in ``sizes`` to the state ``label``. ``amount`` describes the lost writes."""
+    """Plan to return the volumes in ``sizes`` to the state ``label``. The caller adds the space at this site."""
+    changed_bytes = sum(each.changed_bytes for each in sizes.values())
+    amount = f" ({format_bytes(changed_bytes) if changed_bytes else 'none so far'})"
     hosts = _find_hosts(context, list(sizes))
     peer = await _query_peer(context, pairs, sizes)
     array = context.array
@@ -178,10 +206,17 @@ async def plan_rollback(
     if peer is None:
         users.insert(0, f"any at {array.config.peer_site_name}, which is not reachable")
     if users:
-        effect = f"corrupt {names} if still attached" if keeps_wwids else f"lose {names} until they rescan"
+        effect = f"corrupt {names} if still attached" if keeps_wwids else f"lose {names} until you reattach them"
         losses.append(Loss(LossKind.HOST_DISK, f"these hosts {effect}: {_format_hosts(users)}"))
-    needs = {name: _count_growth(array.volumes[name], size) + size.copied_bytes for name, size in sizes.items()}
-    return Plan(tuple(actions), tuple(losses), await list_space_needs(context, needs) + (peer.space if peer else ()))
+    host_steps = () if keeps_wwids else _list_host_steps(array, sizes)
+    return Plan(tuple(actions), tuple(losses), peer.space if peer else (), host_steps)
+
+
+def _list_host_steps(array: Array, volumes: Iterable[str]) -> tuple[str, ...]:
+    """Return the commands for the hosts that are attached to ``volumes`` at either site, if there are any."""
+    units = _find_units(array, volumes)
+    hosts = {host for unit in units.values() for host in array.server.attachments.list_hosts(unit.lun)}
+    return tuple(list_replacement_steps(_read_wwids(units), sorted(hosts))) if hosts else ()
 
 
 def _list_torn_groups(groups: Groups, restored: Collection[str]) -> Iterator[Loss]:
@@ -193,7 +228,8 @@ def _list_torn_groups(groups: Groups, restored: Collection[str]) -> Iterator[Los
             yield Loss(LossKind.DATA, text)
 
 
-def _count_growth(volume: ServedVolume, size: RestoreSize) -> int:
+def count_growth(volume: ServedVolume, size: RestoreSize) -> int:
+    """Return the bytes that a restore allocates in the file system of the volume."""
     return size.growth_bytes if volume.config.thin and volume.backend.regular_file is not None else 0
 
 
@@ -221,7 +257,7 @@ async def _find_peer_effects(context: Context, request: _PairsRequest) -> _PeerE
         if (size := request.sizes.get(pair.name)) is not None:
             kinds = {each.kind for each in array.snapshots.list_records(volume=pair.volume) if not each.problem}
             copied_bytes = size.overwritten_bytes if any(not kind.is_temporary for kind in kinds) else 0
-            needs[pair.volume] = _count_growth(array.volumes.require(pair.volume), size) + copied_bytes
+            needs[pair.volume] = count_growth(array.volumes.require(pair.volume), size) + copied_bytes
     space: tuple[SpaceNeed, ...] = ()
     with suppress(StoreUnresponsive):
         await check_disks_respond(array, needs)
@@ -232,13 +268,14 @@ async def _find_peer_effects(context: Context, request: _PairsRequest) -> _PeerE
 def _find_hosts(context: Context, volumes: Sequence[str]) -> _Hosts:
     """Return this site's hosts of ``volumes``. A session that only may see one of them counts too."""
     array = context.array
-    units = [array.volumes.require(volume).unit for volume in volumes]
+    members = array.volumes.groups.members
+    units = [array.units[members[volume].lun] for volume in volumes]  # that of an offline volume is a placeholder
     luns = {unit.lun for unit in units}
     nexuses = [each.nexus for each in array.portal.logged_in if each.nexus and each.origin != context.origin]
     hosts = {each.initiator_name for each in nexuses if not luns.isdisjoint(array.server.visible_units(each))}
     hosts.update(host for lun in luns for host in array.list_initiators(lun))
     hosts = {host for host in hosts if not is_shim_name(host)}  # a shim caches no data
-    lost = {each.initiator_name for unit in units for each in array.server.lun_identities.list_lost_users(unit)}
+    lost = {each.initiator_name for unit in units for each in array.server.attachments.list_lost_users(unit)}
     return _Hosts(
         tuple(f"{host} at {context.site}" for host in sorted(hosts - {ADMIN_INITIATOR_NAME})),
         tuple(f"{host} at {context.site} (disconnected)" for host in sorted(lost - hosts)),
@@ -257,25 +294,24 @@ def _require_none(logged_in: Sequence[str]) -> None:
         )
 
 
-async def _restore(context: Context, request: RestoreRequest, pairs: RestoredPairs) -> int:
+async def run_restore(context: Context, source: RestoreSource, *, keeps_wwids: bool) -> int:
     """Run the restore until the volumes are ready, and return the number of bytes that it has written."""
 
     async def check_hosts() -> None:
-        if request.keep_wwid:
-            sizes = dict.fromkeys((each.volume for each in records), RestoreSize())
-            peer = await _query_peer(context, pairs, sizes)
+        if keeps_wwids:
+            sizes = dict.fromkeys(source.volumes, RestoreSize())
+            peer = await _query_peer(context, context.array.restores.find_pairs(source.volumes), sizes)
             _require_none(_find_hosts(context, list(sizes)).logged_in + (peer.hosts.logged_in if peer else ()))
 
-    records = find_snapshot(context.array, request.name, request.snapshot)
-    restore = context.array.restores.start(records, check_hosts, keeps_wwids=request.keep_wwid)
+    restore = context.array.restores.start(source, check_hosts, keeps_wwids=keeps_wwids)
     await report_while(context, restore.wait(), lambda: restore.progress)
     if restore.total_bytes is None:
         raise UserError(f"{restore.label} was not restored: an earlier restore was ending", fix="repeat the command")
-    return restore.total_bytes
+    return restore.written_bytes
 
 
 @asynccontextmanager
-async def _returning_pairs(context: Context, pairs: RestoredPairs, notes: list[str]) -> AsyncIterator[None]:
+async def returning_pairs(context: Context, pairs: RestoredPairs, notes: list[str]) -> AsyncIterator[None]:
     """Return the pairs to their present roles and states after the block. Add the steps that are left to ``notes``."""
     if not pairs.controls:
         yield

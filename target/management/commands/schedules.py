@@ -1,9 +1,10 @@
-"""The commands that change and list schedules: ``snapshot schedule``, and all of ``backup`` but the restores. [IO]"""
+"""The commands that change and list schedules: ``snapshot schedule``, and most of ``backup``. [IO]"""
 
 import asyncio
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
+from pathlib import Path
 from typing import TypeVar
 
 from msgspec.structs import asdict
@@ -14,23 +15,23 @@ from storage_model.options.token import VaultToken
 from storage_model.snapshot import MAX_RETAINED_SNAPSHOTS, SnapshotKind
 from target.array.served_volume import ServedVolume
 from target.array.snapshots.operations import find_volumes
-from target.backup.vault import select_expired
 from target.configuration.volumes import check_name
-from target.management.backup.scheduler import BackupJob, VaultPosition, describe_source, find_served, list_members
+from target.management.backup.copied_vault import CopiedVault
+from target.management.backup.scheduler import BackupJob, describe_source, find_served, list_members
 from target.management.backup.transport import VaultClient
 from target.management.backup.vault_service import VaultService
 from target.management.commands.catalog_change import CatalogChange, changing_catalog
 from target.management.commands.snapshots import list_snapshots, report_while
 from target.management.commands.volume.facts import open_volume
 from target.management.execution.context import Context, handles, step
-from target.model.backup.periods import format_interval, parse_interval, parse_retention
+from target.model.backup.periods import DAY_SECONDS, format_timing, parse_interval, parse_time_of_day
 from target.model.backup.protocol import LIST, ListRequest, RecoveryPoint, VaultAccess
+from target.model.backup.retention import parse_retention
 from target.model.management.backup import (
     BACKUP_ADD,
     BACKUP_LIST,
     BACKUP_REMOVE,
     BACKUP_RUN,
-    BACKUP_VAULT,
     DEFAULT_INTERVAL,
     SNAPSHOT_SCHEDULE,
     SNAPSHOT_SCHEDULES,
@@ -43,8 +44,6 @@ from target.model.management.backup import (
     ScheduleList,
     ScheduleRequest,
     ScheduleResult,
-    VaultRequest,
-    VaultResult,
 )
 from target.model.management.catalog import (
     BACKUP,
@@ -72,8 +71,8 @@ async def schedule_snapshots(context: Context, request: ScheduleRequest) -> Sche
     entry = name_entry(SCHEDULE, name)
     async with changing_catalog(context, needs_peer=False) as change:
         if request.off:
-            if request.every is not None or request.keep is not None:
-                raise UserError("--off takes neither --every nor --keep", fix="omit them")
+            if (request.every, request.at, request.keep) != (None, None, None):
+                raise UserError("--off takes none of --every, --at and --keep", fix="omit them")
             await context.present(_plan_schedule_end(context, name, change.catalog))
         else:
             old = change.catalog.schedules.get(name)
@@ -103,14 +102,33 @@ def _plan_schedule_end(context: Context, name: str, catalog: Catalog) -> Plan:
     return Plan()
 
 
+def _parse_timing(
+    request: ScheduleRequest | BackupAddRequest, old: SnapshotSchedule | BackupSchedule | None
+) -> tuple[int, int]:
+    """Return the interval, or 0 if it is missing, and the time of day. Both are in seconds."""
+    every_seconds = old.every_seconds if old else 0
+    at_seconds = old.at_seconds if old else 0
+    if request.at is not None:
+        at_seconds = parse_time_of_day(request.at, "--at")
+        every_seconds = every_seconds or DAY_SECONDS
+    if request.every is not None:
+        every_seconds = parse_interval(request.every, "--every")
+    return every_seconds, at_seconds
+
+
 def _parse_schedule(context: Context, request: ScheduleRequest, old: SnapshotSchedule | None) -> SnapshotSchedule:
-    keep = (old.keep if old else None) if request.keep is None else request.keep
-    every = (format_interval(old.every_seconds) if old else None) if request.every is None else request.every
-    if every is None or keep is None:
+    every_seconds, at_seconds = _parse_timing(request, old)
+    if str(request.keep) == "0":
+        raise UserError("--keep 0 keeps no snapshot", fix="to end the schedule, use --off")
+    keep = (old.keep if old else None) if request.keep is None else parse_retention(str(request.keep), "--keep")
+    if not every_seconds or keep is None:
         raise UserError("a new schedule needs --every and --keep", fix="add both, such as --every 1h --keep 24")
-    if not 1 <= keep <= MAX_RETAINED_SNAPSHOTS:
-        raise UserError(f"--keep {keep} must be 1 to {MAX_RETAINED_SNAPSHOTS}", fix="to end the schedule, use --off")
-    return SnapshotSchedule(context.array.config.serial, parse_interval(every, "--every"), keep)
+    if (count := keep.count_most(every_seconds)) > MAX_RETAINED_SNAPSHOTS:
+        raise UserError(
+            f"--keep {keep} keeps {count} snapshots at this interval, and the limit is {MAX_RETAINED_SNAPSHOTS}",
+            fix="shorten all:AGE, or raise --every",
+        )
+    return SnapshotSchedule(context.array.config.serial, every_seconds, keep, at_seconds)
 
 
 async def _plan_schedule(context: Context, name: str, new: SnapshotSchedule, old: SnapshotSchedule | None) -> Plan:
@@ -118,17 +136,20 @@ async def _plan_schedule(context: Context, name: str, new: SnapshotSchedule, old
     if new == old and not is_held:
         return Plan()
     listed = await list_snapshots.function(context, SnapshotListRequest(name))
-    count = sum((each.name, each.kind) == (name, SnapshotKind.SCHEDULED.value) for each in listed.snapshots)
-    loss = Loss(LossKind.SNAPSHOTS, f"all but the newest {new.keep} scheduled snapshots of {name} are deleted")
-    is_reduced = bool(old and new.keep < old.keep and (count > new.keep or listed.notes))
-    is_reduced |= (old is None or is_held) and count > new.keep
+    scheduled = (each for each in listed.snapshots if (each.name, each.kind) == (name, SnapshotKind.SCHEDULED.value))
+    times = sorted(each.created_at for each in scheduled)
+    kept_now = range(len(times)) if old is None or is_held else old.keep.select(times)
     is_replicated = any(each.pair for each in context.array.volumes.groups.select(name))
-    if old is None and is_replicated and listed.notes and not is_reduced:  # the peer's snapshots cannot be counted
-        text = f"any snapshots that an earlier schedule has left at {context.array.config.peer_site_name} expire"
-        loss = Loss(LossKind.SNAPSHOTS, text)
-        is_reduced = True
-    action = f"take a snapshot of {name} every {format_interval(new.every_seconds)}, and keep {new.keep}"
-    return Plan((action,), (loss,) if is_reduced else ())
+    losses = []
+    if set(kept_now).difference(kept := new.keep.select(times)):
+        losses.append(f"all but {len(kept)} of the {len(times)} scheduled snapshots of {name} are deleted")
+    elif old is None and is_replicated and listed.notes:  # the peer's snapshots cannot be counted
+        peer = context.array.config.peer_site_name
+        losses.append(f"any snapshots that an earlier schedule has left at {peer} expire")
+    if old and (coverage := old.keep.describe_lost_coverage(old.every_seconds, new.keep, new.every_seconds)):
+        losses.append(f"the only schedule of {name} no longer keeps {coverage} (--keep takes several rules: 24,7d)")
+    action = f"take a snapshot of {name} {format_timing(new.every_seconds, new.at_seconds)}, and keep {new.keep}"
+    return Plan((action,), tuple(Loss(LossKind.SNAPSHOTS, text) for text in losses))
 
 
 def _check_can_schedule(
@@ -141,7 +162,6 @@ def _check_can_schedule(
     array = context.array
     find_volumes(array, name)  # for its advice on an unknown name
     members = list_members(array, name)
-    members[0].config.check_not_in_vault()
     is_local = array.peer is not None and all(each.pair is None for each in members)
     if is_local and name in schedules and schedules[name].site != array.config.serial:
         problem = f"a volume {name} at {array.config.peer_site_name} has this schedule"
@@ -189,37 +209,43 @@ async def add_backup(context: Context, request: BackupAddRequest) -> ScheduleRes
         if entry in change.catalog.overridden and entry in list_held(context.array.remote.conflicts):
             text = f"any recovery points of the other site's {name} expire as new ones arrive"
             losses.append(Loss(LossKind.SNAPSHOTS, text))
-        action = f"back up {volumes} to {backup.vault} every {format_interval(backup.every_seconds)}"
+        action = f"back up {volumes} to {backup.vault} {format_timing(backup.every_seconds, backup.at_seconds)}"
         old = change.catalog.backups.get(name)
         backup = _keep_site(context, name, backup, old)
         is_unchanged = backup == old and entry not in change.catalog.overridden
         await context.present(Plan() if is_unchanged else Plan((action,), tuple(losses)))
         await change.commit(lambda catalog: catalog.with_backup(name, backup), entry)
-    return _describe(change, ScheduleKind.BACKUP, name)
+    result = _describe(change, ScheduleKind.BACKUP, name)
+    if old is not None and backup.every_seconds > old.every_seconds:
+        note = f"{backup.vault} warns after the shorter interval, until pairvol backup expect is run there"
+        result = replace(result, notes=(*result.notes, note))
+    return result
 
 
 def _is_own_vault(context: Context, token: str) -> bool:
     service = context.scheduler.vault_service
-    return service is not None and service.settings.token.fingerprint == VaultToken.decode(token).fingerprint
+    return service is not None and service.settings.fingerprint == VaultToken.decode(token).fingerprint
 
 
 def _parse_backup(context: Context, request: BackupAddRequest, old: BackupSchedule | None) -> BackupSchedule:
     if old is None and request.token is None:
         raise UserError("the vault's token is missing", fix="add it after NAME; pairvol backup vault prints it there")
+    every_seconds, at_seconds = _parse_timing(request, old)
     old = old or BackupSchedule("", parse_interval(DEFAULT_INTERVAL, "--every"), "", "")
     return BackupSchedule(
         context.array.config.serial,
-        old.every_seconds if request.every is None else parse_interval(request.every, "--every"),
+        every_seconds or old.every_seconds,
         old.vault,
         old.token if request.token is None else VaultToken.decode(request.token).encode(),
         old.bytes_per_second if request.rate is None else parse_copy_rate(request.rate, "--rate"),
+        at_seconds,
     )
 
 
 @handles(BACKUP_REMOVE)
 async def remove_backup(context: Context, request: BackupRequest) -> ScheduleResult:
     """End the backups of a volume or group, or stop expecting them. The recovery points stay."""
-    name = check_name(request.name, "NAME")
+    name = check_backup_name(request.name)
     service = context.scheduler.vault_service
     entry = name_entry(BACKUP, name)
     async with changing_catalog(context, needs_peer=False) as change:
@@ -234,6 +260,7 @@ async def remove_backup(context: Context, request: BackupRequest) -> ScheduleRes
             await context.present(Plan((f"accept that the backups of {name} have ended",)))
             await change.commit(lambda catalog: catalog, entry)
         elif service is not None and name in service.vault.list_points():
+            require_vault(context)
             await context.present(Plan((f"expect no further backups of {name}, and keep its recovery points",)))
             await service.vault.retire(name)
         elif recovered:
@@ -252,7 +279,7 @@ def _lacks_backup(context: Context, name: str) -> bool:
     members = find_served(context.array, name)
     backups = context.catalog.version.catalog.backups
     backed_up = [each for other in backups for each in find_served(context.array, other)]
-    return bool(members) and not any(each in backed_up or each.config.backup for each in members)
+    return bool(members) and not any(each in backed_up for each in members)
 
 
 @handles(BACKUP_RUN)
@@ -261,13 +288,8 @@ async def run_backup(context: Context, request: BackupRequest) -> RecoveryPoint:
     job = _find_job(context, request.name)
     link = context.array.peer
     if job.status.is_active or link is None or link.rpc is None:
-        disputed = job.disputed
-        plan = await context.run(_plan_run, request)
-        if disputed:
-            text = f"may have taken over {job.name}, so older data may displace its newest point"
-            plan += Plan(losses=(Loss(LossKind.SNAPSHOTS, f"{context.array.config.peer_site_name} {text}"),))
-        await context.present(plan)
-        return await _wait_for_point(context, job, disputed)
+        await context.present(await context.run(_plan_run, request))
+        return await _wait_for_point(context, job)
     await context.present(await context.peer.run(_plan_run, request))
     peer = replace(context.peer, timeout_seconds=None)
     line = f"{peer.site} is backing up {job.name}; pairvol health shows the progress"
@@ -292,28 +314,37 @@ async def _plan_run(context: Context, request: BackupRequest) -> Plan:
 
 @step("backup.run", needs_lock=False)
 async def _run(context: Context, request: BackupRequest) -> RecoveryPoint:
-    return await _wait_for_point(context, _find_job(context, request.name), None)
+    return await _wait_for_point(context, _find_job(context, request.name))
 
 
-async def _wait_for_point(context: Context, job: BackupJob, overridden: VaultPosition | None) -> RecoveryPoint:
+async def _wait_for_point(context: Context, job: BackupJob) -> RecoveryPoint:
     def describe_progress() -> Progress:
         status = job.status
         text = f"backing up {job.name}" if status.total_bytes else f"waiting for {status.vault}"
         return Progress(text, status.done_bytes, status.total_bytes or 0)
 
     try:
-        return await report_while(context, job.run_now(overridden), describe_progress)
+        return await report_while(context, job.run_now(), describe_progress)
     finally:
         context.scheduler.update()
+
+
+def check_backup_name(text: str) -> str:
+    """Return ``text`` if it is a valid ``NAME`` or, as a vault has them, ``NAME@SOURCE``. Raises UserError."""
+    for part in text.split("@", 1):
+        check_name(part, "NAME")
+    return text
 
 
 def explain_no_backup(context: Context, name: str, missing: str, fix: str) -> UserError:
     """Return the error that ``name`` has no ``missing`` object, or else that it is backed up with its group."""
     service = context.scheduler.vault_service
     points = {} if service is None else service.vault.list_points()
-    volumes = {group: [origin.volume for _, origin in each[-1]] for group, each in points.items()}
+    volumes = {group: [shape.name for shape in each[-1].volumes] for group, each in points.items()}
     for group in context.catalog.version.catalog.backups:
         volumes[group] = [each.name for each in find_served(context.array, group)]
+    if others := [each for each in points if each.startswith(f"{name}@")]:
+        return UserError(f"the first source has no backup {name}", fix=f"give {' or '.join(others[:3])} instead")
     for group, names in volumes.items():
         if group != name and name in names:
             return UserError(f"volume {name} is backed up with its group {group}", fix=f"give {group} instead")
@@ -321,7 +352,13 @@ def explain_no_backup(context: Context, name: str, missing: str, fix: str) -> Us
 
 
 def connect(context: Context, name: str | None, token: str | None) -> list[AbstractContextManager[VaultAccess]]:
-    """Return the vault of ``token``, or else that of the backup ``name``, or else all known ones. Raises UserError."""
+    """Return the vault of ``token``, or else that of the backup ``name``, or else all known ones. Raises UserError.
+
+    Instead of a token, ``token`` can be the absolute path of a vault's directory.
+    """
+    if token is not None and token.startswith("/"):
+        context.require_local("--vault DIRECTORY")
+        return [CopiedVault(Path(token))]
     if token is not None:
         if not context.is_administrator:  # the token makes the array connect to any address
             raise UserError("--vault needs an administrator", fix="omit it", code=ErrorCode.FORBIDDEN)
@@ -329,7 +366,9 @@ def connect(context: Context, name: str | None, token: str | None) -> list[Abstr
     backups = context.catalog.version.catalog.backups
     service = context.scheduler.vault_service
     sites = {each.token: each.vault for key, each in backups.items() if name not in backups or key == name}
-    own = [] if service is None or name in backups else [nullcontext(service.vault)]
+    own = (
+        [] if service is None or name in backups or not _is_own_administrator(context) else [nullcontext(service.vault)]
+    )
     if name is not None and not (own or sites):
         raise UserError(
             f"there is no backup of {name}",
@@ -342,7 +381,7 @@ def connect(context: Context, name: str | None, token: str | None) -> list[Abstr
 @handles(BACKUP_LIST)
 async def list_backups(context: Context, request: BackupListRequest) -> BackupList:
     """Return the backups with the newest recovery point of each, or one backup with all of its points."""
-    name = request.name and check_name(request.name, "NAME")
+    name = request.name and check_backup_name(request.name)
     errors: list[str] = []
 
     async def list_points(connection: AbstractContextManager[VaultAccess]) -> list[ListedPoint]:
@@ -366,34 +405,18 @@ async def list_backups(context: Context, request: BackupListRequest) -> BackupLi
 
 
 def require_vault(context: Context) -> VaultService:
+    """Return this array's vault. Raises UserError if it has none, or if the caller may not be its administrator.
+
+    The API's tokens are in the catalog, so a site that has joined the vault can issue one.
+    """
     if (service := context.scheduler.vault_service) is None:
         raise UserError(
             f"{context.site} is not a vault", fix="run the command at the vault; pairvol init --vault sets one up"
         )
+    if not _is_own_administrator(context):
+        context.require_local("at a vault with a second site, this command")
     return service
 
 
-@handles(BACKUP_VAULT)
-async def change_vault(context: Context, request: VaultRequest) -> VaultResult:
-    """Return the token and the retention of this vault, after changing either if requested."""
-    service = require_vault(context)
-    plan = Plan()
-    async with context.this_site():
-        settings = service.settings
-        if request.keep is not None:
-            retention = parse_retention(request.keep, "--keep")
-            if request.keep != settings.keep:
-                plan += Plan((f"keep recovery points for {request.keep}",))
-            settings = replace(settings, keep=request.keep)
-            for name, points in service.vault.list_points().items():
-                if expired := select_expired(points, retention):
-                    text = f"{name} loses {len(expired)} of its {len(points)} recovery points"
-                    plan += Plan(losses=(Loss(LossKind.SNAPSHOTS, text),))
-        if request.rotate:
-            loss = Loss(LossKind.REDUNDANCY, "each backup stops until pairvol backup add gives it the new token")
-            plan = plan + Plan(("replace the token",), (loss,))
-            settings = settings.with_new_secret()
-        await context.present(plan)
-        if settings != service.settings:
-            await service.change(settings)
-    return VaultResult(str(settings.token.address), settings.keep, settings.token.encode())
+def _is_own_administrator(context: Context) -> bool:
+    return context.is_local or context.array.peer is None

@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from storage_model.errors import ErrorCode, UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from storage_model.snapshot import SnapshotExported, SnapshotRecord, SnapshotState
+from storage_model.snapshot import SnapshotExported, SnapshotRecord, SnapshotState, describe_lost_regions
 from target.array.array import Array
 from target.array.snapshots.operations import (
     check_creation,
@@ -48,9 +48,11 @@ def describe_snapshot(array: Array, records: Sequence[SnapshotRecord]) -> Snapsh
     """Return the description of a snapshot, given its records."""
     first = records[0]
     states = {each.state for each in records}
-    problem = next((f"volume {each.source_volume}: {each.problem}" for each in records if each.problem), None)
+    problem = next((f"volume {each.volume}: {each.problem}" for each in records if each.problem), None)
     if any(each.is_restore_failed for each in records):
         problem = f"{problem} (the volumes are half restored)"
+    if problem is None and (lost := describe_lost_regions(records)):
+        problem = f"bad blocks have cost it {lost}"
     return SnapshotInfo(
         site=array.config.site_name,
         name=first.scope,
@@ -61,19 +63,18 @@ def describe_snapshot(array: Array, records: Sequence[SnapshotRecord]) -> Snapsh
         problem=problem,
         used_bytes=sum(map(array.snapshots.get_used_bytes, records)),
         exported_to=next((each.export.host for each in records if each.export), None),
-        volumes=tuple(each.source_volume for each in records),
+        volumes=tuple(each.volume for each in records),
     )
 
 
-def list_abort_losses(array: Array, records: Sequence[SnapshotRecord]) -> tuple[Loss, ...]:
-    """Return the losses of giving up the restore of a snapshot."""
-    volumes = [each.volume for each in records]
+def list_abort_losses(array: Array, volumes: Sequence[str]) -> tuple[Loss, ...]:
+    """Return the losses of giving up the restore of ``volumes``."""
     peer = array.config.peer_site_name
     pairs = array.restores.find_pairs(volumes)
     paired = [each.replica.identity.volume_name for each in pairs.paired]
     outcomes = (
         (paired, f"is replaced with that of {peer}, which lacks any writes since the pairs were last in sync"),
-        ([each for each in volumes if each not in paired], "is served half restored"),
+        ([each for each in volumes if each not in paired], "is served half restored, under a new WWID"),
     )
     losses = [Loss(LossKind.DATA, f"the data of {', '.join(names)} {text}") for names, text in outcomes if names]
     return (*losses, *(describe_wwid_loss(each.replica.identity.name) for each in pairs.list_reverted()))
@@ -81,7 +82,8 @@ def list_abort_losses(array: Array, records: Sequence[SnapshotRecord]) -> tuple[
 
 def describe_wwid_loss(pair: str) -> Loss:
     """Return the loss for the hosts of a pair that returns to the older data of the peer."""
-    return Loss(LossKind.HOST_DISK, f"the hosts of pair {pair} get older data, under a new WWID, and must rescan")
+    text = f"the hosts of pair {pair} get older data, under a new WWID, and need pairvol host reattach"
+    return Loss(LossKind.HOST_DISK, text)
 
 
 async def report_while(context: Context, work: Awaitable[T], describe: Callable[[], Progress | str]) -> T:
@@ -235,7 +237,7 @@ async def _plan_deletion(context: Context, request: SnapshotRequest) -> Plan:
         raise UserError(error.problem, fix=error.fix + (f" --site {request.site}" if request.site else "")) from None
     losses: tuple[Loss, ...] = ()
     if any(each.is_restore_failed for each in records):
-        losses = list_abort_losses(array, records)
+        losses = list_abort_losses(array, [each.volume for each in records])
     elif all(each.state is SnapshotState.VALID for each in records):
         losses = (Loss(LossKind.SNAPSHOTS, f"{label} is lost"),)
     await check_disks_respond(array, (each.volume for each in records))

@@ -5,8 +5,10 @@ from typing import Any, TypeVar
 from target.management.commands import (
     api_access,
     array_pairs,
+    backup_in_place,
     backup_restore,
     configuration,
+    damaged_volumes,
     exports,
     grants,
     hosts,
@@ -14,13 +16,17 @@ from target.management.commands import (
     link,
     monitoring,
     pairs,
+    reattach,
     restore,
+    restored_volumes,
     schedules,
     site,
     snapshots,
+    stored_points,
+    vault_policy,
     witness,
 )
-from target.management.commands.volume import accept, add, facts, grow, image_import, move, remove
+from target.management.commands.volume import accept, add, facts, flatten, grow, image_import, move, remove
 from target.management.commands.volume import set as volume_set
 from target.management.execution import context
 from target.management.execution.context import CommandHandler, Intent, Operation, Step
@@ -32,11 +38,14 @@ _MODULES = (
     add,
     api_access,
     image_import,
+    backup_in_place,
     backup_restore,
+    damaged_volumes,
     configuration,
     context,
     exports,
     facts,
+    flatten,
     grants,
     grow,
     hosts,
@@ -45,13 +54,17 @@ _MODULES = (
     monitoring,
     array_pairs,
     pairs,
+    reattach,
     remove,
     volume_set,
     move,
     restore,
+    restored_volumes,
     schedules,
     site,
     snapshots,
+    stored_points,
+    vault_policy,
     witness,
 )
 """The modules that define functions with ``@handles``, ``@step`` or ``@intent``."""

@@ -4,8 +4,8 @@ import asyncio
 import json
 import time
 import uuid
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Generic, Protocol, TypeAlias, get_type_hints
 
@@ -214,6 +214,23 @@ class Context:
         approval.is_granted = True
         approval.has_changes |= not plan.is_empty
 
+    async def preview(self, part: Callable[["Context"], Awaitable[object]]) -> Plan:
+        """Return the plan that ``part`` of a command would present, without its space. Raises its UserError."""
+        approval = _Approval(is_dry_run=True, is_forced=self.is_forced)
+        try:
+            with approval.reservations:
+                await part(replace(self, _approval=approval))
+        except _DryRunEnded as ended:
+            return replace(ended.plan, space=())
+        raise AssertionError("the part has presented no plan")
+
+    async def has_space(self, needs: Iterable[SpaceNeed]) -> bool:
+        """Return True if this site has the space for a plan with ``needs``."""
+        with suppress(UserError), ExitStack() as reservations:
+            await self._space.reserve(needs, reservations)
+            return True
+        return False
+
     def require_local(self, option: str) -> None:
         """Raise UserError unless the command came through the admin socket, because ``option`` names a path or store.
 
@@ -262,6 +279,11 @@ class Context:
         """Return the block of a command's durable steps. If it is interrupted, ``intent`` runs with ``request``."""
         self.require_plan()
         return _require_state_directory(self._intents).holding(subject, StoredIntent(intent.name, request.as_json()))
+
+    async def amend_intent(self, intent: "Intent[RequestT]", subject: str, request: RequestT) -> None:
+        """Store ``request`` for the next attempt of ``intent``, which this command does not execute itself."""
+        self.require_plan()
+        await _require_state_directory(self._intents).amend(subject, StoredIntent(intent.name, request.as_json()))
 
     def find_intent(self, intent: "Intent[RequestT]", subject: str) -> RequestT | None:
         """Return the request that an earlier, interrupted command has stored for ``subject``."""

@@ -80,6 +80,10 @@ class Intents:
             self._commands.remove(key)
             self._has_work.set()
 
+    async def amend(self, subject: str, intent: StoredIntent) -> None:
+        """Store ``intent`` for its next resumption. It replaces an earlier one. Raises UserError."""
+        await self._save(f"{intent.command} {subject}", intent)
+
     async def resume_forever(self, resume: Callable[[str, StoredIntent], Awaitable[object]]) -> None:
         """Call ``resume`` with the name and the value of each intent that no command holds, until cancelled.
 

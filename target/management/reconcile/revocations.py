@@ -2,19 +2,21 @@
 
 Each array keeps an outline of its catalog at the witness. While the link is down, it reads the peer's outline and its
 own, which is newer after a restore from a backup. It deletes the hosts, mappings and API tokens that either has
-deleted, as a change of its own. The witness never grants access, and has no secret.
+deleted, as a change of its own. The witness never grants access, has no secret, and cannot forge an outline.
 """
 
 import asyncio
 import logging
 from contextlib import suppress
+from itertools import count
 
 from storage_model.errors import UserError
-from storage_model.pair.timeouts import WITNESS_POLL_INTERVAL_SECONDS
+from storage_model.pair.timeouts import WITNESS_POLL_INTERVAL_SECONDS, WITNESS_POLLS_PER_GENERATION
 from target.array.array import Array
 from target.management.reconcile.shared_catalog import SharedCatalog
 from target.model.management.catalog_version import Outline
-from target.replication.witness.registers import StoreUnreachable
+from target.replication.witness.signed_store import Record, SignedStore
+from target.replication.witness.store import StoreUnreachable
 
 log = logging.getLogger("pairvol.catalog")
 
@@ -22,27 +24,27 @@ log = logging.getLogger("pairvol.catalog")
 async def watch_witness(array: Array, catalog: SharedCatalog) -> None:
     """Keep the outline at the witness up to date, and apply the peer's while the link is down, until cancelled."""
     published = None
-    while True:
+    for polls in count():
         peer = array.peer
         state = (catalog.version.digest, array.remote.witness.endpoints)
         with suppress(StoreUnreachable, UserError):  # health reports the witness and the state directory
             if peer is not None and array.config.witness is not None and catalog.version.history:
-                if state != published:
-                    await publish_outline(array, catalog)
+                if state != published or polls % WITNESS_POLLS_PER_GENERATION == 0:  # the witness may have lost it
+                    await publish_outline(peer.witness, catalog)
                     published = state
                 if peer.identity and not peer.link.is_up:
-                    await _revoke(catalog, _decode(await array.remote.witness.read(_name_key(peer.identity))))
+                    await _revoke(catalog, _decode(await peer.witness.read(_name_key(peer.identity))))
         await asyncio.sleep(WITNESS_POLL_INTERVAL_SECONDS)
 
 
-async def publish_outline(array: Array, catalog: SharedCatalog) -> None:
+async def publish_outline(witness: SignedStore, catalog: SharedCatalog) -> None:
     """Merge this array's version into its outline at the witness. Raises StoreUnreachable or UserError."""
-    witness = array.remote.witness
-    key = _name_key(array.metadata.identity)
-    outline = _decode(found := await witness.read(key))
+    key = _name_key(witness.identity)
+    found = await witness.read(key)
+    outline = _decode(found)
     await _revoke(catalog, outline)
-    value = outline.merge(catalog.version.make_outline()).encode().decode()
-    if found != value and await witness.compare_and_swap(key, found, value) != value:
+    text = outline.merge(catalog.version.make_outline()).encode().decode()
+    if found.text != text and (await witness.replace(key, found, text)).text != text:
         raise StoreUnreachable("another request has just changed the outline")
 
 
@@ -56,9 +58,9 @@ def _name_key(identity: str) -> str:
     return f"pairvol/catalog/{identity}"
 
 
-def _decode(value: str | None) -> Outline:
+def _decode(record: Record) -> Outline:
     try:
-        return Outline.decode(value or "{}")
+        return Outline.decode(record.text or "{}")
     except ValueError as error:
         log.debug("witness: %s", error)
         return Outline()

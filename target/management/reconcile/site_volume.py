@@ -7,7 +7,7 @@ import asyncio
 import logging
 import os
 import tempfile
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -15,7 +15,6 @@ from pathlib import Path
 
 from storage_model.errors import UnknownName, UserError, suggest_name
 from storage_model.options.sizes import format_exact_size
-from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.reservations.persistent import PersistentReservation
 from storage_model.snapshot import SnapshotState
 from storage_model.volume import VolumeError
@@ -26,9 +25,9 @@ from target.ceph.rbd_volume import RbdVolume
 from target.configuration.config import ArrayConfig
 from target.configuration.lun_history import first_free
 from target.configuration.pair_parameters import check_sizes
-from target.configuration.site_record import DefaultStore, Store, VolumeRecord
-from target.configuration.volume_files import base_directory
-from target.configuration.volumes import Pending, VolumeConfig
+from target.configuration.site_record import DefaultStore, SiteRecord, Store, VolumeRecord
+from target.configuration.volume_files import base_directory, check_not_reserved
+from target.configuration.volumes import Pending, PointUse, SourcePoint, VolumeConfig
 from target.management.reconcile.stores import (
     choose_unused_store,
     delete_erased_file,
@@ -43,6 +42,7 @@ from target.model.management.catalog import Mode, VolumeSettings
 from target.model.management.catalog_version import Change
 from target.replication.control.control import PairControl
 from target.volumes.companion_files import is_taken
+from target.volumes.content_samples import ContentRecord
 from target.volumes.file_opening import probe_file
 from target.volumes.file_volume import FileVolume
 from target.volumes.network_volume import NetworkVolume
@@ -129,7 +129,7 @@ class SiteVolume:
 
     def list_users(self) -> list[str]:
         """Return the hosts that are logged in, may see the volume, and have used or identified it."""
-        return sorted(set(self._array.list_initiators(self.require().lun)) - {ADMIN_INITIATOR_NAME})
+        return sorted(set(self._array.list_initiators(self.require().lun)))
 
     # Creation
 
@@ -145,6 +145,7 @@ class SiteVolume:
         path = Path(requested or (await self._choose_unused_store(place, settings)).location)
         if (owner := self.list_locations().get(str(path))) is not None:
             raise UserError(f"{path} is the file of volume {owner}", fix="choose another file")
+        await access_store(path, partial(check_not_reserved, self._array.config, self.name, path))
         volume_id = await access_store(path, partial(_probe_new_file, path, settings, is_read_only))
         await self._array.storage.served_files.check_not_copy(path, volume_id, self.name, self._reloader.config.volumes)
         return path
@@ -174,28 +175,7 @@ class SiteVolume:
         if is_hidden:
             is_new = not await store_exists(make_absolute(store, self.base))
             record = replace(record, pending=Pending.CREATE if is_new else Pending.IMPORT)
-        await self.create_from_record(record)
-
-    async def create_from_record(self, record: VolumeRecord) -> None:
-        """Add a volume. Its LDEV number is chosen here. If that fails, a store that it has created is deleted."""
-        store = make_absolute(record.store, self.base)
-        is_new = False
-
-        async def check_unused(config: ArrayConfig) -> None:
-            nonlocal is_new
-            if self.record is not None or store.file in self.list_locations():
-                raise UserError(f"another command has just added {self.name} or its file", fix="repeat the command")
-            is_new = not await store_exists(store)
-
-        async def delete_if_new() -> None:
-            if is_new and self.name not in self._array.volumes:
-                await delete_store(store)
-
-        used = {each.ldev for each in self._reloader.lun_history}
-        used |= {each.ldev for each in self._reloader.config.volumes}
-        ldev = first_free(used, record.settings.lun + 1, 1)
-        record = replace(record, ldev=ldev, store=make_relative(store, self.base))
-        await self._write(record, check_unused, delete_if_new)
+        await create_volumes({self: record})
 
     async def drop_registrations(self, dead_hosts: Collection[str]) -> None:
         """Durably clear the reservation state of the unpaired volume, unless other hosts have a part in it."""
@@ -232,11 +212,18 @@ class SiteVolume:
     async def clear_needs_backup(self) -> None:
         await self._write(replace(self._require_record(), needs_backup=False))
 
+    async def set_source_point(self, point: SourcePoint | None) -> None:
+        await self._write(replace(self._require_record(), source_point=point))
+
     async def set_store(self, store: Store, size_bytes: int, prepare: Preparation | None = None) -> None:
         """Record another backing store, of ``size_bytes``. ``prepare`` must switch a volume that is online to it."""
         record = self._require_record()
         settings = replace(record.settings, size_bytes=size_bytes)
-        await self._write(replace(record, settings=settings, store=make_relative(store, self.base)), prepare)
+        store = make_relative(store, self.base)
+        old = self._array.volumes[self.name].backend if self.name in self._array.volumes else None
+        await self._write(replace(record, settings=settings, store=store, source_point=None), prepare)
+        if old is not None and old.backed is not None:
+            await self._array.storage.delete_region_map(old)
 
     async def measure_store(self) -> tuple[int, bool]:
         """Return the size in bytes of the online volume's store, and whether the array can extend it.
@@ -267,6 +254,8 @@ class SiteVolume:
     def check_snapshots(self, *, may_lose: bool) -> None:
         """Raise UserError if a snapshot is being restored, or if a valid snapshot exists and ``may_lose`` is False."""
         config = self._array.config
+        if self.name in self._array.volumes and self.name in self._array.volumes.point_restores.by_volume:
+            raise UserError(f"volume {self.name} is being restored at {config.site_name}", fix="see pairvol health")
         for each in self._array.snapshots.list_records(volume=self.name):
             if not each.kind.is_temporary and each.state is SnapshotState.RESTORING:
                 raise UserError(f"volume {self.name} is being restored at {config.site_name}", fix="see pairvol health")
@@ -301,6 +290,8 @@ class SiteVolume:
         await self._erase_snapshots()
         served = self._array.volumes.get(self.name)
         store = None if served is None else served.store
+        if served is not None and served.backend.backed is not None:
+            await served.backend.backed.stop_filling()
         try:
             if isinstance(store, FileVolume) and not store.is_device:
                 await access_store(store.path, store.erase_now, CHANGE_TIMEOUT_SECONDS)
@@ -316,9 +307,10 @@ class SiteVolume:
                 await self._array.snapshots.erase(self.name, "the volume was removed")
 
     async def _forget_recovery_state(self) -> None:
-        """Delete the volume's snapshots. This precedes its removal, after which nothing would resume it."""
+        """Delete the volume's snapshots and restore. This precedes its removal, after which nothing would resume it."""
         await self._erase_snapshots()
         await self._array.snapshots.forget(self.name)
+        await self._array.volumes.point_restores.delete([self.name])
 
     async def remove(self, *, should_erase: bool) -> None:
         """Remove the pending volume, its snapshots and its SMPL pair. With ``should_erase``, also delete its store."""
@@ -326,18 +318,24 @@ class SiteVolume:
         volume = self.require()
         record = self._require_record()
         served = array.volumes.get(self.name)
+        recorded = array.storage.served_files.find(volume)
         erased = served.backend if should_erase and served else None
         while should_erase and not await self.try_erase():  # first, because no record of the store will remain
             log.info("volume %s: erasing its image", self.name)
         await self._write(None, lambda config: self._forget_recovery_state())
         if record.origin is not None:
             await delete_file(self._bitmap_path)
+        if served is not None and served.backend.backed is not None:
+            await array.storage.delete_region_map(served.backend)
         if served is not None and record.store.rbd is not None:
             await _release_image(record.store, served.backend.volume_id, should_remove=should_erase)
         if erased is not None and erased.regular_file is not None:
             await delete_erased_file(erased.regular_file)
         if erased is not None and (erased.regular_file or record.store.rbd):
             await array.storage.served_files.forget(volume)
+        if recorded is not None:
+            with suppress(VolumeError):  # they only waste space
+                await array.metadata.save_contents({recorded.volume_id: ContentRecord()})
 
     @property
     def _bitmap_path(self) -> Path:
@@ -349,24 +347,88 @@ class SiteVolume:
             raise UserError(f"another command has just removed volume {self.name}", fix="repeat the command")
         return record
 
-    async def _write(
-        self, record: VolumeRecord | None, prepare: Preparation | None = None, undo: Undoing | None = None
-    ) -> None:
-        """Replace the volume's record, or remove the volume if ``record`` is None.
+    async def _write(self, record: VolumeRecord | None, prepare: Preparation | None = None) -> None:
+        """Replace the volume's record, or remove the volume if ``record`` is None."""
+        await _write_records({self: record}, prepare)
 
-        The caller must not ``await`` between reading the current record and calling this method.
-        """
-        before = self.record
 
-        async def check(config: ArrayConfig) -> None:
-            if self.record != before:
-                raise UserError(f"another command has just changed volume {self.name}", fix="repeat the command")
-            # Check before writing: a record with invalid sizes would prevent the array from starting.
-            check_sizes(config, {each.name: each.size_bytes or 0 for each in config.volumes})
-            if prepare is not None:
-                await prepare(config)
+async def create_volumes(records: Mapping[SiteVolume, VolumeRecord]) -> None:
+    """Add all volumes or none, and choose their LDEV numbers. If that fails, the stores that it created are deleted."""
+    first = next(iter(records))
+    reloader = first._reloader
+    stores = {volume: make_absolute(record.store, first.base) for volume, record in records.items()}
+    new: list[SiteVolume] = []
 
-        await self._reloader.change_record(lambda site: site.with_volume(self.name, record), check, undo)
+    async def check_unused(config: ArrayConfig) -> None:
+        locations = first.list_locations()
+        for volume, store in stores.items():
+            exists = await store_exists(store)
+            is_in_use = store.file in locations or (exists and records[volume].source_point is not None)
+            if volume.record is not None or is_in_use:
+                raise UserError(f"another command has just added {volume.name} or its file", fix="repeat the command")
+            if not exists:
+                new.append(volume)
+
+    async def delete_new() -> None:
+        for volume in new:
+            if volume.name not in first._array.volumes:
+                await delete_store(stores[volume])
+
+    used = {each.ldev for each in reloader.lun_history}
+    used |= {each.ldev for each in reloader.config.volumes}
+    numbered = {}
+    for volume, record in records.items():
+        ldev = first_free(used, record.settings.lun + 1, 1)
+        used.add(ldev)
+        numbered[volume] = replace(record, ldev=ldev, store=make_relative(stores[volume], first.base))
+    await _write_records(numbered, check_unused, delete_new)
+
+
+async def show_restored(volumes: Collection[SiteVolume]) -> None:
+    """Show all new ``volumes`` of a restore to hosts at once. Only those that read from their point keep it."""
+    records = {}
+    for volume in volumes:
+        record = volume._require_record()
+        point = record.source_point
+        records[volume] = replace(record, pending=None, source_point=point if point and point.is_backing else None)
+    await _write_records(records)
+
+
+async def abandon_restored(volumes: Collection[SiteVolume]) -> None:
+    """Mark all hidden ``volumes`` of a restore for removal at once. None of them reads from its point any more."""
+    records = {}
+    for volume in volumes:
+        record = volume._require_record()
+        point = record.source_point and replace(record.source_point, use=PointUse.COPY)
+        records[volume] = replace(record, pending=Pending.REMOVE, source_point=point)
+    await _write_records(records)
+
+
+async def _write_records(
+    records: Mapping[SiteVolume, VolumeRecord | None], prepare: Preparation | None = None, undo: Undoing | None = None
+) -> None:
+    """Replace the records of some volumes in one write. None removes a volume.
+
+    The caller must not ``await`` between reading the current records and calling this function.
+    """
+    before = {volume: volume.record for volume in records}
+
+    def change(site: SiteRecord) -> SiteRecord:
+        for volume, record in records.items():
+            site = site.with_volume(volume.name, record)
+        return site
+
+    async def check(config: ArrayConfig) -> None:
+        for volume, record in before.items():
+            if volume.record != record:
+                raise UserError(f"another command has just changed volume {volume.name}", fix="repeat the command")
+        # Check before writing: a record with invalid sizes would prevent the array from starting.
+        check_sizes(config, {each.name: each.size_bytes or 0 for each in config.volumes})
+        if prepare is not None:
+            await prepare(config)
+
+    if records:
+        await next(iter(records))._reloader.change_record(change, check, undo)
 
 
 def find_store(volume: VolumeConfig, base: Path) -> Store | None:

@@ -19,7 +19,7 @@ from target.model.management.catalog import VolumeSettings
 from target.replication.resync.data_scan import has_data
 from target.volumes.atomic_write_log import log_path
 from target.volumes.block_device import is_block_device
-from target.volumes.companion_files import delete_volume_file, is_taken
+from target.volumes.companion_files import REGION_MAP_SUFFIX, delete_volume_file, is_taken
 from target.volumes.encrypted_volume import key_path
 from target.volumes.file_opening import file_size, open_descriptor
 from target.volumes.file_volume import FileVolume
@@ -125,7 +125,7 @@ async def delete_file(path: Path) -> None:
     """Delete a file with the small files that belong to it, if that is possible."""
 
     def delete() -> None:
-        for each in (sidecar_path(path), log_path(path), path):
+        for each in (sidecar_path(path), log_path(path), Path(f"{path}{REGION_MAP_SUFFIX}"), path):
             with suppress(OSError):
                 delete_volume_file(each)
 

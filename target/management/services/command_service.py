@@ -152,6 +152,10 @@ class ManagementService:
             from target.management.reconcile.reconciler import Reconciler  # see import_deferred_modules
 
             _ = self._spawn(Reconciler(self._array, self._reloader, self._catalog).run())
+        if self.scheduler is not None and self.scheduler.vault_service is not None:
+            from target.management.commands.volume.flatten import flatten_forever  # see import_deferred_modules
+
+            _ = self._spawn(flatten_forever(self.new_context("the array")))
         if self._intents is not None:
             _ = self._spawn(self._intents.resume_forever(self._resume))
 

@@ -31,7 +31,8 @@ from target.management.setup.site_directory import (
 )
 from target.management.setup.vault_settings import load_settings, set_up_vault
 from target.model.api import JsonObject
-from target.model.backup.periods import parse_retention
+from target.model.backup.retention import parse_retention
+from target.model.management.backup import FIRST_SOURCE
 from target.model.management.plan import Loss, LossKind, Plan
 from target.model.management.witness import WitnessSettings
 from target.replication.link.tls import generate_certificate
@@ -231,8 +232,9 @@ def init_vault(state_dir: Path, options: SiteOptions, port: int | None, keep: st
         site.is_changed |= settings != old_settings
         if is_stopped:
             site.save()
-        token = settings.token
-        return site.describe(peer_site=None, vault=str(token.address), keep=settings.keep, vault_token=token.encode())
+        token = settings.format_token(FIRST_SOURCE)
+        keep = str(settings.rules.keep)
+        return site.describe(peer_site=None, vault=str(settings.address), keep=keep, vault_token=token)
 
 
 def issue_token(state_dir: Path) -> JsonObject:

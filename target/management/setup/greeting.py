@@ -62,11 +62,11 @@ async def fetch_greeting(address: Address) -> tuple[Greeting, bytes] | None:
 
 
 async def watch_peer(array: Array) -> None:
-    """Until cancelled, fetch the peer's greeting while the link is down, and exchange retirements at the witness."""
+    """Until cancelled, fetch the peer's greeting while the link is down, and check the witness."""
     while True:
         if (peer := array.peer) is not None:
             with suppress(VolumeError):  # the next round retries
-                await asyncio.gather(_greet(array, peer), peer.exchange_retirements())
+                await asyncio.gather(_greet(array, peer), peer.check_witness())
             peer.first_contact.on_checked()
         await asyncio.sleep(GREETING_INTERVAL_SECONDS)
 
@@ -85,7 +85,7 @@ async def _greet(array: Array, peer: Peer) -> None:
         return
     is_rolled_back = greeting.peer_identity == identity and greeting.peer_generation > peer.generation.own
     if is_outdated := is_rolled_back or identity in greeting.retired_peers:
-        peer.first_contact.on_outdated()
+        peer.first_contact.on_outdated(peer.sites.peer)
     if identity in greeting.retired_peers or greeting.identity != peer.identity:
         peer.greeting = GreetingFacts(is_outdated=True) if is_outdated else None
     elif await asyncio.to_thread(is_self_signed, tls.certificate):

@@ -5,12 +5,15 @@ import ssl
 from dataclasses import replace
 
 from storage_model.errors import UserError
-from storage_model.formats import Stored, Uint16
+from storage_model.formats import Stored, Uint16, Unsigned
 from storage_model.options.address import Address
 from storage_model.options.token import SERVICE_SECRET_BYTES, VaultToken, certificate_fingerprint
 from storage_model.process.locations import SECRETS_DIRECTORY
 from target.configuration.site_record import Setup
 from target.management.setup.options import DEFAULT_RETENTION, VAULT_PORT
+from target.model.backup.policy import Rules
+from target.model.backup.retention import parse_retention
+from target.model.management.backup import FIRST_SOURCE
 from target.network.certificates import generate_service_certificate
 from target.state.site_files import SiteFiles
 
@@ -19,14 +22,24 @@ CERTIFICATE_FILE = "vault.pem"
 _SETTINGS_FILE = "vault.json"
 
 
+class Source(Stored, frozen=True):
+    """An installation that may send backups. Its ``secret`` is empty if its token is revoked."""
+
+    secret: bytes = b""
+    quota_bytes: Unsigned = 0
+
+    def with_new_secret(self) -> "Source":
+        return replace(self, secret=secrets.token_bytes(SERVICE_SECRET_BYTES))
+
+
 class VaultSettings(Stored, frozen=True):
-    """The address of a vault, its retention as the operator has written it, and the contents of its token."""
+    """The address of a vault, its rules, and the contents of its tokens."""
 
     host: str
     port: Uint16
-    keep: str
+    rules: Rules
     fingerprint: bytes
-    secret: bytes
+    sources: dict[str, Source]
     listen_host: str = ""
     """Like ``listen_port``, this is set if NAT translates the address in the token."""
     listen_port: Uint16 = 0
@@ -36,11 +49,13 @@ class VaultSettings(Stored, frozen=True):
         return Address(self.listen_host or self.host, self.listen_port or self.port)
 
     @property
-    def token(self) -> VaultToken:
-        return VaultToken(Address(self.host, self.port), self.fingerprint, self.secret)
+    def address(self) -> Address:
+        return Address(self.host, self.port)
 
-    def with_new_secret(self) -> "VaultSettings":
-        return replace(self, secret=secrets.token_bytes(SERVICE_SECRET_BYTES))
+    def format_token(self, source: str) -> str:
+        """Return the token of ``source``, or "" if it is revoked."""
+        secret = self.sources[source].secret
+        return VaultToken(self.address, self.fingerprint, secret).encode() if secret else ""
 
 
 def load_settings(store: SiteFiles) -> VaultSettings | None:
@@ -64,9 +79,11 @@ def set_up_vault(
     """Make the array a vault, or change its address. None selects the stored value, or else the default."""
     host = setup.link_address.host
     old = load_settings(files)
-    if old is not None and keep not in (None, old.keep):
-        raise UserError(f"the vault keeps {old.keep}", fix=f"to change that, run pairvol backup vault --keep {keep}")
-    new = old or VaultSettings(host, VAULT_PORT, keep or DEFAULT_RETENTION, b"", b"").with_new_secret()
+    retention = parse_retention(keep or DEFAULT_RETENTION, "--keep")
+    if old is not None and keep is not None and retention != old.rules.keep:
+        fix = f"to change that, run pairvol backup vault --keep {keep}"
+        raise UserError(f"the vault keeps {old.rules.keep}", fix=fix)
+    new = old or VaultSettings(host, VAULT_PORT, Rules(retention), b"", {FIRST_SOURCE: Source().with_new_secret()})
     listen_port = new.listen_port if listen_port is None else listen_port
     new = replace(new, host=host, port=port or new.port, listen_host=setup.listen_host, listen_port=listen_port)
     if new == old:

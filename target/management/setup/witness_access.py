@@ -20,8 +20,8 @@ from target.network.dialer import WrongServer, dial
 from target.network.tls import create_context
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials
-from target.replication.witness.registers import StoreUnreachable, WitnessEndpoint
 from target.replication.witness.server import USER
+from target.replication.witness.store import StoreUnreachable, WitnessEndpoint
 
 _TEST_KEY = "pairvol/test/init"
 _FIX_FOR_OTHER_SERVER = "run pairvol witness token at the witness, and use the token that it prints"

@@ -6,45 +6,114 @@ Data is addressed in regions of 64 KiB. The last region of a volume is padded wi
 from itertools import pairwise
 from typing import Annotated, Protocol, TypeAlias
 
-from msgspec import Meta
+from msgspec import Meta, field
 
 from storage_model.formats import Message, Unsigned
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from target.model.management.catalog import Mode, Reads
 from target.model.management.command import CommandSpec, Request, RequestT, ResultT
 
 BATCH_REGIONS = 32
 """The most regions (2 MiB) that one request reads, writes or hashes."""
 MAX_SCAN_REGIONS = 1 << 18
 """The most regions (16 GiB) that one request searches for holes."""
+MAX_UNREADABLE_REGIONS = 1024
+"""The most regions (64 MiB) of a volume that a backup lists as missing."""
 MAX_VOLUME_BYTES = 1 << 46
+MAX_LACKING = 32
+"""The most volumes that a point names as missing."""
+MAX_DAMAGED_RANGES = 256
+"""The most ranges that a point lists for one volume. If there are more, the last extends to the volume's end."""
+BACKUP_NAME = r"\A[A-Za-z0-9_][A-Za-z0-9_. -]{0,62}(@[A-Za-z0-9_.-]{1,63})?\Z"
 
 _Name: TypeAlias = Annotated[str, Meta(pattern=r"\A[A-Za-z0-9_][A-Za-z0-9_. -]{0,62}\Z")]
+_BackupName: TypeAlias = Annotated[str, Meta(pattern=BACKUP_NAME)]
+"""The name of a group. The vault stores the backups of all sources but its first as ``GROUP@SOURCE``."""
 _Id: TypeAlias = Annotated[str, Meta(pattern=r"\A[0-9a-f]{0,32}\Z")]
+_Wwids: TypeAlias = Annotated[dict[_Name, Annotated[str, Meta(max_length=64)]], Meta(max_length=1024)]
 
 
 class VolumeShape(Message, frozen=True):
-    """A volume's name at its source, and its geometry in bytes."""
+    """A volume's name at its source, its geometry in bytes, and the settings that a volume with its data keeps."""
 
     name: _Name
     size_bytes: Annotated[int, Meta(gt=0, le=MAX_VOLUME_BYTES)]
-    block: int
+    block: Annotated[int, Meta(gt=0, le=1 << 16)]
+    physical: Unsigned | None = None
+    is_thin: bool = True
+    is_quorum: bool = False
+    group: _Name | None = None
+    mode: Mode = Mode.LOCAL
+    fence: Annotated[str, Meta(pattern=r"\A(never|status|data)\Z")] = "never"
+    reads: Reads = "confirmed"
+
+
+class Sender(Message, frozen=True):
+    """The array that has sent a point and its peer, with their generation numbers (``storage_model.pair``)."""
+
+    identity: _Id = ""
+    generation: Unsigned = 0
+    peer_identity: _Id = ""
+    peer_generation: Unsigned = 0
+    is_mirrored: bool = False
+    """True if the peer received every write to the volumes."""
+
+
+class Provenance(Message, frozen=True):
+    """The source's statement of where the data of a transfer comes from. The vault stores it with the point."""
+
+    line: _Id = ""
+    """A random name that the points of one unbroken history share."""
+    number: Unsigned = 0
+    """The position in ``line``."""
+    continues: _Id = ""
+    """The ID of the previous point of ``line``, or "" for its first."""
+    wwids: _Wwids = field(default_factory=dict)
+    """The WWID of each volume, by name."""
+    first_wwids: _Wwids = field(default_factory=dict)
+    """The WWID with which the data generation has begun, for each volume that has since kept its data under another."""
+    sender: Sender = Sender()
+    lacks: Annotated[tuple[_Name, ...], Meta(max_length=MAX_LACKING)] = ()
+    """The volumes of the group that the point does not have."""
+    is_manual: bool = False
+    """True for ``pairvol backup run``."""
 
 
 class RecoveryPoint(Message, frozen=True):
     """The volumes of the group or volume ``name`` at one instant, as sent by ``site``."""
 
-    name: _Name
+    name: _BackupName
     point: Annotated[str, Meta(pattern=r"\A[0-9T:.-]{1,32}\Z")]
-    """The name of its snapshot at the vault, such as ``2026-12-26T03:00:00``."""
+    """Its name for operators, such as ``2026-12-26T03:00:00``."""
     id: _Id
     site: _Name
     created_at: float
     """The Unix time, by the vault's clock, at which its transfer began."""
     sent_bytes: Unsigned
     volumes: tuple[VolumeShape, ...]
-    checksums: dict[str, str]
-    """The checksum of each volume, by name."""
+    """Empty if its manifest is unreadable."""
     problem: str
-    """The reason why it cannot be restored, or ""."""
+    """The reason why it cannot be restored exactly, or ""."""
+    damaged: dict[str, tuple[tuple[Unsigned, Unsigned], ...]] = field(default_factory=dict)
+    """The offset and the length in bytes of each range that is known to be lost, by volume. The rest is intact."""
+    provenance: Provenance = field(default_factory=Provenance)
+    every_seconds: Unsigned = 0
+    """The interval of the schedule that has sent it. Like ``provenance``, it is that of its ``BeginRequest``."""
+    contents: dict[str, str] = field(default_factory=dict)
+    """A name for the data of each volume. Equal names mean equal data, and "" means only zeros."""
+    kept: str = ""
+    """The reason why the vault keeps it, or "" if it has expired."""
+    kept_until: float | None = None
+    """The Unix time at which that reason ends if backups arrive on schedule, or None if it has no limit."""
+    unresolved: tuple[str, ...] = ()
+    """The volumes whose history breaks after this point, which may therefore have data that later ones lack."""
+    is_as_sent: bool = False
+    """True if its only damage is what the source could not read, so that another transfer would do no better."""
+
+    @property
+    def satisfies_schedule(self) -> bool:
+        """True if the point counts as the backup of its period."""
+        return not self.problem or self.is_as_sent
 
 
 class Inventory(Message, frozen=True):
@@ -57,6 +126,8 @@ class Inventory(Message, frozen=True):
     """The interval after which the vault expects a successor to the last of ``points``, or 0."""
     sending_site: _Name | None = None
     """The site that has begun a transfer of the requested name since the last of ``points``."""
+    suffix: Annotated[str, Meta(pattern=r"\A(@[A-Za-z0-9_.-]{1,63})?\Z")] = ""
+    """The ``@SOURCE`` that the names of these backups have for the vault's administrator."""
 
     @property
     def last_site(self) -> str:
@@ -73,24 +144,26 @@ class ListRequest(Request, frozen=True):
 class BeginRequest(Request, frozen=True):
     """The start of a transfer. ``tracked`` has the ID of the point since which changes are known, by volume."""
 
-    name: _Name
+    name: _BackupName
     site: _Name
     every_seconds: Unsigned
     volumes: Annotated[tuple[VolumeShape, ...], Meta(min_length=1, max_length=1024)]
     tracked: dict[str, _Id]
+    provenance: Provenance = field(default_factory=Provenance)
 
     def validate(self) -> None:
         if len({each.name for each in self.volumes}) < len(self.volumes):
             raise ValueError("two volumes have the same name")
+        if {*self.provenance.wwids, *self.provenance.first_wwids}.difference(each.name for each in self.volumes):
+            raise ValueError("a WWID belongs to no volume")
 
 
 class Base(Message, frozen=True):
-    """The recovery point of one volume on which a transfer builds."""
+    """The recovery point since which the source has tracked the changes of one volume."""
 
     id: _Id
-    checksum: str
     overwritten: bytes
-    """The compressed bitmap of the regions in which the vault's volume may differ from this point."""
+    """The compressed bitmap of the regions in which the transfer's data differs from this point, or is damaged."""
 
 
 class Begun(Message, frozen=True):
@@ -103,12 +176,16 @@ class Begun(Message, frozen=True):
 class PointRequest(Request, frozen=True):
     """A recovery point of ``name``, or its running transfer."""
 
-    name: _Name
+    name: _BackupName
     id: _Id
 
 
-class CommitRequest(PointRequest, frozen=True):
-    checksums: dict[str, _Id]
+class VerifyRequest(PointRequest, frozen=True):
+    """The next part of a volume, from the region ``first`` on. Data that the point ``verified`` shares is omitted."""
+
+    volume: _Name
+    first: Unsigned
+    verified: _Id = ""
 
 
 class ScanRequest(PointRequest, frozen=True):
@@ -129,6 +206,13 @@ class RegionsRequest(PointRequest, frozen=True):
 class WriteRequest(RegionsRequest, frozen=True):
     data: bytes | None
     """The data of all ``regions``, or None for zeros."""
+    is_missing: bool = False
+    """True if the source cannot read ``regions``. They become damage of the point, and ``data`` is ignored."""
+
+    @property
+    def needed_bytes(self) -> int:
+        """The space that it may take at the vault. A missing region counts as data, because it needs tree nodes."""
+        return len(self.regions) * REGION_BYTES if self.is_missing else len(self.data or b"")
 
 
 class Done(Message, frozen=True):
@@ -139,10 +223,15 @@ LIST = CommandSpec("list", ListRequest, Inventory)
 BEGIN = CommandSpec("begin", BeginRequest, Begun)
 SCAN = CommandSpec("scan", ScanRequest, list[tuple[int, int]])
 HASH = CommandSpec("hash", RegionsRequest, dict[int, bytes])
+"""Reads no data, so a damaged region of a point has its original digest, or UNREADABLE if that is lost too."""
 READ = CommandSpec("read", RegionsRequest, bytes)
+"""Fails with the code DAMAGED if a region does not match its digest."""
 WRITE = CommandSpec("write", WriteRequest, Done)
-COMMIT = CommandSpec("commit", CommitRequest, RecoveryPoint)
-VERIFY = CommandSpec("verify", PointRequest, Done)
+COMMIT = CommandSpec("commit", PointRequest, RecoveryPoint)
+VERIFY = CommandSpec("verify", VerifyRequest, int)
+"""Records the damage that it finds, and returns the first region that it has not verified."""
+LEASE = CommandSpec("lease", PointRequest, RecoveryPoint)
+"""Keeps a point from expiring for five minutes, as each read does, and returns its current state."""
 
 
 class VaultAccess(Protocol):

@@ -14,7 +14,12 @@ from target.model.health.host_findings import check_hosts
 from target.model.health.pair_findings import check_pair, check_protection
 from target.model.health.quorum_findings import check_group_member, check_quorum_disk
 from target.model.health.report import QUORUM_DISK, Finding, Health, Kind, SiteSummary, VolumeHealth, list_names
-from target.model.health.schedule_findings import check_missing_backups, check_schedules, summarize_schedules
+from target.model.health.schedule_findings import (
+    check_missing_backups,
+    check_schedules,
+    check_unfinished_points,
+    summarize_schedules,
+)
 from target.model.health.service_findings import check_disks, check_service
 from target.model.health.site_findings import (
     check_certificates,
@@ -44,6 +49,7 @@ def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str
     found += (finding for site in sites for finding in (*check_site(site), *check_snapshots(site)))
     found += _merge(finding for view in (*views, *_peer_only_views(peer)) for finding in _check_volume(view))
     found += _merge(check_missing_backups(sites))
+    found += check_unfinished_points(sites)
     found += _merge(check_hosts(views, local, peer))
     if (link := local.link) is not None and link.is_replacement_awaited:  # its replicas are empty, not rolled back
         found = [each for each in found if (each.kind, each.site) != (Kind.ROLLED_BACK, link.peer_name)]
@@ -132,9 +138,6 @@ def _add_facts(summary: SiteSummary, site: SiteFacts) -> SiteSummary:
 def _summarize_volume(view: VolumeView) -> VolumeHealth:
     volume = view.volume
     status = view.status
-    if volume.backup:
-        state = "offline" if volume.service is Service.OFFLINE else "stores recovery points"
-        return VolumeHealth(volume.name, volume.lun, volume.size_bytes, "vault", "", volume.backup, (), state)
     if status is None:
         state = "offline" if volume.service is Service.OFFLINE else "not replicated"
         return VolumeHealth(
@@ -153,6 +156,7 @@ def _summarize_volume(view: VolumeView) -> VolumeHealth:
         {PairRole.P_VOL: view.site, PairRole.S_VOL: view.peer}.get(status.role, ""),
         owner="" if status.owner is None else status.owner.initiator_name,
         owner_site="" if status.owner is None else status.sites.of(status.owner_serial),
+        last_verify=volume.verification.last,
     )
 
 

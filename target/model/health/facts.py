@@ -10,6 +10,7 @@ from enum import StrEnum
 from storage_model.formats import Message
 from storage_model.release import Release
 from storage_model.site_names import name_site
+from target.model.health.verification import Verification
 from target.model.management.backup import ScheduleStatus
 
 
@@ -39,7 +40,7 @@ class CauseKind(StrEnum):
     SIDE_FILES = "side_files"
     """Serving the volume would destroy snapshots whose side files are unavailable."""
     RESTORE = "restore"
-    """The restore of a snapshot has not finished."""
+    """The restore of a snapshot or a recovery point has not finished."""
 
 
 class DiskState(StrEnum):
@@ -96,6 +97,14 @@ def list_candidates(hosts: Collection[QuorumHost]) -> list[str]:
     return [host.name for host in candidates]
 
 
+class UnfinishedPoint(Message, frozen=True):
+    """The ``problem`` that keeps the store of a new volume from getting all data of its recovery ``point``."""
+
+    point: str
+    problem: str
+    is_hidden: bool
+
+
 class VolumeFacts(Message, frozen=True):
     """One volume. ``pair`` is the name of its pair, or "" if none is configured."""
 
@@ -114,11 +123,13 @@ class VolumeFacts(Message, frozen=True):
     """False if the replica lacks writes, or may lack them."""
     mismatch: str = ""
     """The setting in which the peer's volume differs, with both values."""
+    verification: Verification = Verification()
     peer_size_bytes: int | None = None
     """The size that the connected peer advertises for its volume."""
     growth_problem: str = ""
     """The reason why the pair cannot grow, although both of its volumes have."""
-    stale_lun_sessions: int = 0
+    stale_hosts: tuple[str, ...] = ()
+    """The logged-in hosts that are rejected, because they are attached to an earlier disk at the LUN."""
     unfinished_command: VolumeVerb | None = None
     """The command that hides the volume from hosts."""
     image_problem: str = ""
@@ -135,8 +146,6 @@ class VolumeFacts(Message, frozen=True):
     """Those ``hosts`` that the connected peer has lacked for longer than a login or a reconnection takes."""
     has_taken_over: bool = False
     """True from a takeover without the peer until the next resync."""
-    backup: str = ""
-    """The backup whose recovery points the volume stores, at a vault."""
     missing_backup: str = ""
     """The volume's group or else its name, if it ``needs_backup`` and has none."""
     quorum_hosts: tuple[QuorumHost, ...] = ()
@@ -147,6 +156,7 @@ class VolumeFacts(Message, frozen=True):
     is_managed: bool = True
     """False if the volume is hand-written, so that no command changes its settings."""
     group: str = ""
+    unfinished_point: UnfinishedPoint | None = None
 
 
 class AccessFacts(Message, frozen=True):
@@ -216,7 +226,7 @@ class EndpointFacts(Message, frozen=True):
 
 
 class WitnessFacts(Message, frozen=True):
-    """The witness as one array sees it. The array polls it only if ``is_needed``, that is, for active/active pairs."""
+    """The witness as one array sees it. ``is_needed`` is True if the array has active/active pairs."""
 
     is_needed: bool = False
     is_usable: bool = False
@@ -224,6 +234,8 @@ class WitnessFacts(Message, frozen=True):
     """The reason why the witness is unusable; "" if it is usable, or if the first polls have not ended."""
     since: float | None = None
     endpoints: tuple[EndpointFacts, ...] = ()
+    false_key: str = ""
+    """The key of a false record that the witness has returned since it was last set; otherwise ""."""
 
 
 class FileSystemFacts(Message, frozen=True):
@@ -247,7 +259,7 @@ class CertificateFacts(Message, frozen=True):
 
 
 class SnapshotFacts(Message, frozen=True):
-    """A snapshot, resync image or recovery point of ``scope``, which is a volume, pair or group."""
+    """A snapshot or resync image of ``scope``, which is a volume, pair or group."""
 
     scope: str
     name: str
@@ -257,13 +269,28 @@ class SnapshotFacts(Message, frozen=True):
     is_resync_image: bool = False
     problem: str = ""
     """The reason why it is invalid."""
+    lost: str = ""
+    """The ranges that it has lost to bad blocks."""
     exported_to: str = ""
     export_problem: str = ""
     """The reason why its export is not served."""
     is_restore_failed: bool = False
     """True if it became invalid during its restore. Its volumes are not ready until it is deleted."""
     volumes: tuple[str, ...] = ()
-    is_recovery_point: bool = False
+
+
+class DamagedBackup(Message, frozen=True):
+    """The damaged ``points`` of a backup, oldest first, or none if it is unreadable. ``problem`` is the latest one."""
+
+    name: str
+    points: tuple[str, ...]
+    problem: str
+
+
+class VaultFacts(Message, frozen=True):
+    damaged: tuple[DamagedBackup, ...] = ()
+    unreadable_policies: tuple[str, ...] = ()
+    """The backups whose record of holds is unreadable."""
 
 
 def name_volume(name: str) -> str:
@@ -337,6 +364,7 @@ class SiteFacts(Message, frozen=True):
     conflicts: tuple[Conflict, ...] = ()
     release: Release | None = None
     schedules: tuple[ScheduleStatus, ...] = ()
+    vault: VaultFacts | None = None
 
     @property
     def name(self) -> str:
@@ -363,7 +391,7 @@ class SiteFacts(Message, frozen=True):
         if link is not None:
             only_here = tuple(name for name in link.pairs_only_here if name in pairs)
             link = LinkFacts(link.peer_site, link.peer_serial, link.is_up, link.since, pairs_only_here=only_here)
-        witness = replace(self.witness, reason="", endpoints=())
+        witness = replace(self.witness, reason="", endpoints=(), false_key="")
         without_hosts = (replace(each, hosts=(), single_site_hosts=(), quorum_hosts=()) for each in volumes)
         visible = tuple(
             replace(each, cause="", cause_kind=CauseKind.OTHER, growth_problem="", image_problem="")

@@ -3,11 +3,25 @@
 from collections.abc import Iterable
 from dataclasses import replace
 
-from target.model.health.report import Finding, Health, Level, VolumeHealth, list_names
+from target.model.health.report import Finding, Health, Kind, Level, VolumeHealth, list_names
+
+_VOLUME_CAUSES = (Kind.SPLIT_BRAIN, Kind.DISK_FAILED, Kind.DISK_STALLED, Kind.ROLLED_BACK)
+_SITE_CAUSES = (
+    Kind.ISOLATED,
+    Kind.RETIRED,
+    Kind.PEER_LOST_STATE,
+    Kind.NOT_JOINED,
+    Kind.LINK_REFUSED,
+    Kind.INCOMPATIBLE,
+    Kind.LINK_DOWN,
+)
 
 
 def add_headline(health: Health) -> Health:
-    """Return ``health`` with the level, title and summary that follow from its findings."""
+    """Return ``health`` with the level, title and summary that follow from its findings.
+
+    The summary names the cause of the worst finding first, although the cause alone may have a lower level.
+    """
     if all(finding.level is Level.HEALTHY for finding in health.findings):
         return replace(health, summary=_describe_healthy(health))
     first = health.findings[0]
@@ -17,9 +31,27 @@ def add_headline(health: Health) -> Health:
     since = first.since
     if first.level is Level.NO_SERVICE:
         title += f" at {' and '.join(dict.fromkeys(finding.site for finding in worst))}"
-        summary = list_names(list(dict.fromkeys(name for finding in worst for name in finding.volumes)))
+        names = list_names(list(dict.fromkeys(name for finding in worst for name in finding.volumes)))
+        summary = f"not served: {names}"
         since = find_start(worst)
+    if cause := _describe_cause(health, first):
+        summary = f"{cause}; {summary}"
     return replace(health, level=first.level, title=title, summary=summary, since=since)
+
+
+def _describe_cause(health: Health, effect: Finding) -> str:
+    """Return the reason why the volumes of ``effect`` are not served, or "" if it is another kind of finding."""
+    if effect.kind is Kind.OFFLINE:
+        return effect.detail
+    if effect.kind is not Kind.NOT_SERVED:
+        return ""
+    names = set(effect.volumes)
+    causes = [each for each in health.findings if each.kind in _VOLUME_CAUSES and names.intersection(each.volumes)]
+    if any(volume.pair for volume in health.volumes if volume.name in names):
+        causes += (each for each in health.findings if each.kind in _SITE_CAUSES)
+    if not causes:
+        return effect.detail
+    return causes[0].text if causes[0].volumes else f"{causes[0].subject}: {causes[0].text}"
 
 
 def _describe_healthy(health: Health) -> str:

@@ -18,6 +18,7 @@ from target.model.health.group_advice import awaits_choice, list_resync_choices
 from target.model.health.report import Finding, Fix, Kind
 from target.model.health.service_findings import list_stalled_sites, suggest_replacement
 from target.model.health.snapshot_findings import check_resync_image
+from target.model.health.verification import Outcome
 from target.model.health.volume_view import VolumeView
 from target.model.management.catalog import Mode
 
@@ -140,7 +141,7 @@ def _check_split_brain(view: VolumeView, status: PairStatus) -> Iterator[Finding
         )
     detail = "stop the hosts, then choose the data to keep: the other site's writes are discarded"
     if not view.has(StatusFlag.QUORUM):
-        detail += ", and a new WWID can make the hosts at both sites rescan"
+        detail += ", and a new WWID can interrupt the hosts at both sites"
     if status.is_active_active and view.has(StatusFlag.LINK_UP) and view.volume.service is Service.READ_WRITE:
         detail += (
             f". Hosts at both sites now use the data of {status.site_of('p')}, so choosing {status.site_of('s')} also"
@@ -233,6 +234,9 @@ def _check_blocks(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
         text = f"mismatch: verify found different data in {_format_extents(status.mismatches)}"
         fixes = _suggest_repair(status) if view.is_replicating else suggest_resync(view)
         yield view.report(Kind.MISMATCH, text, "", *fixes)
+    if (last := view.volume.verification.last) is not None and last.outcome is Outcome.FAILED:
+        fix = Fix("After fixing the cause", f"pairvol volume verify {view.volume.name}")
+        yield view.report(Kind.VERIFY_FAILED, "the last verify has failed", last.problem, fix)
 
 
 def _suggest_repair(status: PairStatus) -> Iterator[Fix]:

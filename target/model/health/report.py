@@ -9,6 +9,7 @@ from typing import Any
 
 from storage_model.formats import Message
 from target.model.health.facts import CertificateFacts, FileSystemFacts, Service, SnapshotFacts, WitnessFacts
+from target.model.health.verification import VerifyResult
 from target.model.management.backup import ScheduleStatus
 
 MAX_LISTED_NAMES = 4
@@ -54,6 +55,7 @@ class Kind(StrEnum):
     ROLLED_BACK = "rolled_back"
     UNREADABLE = "unreadable"
     MISMATCH = "mismatch"
+    VERIFY_FAILED = "verify_failed"
     INCONSISTENT = "inconsistent"
     IMAGE_RESTORE_FAILED = "image_restore_failed"
     RESYNC_IMAGE = "resync_image"
@@ -72,6 +74,7 @@ class Kind(StrEnum):
     LINK_SETTINGS = "link_settings"
     WITNESS_UNUSABLE = "witness_unusable"
     WITNESS_ENDPOINT = "witness_endpoint"
+    WITNESS_FALSE_RECORD = "witness_false_record"
     NOT_PROTECTED = "not_protected"
     ONLY_REPLICA = "only_replica"
     QUORUM_BLOCKED = "quorum_blocked"
@@ -85,9 +88,14 @@ class Kind(StrEnum):
     LOW_SPACE = "low_space"
     SCHEDULE_FAILED = "schedule_failed"
     SCHEDULE_OVERDUE = "schedule_overdue"
+    SNAPSHOT_EVICTED = "snapshot_evicted"
+    BACKUP_NEWER = "backup_newer"
     BACKUP_DAMAGED = "backup_damaged"
+    RESTORE_UNFINISHED = "restore_unfinished"
+    NOT_FLATTENED = "not_flattened"
     BACKUP_MISSING = "backup_missing"
     SNAPSHOT_INVALID = "snapshot_invalid"
+    SNAPSHOT_DAMAGED = "snapshot_damaged"
     EXPORT_FAILED = "export_failed"
     CERTIFICATE = "certificate"
     VERSIONS_DIFFER = "versions_differ"
@@ -166,7 +174,7 @@ class VolumeHealth(Message, frozen=True):
     lun: int
     size_bytes: int
     kind: str
-    """One of "local", "active/passive", "active/active", "quorum disk" and "vault", which has no ``service``."""
+    """One of "local", "active/passive", "active/active" and "quorum disk"."""
     pair: str
     group: str
     service: tuple[Service, ...]
@@ -179,6 +187,8 @@ class VolumeHealth(Message, frozen=True):
     owner: str = ""
     """The initiator name of the host that owns the quorum disk, according to this array."""
     owner_site: str = ""
+    last_verify: VerifyResult | None = None
+    """The end of the pair's last verify or full copy."""
 
 
 class ScheduleSummary(Message, frozen=True):
@@ -201,7 +211,7 @@ class Health(Message, frozen=True):
     title: str = Level.HEALTHY.label
     """The start of the headline, such as "NO SERVICE at paris"."""
     summary: str = ""
-    """The rest of the headline, such as the names of the affected volumes."""
+    """The rest of the headline, such as the cause and the names of the affected volumes."""
     since: float | None = None
     findings: tuple[Finding, ...] = ()
     sites: tuple[SiteSummary, ...] = ()

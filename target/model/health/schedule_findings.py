@@ -4,10 +4,11 @@ Both sites report every schedule. The report of the site that runs it counts, so
 """
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 from target.model.backup.periods import format_age, format_interval
-from target.model.health.facts import SiteFacts
+from target.model.health.facts import DamagedBackup, SiteFacts
 from target.model.health.report import Finding, Fix, Kind, ScheduleSummary
 from target.model.management.backup import ScheduleKind, ScheduleStatus
 
@@ -48,10 +49,36 @@ def check_schedules(sites: Sequence[SiteFacts], now: float) -> Iterator[Finding]
             yield _report_failure(*failed)
         if _is_overdue(status, now) and not (may_run_unseen and status.kind is ScheduleKind.SNAPSHOT):
             yield _report_overdue(site, status, now)
+        yield from (_report_eviction(*each) for each in reports if each.status.evicted)
+        if newer := next((each for each in reports if each.status.newer), None):
+            yield _report_newer(*newer)
         if point := max(each.status.damaged_point for each in reports):
-            text = f"recovery point {point} at {status.vault} is damaged"
-            fix = Fix(f"To delete it, run at {status.vault}", f"pairvol snapshot delete {status.name} {point} --force")
-            yield Finding(Kind.BACKUP_DAMAGED, status.name, text, fixes=(fix,))
+            yield _report_damage(status.vault, DamagedBackup(status.name, (point,), ""))
+    for facts in sites:
+        for damage in facts.vault.damaged if facts.vault else ():
+            finding = _report_damage(facts.name, damage)
+            condition = f"If it stays damaged, and you do not need its other data, run at {facts.name}"
+            deletions = (Fix(condition, f"pairvol backup delete {damage.name} {each}") for each in damage.points[-1:])
+            yield replace(finding, site=facts.name, fixes=(*finding.fixes, *deletions))
+        for name in facts.vault.unreadable_policies if facts.vault else ():
+            text = f"{facts.name} cannot read the record of its holds"
+            detail = "none of its recovery points expires, and each transfer reads the record again"
+            fix = Fix("To replace it with one that holds all existing points", f"pairvol backup hold {name} latest")
+            yield Finding(Kind.BACKUP_DAMAGED, name, text, detail, site=facts.name, fixes=(fix,))
+
+
+def _report_damage(vault: str, damage: DamagedBackup) -> Finding:
+    name = damage.name
+    if not damage.points:
+        return Finding(Kind.BACKUP_DAMAGED, name, f"{vault} cannot read its recovery points", damage.problem)
+    text = f"recovery point {damage.points[-1]} at {vault} is damaged"
+    if earlier := len(damage.points) - 1:
+        text += f", and so {'is one earlier point' if earlier == 1 else f'are {earlier} earlier points'}"
+    fixes = (
+        Fix("To repair the data that the source still has, run there", f"pairvol backup run {name}"),
+        Fix("To find all damaged points and blocks", f"pairvol backup verify {name}"),
+    )
+    return Finding(Kind.BACKUP_DAMAGED, name, text, damage.problem, fixes=fixes)
 
 
 def check_missing_backups(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
@@ -67,6 +94,24 @@ def check_missing_backups(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
                 yield Finding(
                     Kind.BACKUP_MISSING, volume.name, text, site=site.name, volumes=(volume.name,), fixes=fixes
                 )
+
+
+def check_unfinished_points(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
+    """Yield a finding for each new volume that cannot get the remaining data of its recovery point."""
+    for site in sites:
+        for volume in site.volumes:
+            if (unfinished := volume.unfinished_point) is None:
+                continue
+            name = volume.name
+            if unfinished.is_hidden:
+                kind = Kind.RESTORE_UNFINISHED
+                text = f"hidden from hosts until the restore of {unfinished.point} can continue"
+                fix = Fix(f"To give it up, run at {site.name}", f"pairvol volume remove {name} --erase --force")
+            else:
+                kind = Kind.NOT_FLATTENED
+                text = f"still depends on {unfinished.point}"
+                fix = Fix(f"To end that, run at {site.name}", f"pairvol volume flatten {name}")
+            yield Finding(kind, name, text, unfinished.problem, site=site.name, volumes=(name,), fixes=(fix,))
 
 
 def _is_overdue(status: ScheduleStatus, now: float) -> bool:
@@ -95,11 +140,40 @@ def _report_failure(site: str, status: ScheduleStatus) -> Finding:
     return Finding(Kind.SCHEDULE_FAILED, status.name, text, status.problem, site=site, fixes=tuple(fixes))
 
 
+def _report_newer(site: str, status: ScheduleStatus) -> Finding:
+    newer = status.newer
+    assert newer is not None
+    release = f"pairvol backup release {newer.name_at_vault} {newer.point} --force"
+    if status.kind is ScheduleKind.VAULT:
+        text = f"the points after {newer.point} do not continue its history"
+        detail = f"{site} holds that point; see pairvol health at its source"
+        fixes = [Fix(f"If the later data is the one to keep, run at {site}", release)]
+        return Finding(Kind.BACKUP_NEWER, status.name, text, detail, site=site, fixes=tuple(fixes))
+    fixes = [Fix(f"If {site} lacks data that the point has, run at {site}", f"{newer.restore_command} --force")]
+    if newer.is_held:
+        fixes.append(Fix(f"If the data at {site} is the one to keep, run at {newer.vault}", release))
+    elif status.is_active:
+        fixes.append(Fix(f"If the data at {site} is the one to keep", f"pairvol backup run {status.name}"))
+    return Finding(Kind.BACKUP_NEWER, status.name, newer.describe(site), site=site, fixes=tuple(fixes))
+
+
+def _report_eviction(site: str, status: ScheduleStatus) -> Finding:
+    text = f"{site} has deleted scheduled snapshots early, because space ran out"
+    detail = f"the last was {status.evicted}; add space to keep {status.keep}"
+    command = f"pairvol snapshot schedule {status.name} --keep {max(1, status.count - 1)} --force"
+    fix = Fix("To keep only as many as fit", command)
+    return Finding(Kind.SNAPSHOT_EVICTED, status.name, text, detail, site=site, fixes=(fix,))
+
+
 def _report_overdue(site: str, status: ScheduleStatus, now: float) -> Finding:
     detail = f"{_describe_age(status, now)}, and one is due every {format_interval(status.every_seconds)}"
     fixes = []
     if status.kind is ScheduleKind.VAULT:
         detail += "; see pairvol health at its source"
+        if status.announced_seconds > status.every_seconds:
+            interval = format_interval(status.announced_seconds)
+            command = f"pairvol backup expect {status.name} --every {interval} --force"
+            fixes.append(Fix(f"If you have raised its interval to {interval}, run at {site}", command))
         fixes.append(Fix(f"If its backups have ended, run at {site}", f"pairvol backup remove {status.name}"))
     elif not status.is_active:
         detail += "; the schedule runs only at a primary site that serves hosts"

@@ -9,8 +9,10 @@ from storage_model.protocol.pair_json import sides_needing_force
 from storage_model.protocol.pair_status import HostService, ImageState, PairStatus, StatusFlag
 from target.model.health.facts import CauseKind, DiskState, Service, VolumeFacts
 from target.model.health.group_advice import find_resync_tear
-from target.model.health.report import MAX_LISTED_NAMES, Finding, Fix, Kind, Level
+from target.model.health.report import MAX_LISTED_NAMES, Finding, Fix, Kind, Level, list_names
 from target.model.health.volume_view import VolumeView
+from target.model.management.backup import ScheduleKind
+from target.model.management.hosts import format_reattach
 
 _REFUSALS = {
     Service.READ_ONLY: "hosts can only read",
@@ -19,7 +21,6 @@ _REFUSALS = {
     Service.OFFLINE: "offline",
 }
 _STALE_FLAGS = StatusFlag.STALE | StatusFlag.SUPERSEDED | StatusFlag.ROLLED_BACK
-_RESCAN = Fix("At each such Linux host", "echo 1 > /sys/block/sdX/device/delete; iscsiadm -m session -R")
 
 
 def check_service(view: VolumeView) -> Iterator[Finding]:
@@ -60,12 +61,25 @@ def _report_refusal(view: VolumeView, site: str, volume: VolumeFacts, level: Lev
             fixes += suggest_replacement(view, site)
         elif volume.cause_kind is CauseKind.FOREIGN_STORE:
             fixes += (Fix(f"To serve that disk's data instead, with a new WWID and no snapshots, at {site}", accept),)
+        fixes += tuple(_suggest_restore(view, site, volume))
     elif volume.cause_kind is CauseKind.RESTORE:
         fixes = tuple(_suggest_end_of_restore(view, site, volume))
     elif volume is view.volume:
         detail = _add_risk(view, detail)
     text = f"{_REFUSALS[volume.service]} at {site}"
     return view.report(kind, text, detail, *fixes, site=site, since=volume.service_since, level=level)
+
+
+def _suggest_restore(view: VolumeView, site: str, volume: VolumeFacts) -> Iterator[Fix]:
+    """Yield the restore of an offline volume from its backup, unless the other site has a replica."""
+    other = view.remote if site == view.site else view.volume
+    has_replica = bool(volume.pair) and other is not None and other.service is not Service.OFFLINE
+    backups = {each.name for each in view.local.schedules if each.kind is ScheduleKind.BACKUP}
+    is_lost = volume.cause_kind in (CauseKind.OTHER, CauseKind.FOREIGN_STORE)
+    if is_lost and not has_replica and backups & {volume.name, volume.pair, volume.group}:
+        lost = "both replicas are" if volume.pair else "the disk is"
+        command = f"pairvol backup restore {volume.pair or volume.name} latest --force"
+        yield Fix(f"If {lost} lost, to restore the newest recovery point to a new store, at {site}", command)
 
 
 def _suggest_end_of_restore(view: VolumeView, site: str, volume: VolumeFacts) -> Iterator[Fix]:
@@ -174,7 +188,7 @@ def list_stalled_sites(view: VolumeView) -> list[str]:
 
 
 def check_disks(view: VolumeView) -> Iterator[Finding]:
-    """Yield the findings on slow and stalled disks, and on host sessions that must rescan, at both sites."""
+    """Yield the findings on slow and stalled disks, and on hosts with a stale LUN mapping, at both sites."""
     is_paired = view.status is not None and view.status.state is not PairState.SMPL
     for site, volume in ((view.site, view.volume), (view.peer, view.remote)):
         if volume is None:
@@ -187,7 +201,17 @@ def check_disks(view: VolumeView) -> Iterator[Finding]:
             yield view.report(Kind.DISK_STALLED, f"disk I/O is stalled at {site}", "", *fixes, site=site, since=since)
         elif volume.disk is DiskState.FAILED and not is_paired:
             detail = "fix the disk, then rewrite the lost blocks from a host or a backup"
-            yield view.report(Kind.DISK_FAILED, f"disk failed: {site} has lost writes", detail, site=site, since=since)
-        if volume.stale_lun_sessions:
-            text = f"host sessions at {site} have a stale LUN mapping"
-            yield view.report(Kind.STALE_LUN_MAPPING, text, "the WWID changed, so they must rescan", _RESCAN, site=site)
+            fix = Fix(f"If you have checked the data, at {site}", f"pairvol volume accept {volume.name} --force")
+            text = f"disk failed: {site} has lost writes"
+            yield view.report(Kind.DISK_FAILED, text, detail, fix, site=site, since=since)
+        if volume.stale_hosts:
+            hosts = list_names([shorten_name(host) for host in volume.stale_hosts])
+            text = f"stale LUN mapping of {hosts} at {site}"
+            detail = "the WWID has changed, and the old disk may still be mounted, so I/O is rejected"
+            fixes = tuple(_suggest_reattach(host, volume.name, site) for host in volume.stale_hosts[:MAX_LISTED_NAMES])
+            yield view.report(Kind.STALE_LUN_MAPPING, text, detail, *fixes, site=site)
+
+
+def _suggest_reattach(host: str, volume: str, site: str) -> Fix:
+    condition = f"After detaching the old disk on {shorten_name(host)}, at {site}"
+    return Fix(condition, format_reattach(host, [volume]))

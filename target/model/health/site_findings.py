@@ -94,13 +94,11 @@ def check_certificates(sites: Sequence[SiteFacts], now: float) -> Iterator[Findi
 def _describe_space_risk(site: SiteFacts, file_system: FileSystemFacts) -> str:
     """Return the consequence if a file system that is low on space fills further, or "" if it is not low."""
     reserve_bytes = compute_reserve_bytes(file_system.total_bytes)
-    if file_system.snapshot_volumes and file_system.free_bytes < 2 * reserve_bytes:
-        in_vault = {name for each in site.snapshots if each.is_recovery_point for name in each.volumes}
-        risks = {
-            "the vault will refuse transfers" if name in in_vault else "snapshots will become invalid"
-            for name in file_system.snapshot_volumes
-        }
-        return f"{' and '.join(sorted(risks))} below {format_bytes(reserve_bytes)}"
+    risks = ["the oldest snapshots will be lost"] if file_system.snapshot_volumes else []
+    if site.vault is not None and file_system.has_state_directory:
+        risks.append("the vault will refuse transfers")
+    if risks and file_system.free_bytes < 2 * reserve_bytes:
+        return f"{' and '.join(risks)} below {format_bytes(reserve_bytes)}"
     return "writes will fail" if _is_low_on_space(file_system) else ""
 
 
@@ -204,6 +202,9 @@ def check_witness(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
     link = sites[0].link
     order = f", after {link.peer_name} has returned or been replaced" if link is not None and not link.is_up else ""
     replace_witness = Fix(f"If the witness is lost for good{order}", "pairvol witness set TOKEN")
+    level = Level.AT_RISK if any(site.witness.is_needed for site in sites) else Level.HEALTHY
+    if informed := [site for site in sites if site.witness.false_key]:
+        yield _report_false_record(informed[0])
     for (kind, text, detail), times in found.items():
         only_at = next(iter(times)) if len(times) < len(sites) else ""
         yield Finding(
@@ -212,15 +213,20 @@ def check_witness(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
             text,
             "; ".join(filter(None, (only_at and f"seen from {only_at}", detail))),
             min(filter(None, times.values()), default=None),
+            level,
             site=only_at,
             fixes=(replace_witness,) if kind is Kind.WITNESS_UNUSABLE and not only_at else (),
         )
 
 
+def _report_false_record(site: SiteFacts) -> Finding:
+    detail = f"{site.name} has ignored {site.witness.false_key}; the witness is faulty, or somebody else has its token"
+    fixes = _ROTATE_WITNESS, Fix("Then, or with another witness", "pairvol witness set TOKEN")
+    return Finding(Kind.WITNESS_FALSE_RECORD, "witness", "has returned a false record", detail, fixes=fixes)
+
+
 def _list_witness_problems(site: SiteFacts) -> Iterator[tuple[Kind, str, str, float | None]]:
     witness = site.witness
-    if not witness.is_needed:
-        return
     failed = [endpoint for endpoint in witness.endpoints if endpoint.error]
     if failed and len(failed) < len(witness.endpoints):
         for each in failed:

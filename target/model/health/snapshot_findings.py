@@ -12,17 +12,18 @@ from target.model.health.volume_view import VolumeView
 
 
 def check_snapshots(site: SiteFacts) -> Iterator[Finding]:
-    """Yield a finding for each snapshot that is invalid, and for each export that is not served."""
+    """Yield a finding for each snapshot that is invalid or damaged, and for each export that is not served."""
     for each in site.snapshots:
-        if each.problem and each.is_recovery_point:
-            text = f"recovery point {each.name} at {site.name} is damaged"
-            fix = _suggest_deletion(site, each, "To delete it")
-            yield Finding(Kind.BACKUP_DAMAGED, each.scope, text, each.problem, site=site.name, fixes=(fix,))
-        elif each.problem and not each.is_resync_image:
+        if each.problem and not each.is_resync_image:
             text = f"snapshot {each.name} at {site.name} is invalid"
             risk = "To abort the restore (an unpaired volume is then served half restored)"
             fix = _suggest_deletion(site, each, risk if each.is_restore_failed else "To clear this finding")
             yield Finding(Kind.SNAPSHOT_INVALID, each.scope, text, each.problem, site=site.name, fixes=(fix,))
+        elif each.lost and not each.is_resync_image:
+            text = f"snapshot {each.name} at {site.name} is damaged"
+            detail = f"bad blocks have cost it {each.lost}, and the rest is intact"
+            fix = _suggest_deletion(site, each, "If it is no longer needed")
+            yield Finding(Kind.SNAPSHOT_DAMAGED, each.scope, text, detail, site=site.name, fixes=(fix,))
         elif each.export_problem:
             text = f"the export of snapshot {each.name} at {site.name} is not served"
             fix = Fix("Before exporting it again", _format_command("unexport", site, each))
@@ -34,13 +35,12 @@ def suggest_freeing_space(site: SiteFacts, file_system: FileSystemFacts) -> tupl
     for each in site.snapshots:
         is_there = not set(each.volumes).isdisjoint(file_system.snapshot_volumes)
         if is_there and each.used_bytes and not (each.is_resync_image or each.problem):
-            loss = ", at the cost of a recovery point" if each.is_recovery_point else ""
-            return (_suggest_deletion(site, each, f"To free up to {format_bytes(each.used_bytes)}{loss}"),)
+            return (_suggest_deletion(site, each, f"To free up to {format_bytes(each.used_bytes)}"),)
     return ()
 
 
 def _suggest_deletion(site: SiteFacts, snapshot: SnapshotFacts, purpose: str) -> Fix:
-    has_loss = snapshot.is_restore_failed or snapshot.is_recovery_point or not snapshot.problem
+    has_loss = snapshot.is_restore_failed or not snapshot.problem
     command = _format_command("delete", site, snapshot) + (" --force" if has_loss else "")
     if snapshot.exported_to:
         command = f"{_format_command('unexport', site, snapshot)} && {command}"

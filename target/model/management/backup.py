@@ -4,7 +4,7 @@ from enum import StrEnum
 
 from storage_model.formats import Message
 from storage_model.options.sizes import format_bytes
-from target.model.backup.periods import format_interval
+from target.model.backup.periods import format_timing
 from target.model.backup.protocol import RecoveryPoint
 from target.model.management.command import CommandSpec, Request
 from target.model.management.snapshot import RestoreResult
@@ -13,6 +13,8 @@ from target.model.management.volumes import VolumeResult
 DEFAULT_INTERVAL = "1h"
 LATEST = "latest"
 """The name that selects the newest recovery point."""
+FIRST_SOURCE = "default"
+"""The source that a new vault has. The names of its backups have no ``@SOURCE``."""
 
 
 class ScheduleKind(StrEnum):
@@ -27,6 +29,29 @@ class ScheduleKind(StrEnum):
         return "scheduled snapshot" if self is ScheduleKind.SNAPSHOT else "recovery point"
 
 
+class NewerPoint(Message, frozen=True):
+    """The recovery point ``point`` of ``name`` from ``site``, which may have data that a site or later points lack."""
+
+    vault: str
+    name: str
+    point: str
+    site: str
+    name_at_vault: str
+    is_held: bool
+    """True once the vault has received a point after the break."""
+
+    @staticmethod
+    def of(point: RecoveryPoint, vault: str, suffix: str = "") -> "NewerPoint":
+        return NewerPoint(vault, point.name, point.point, point.site, point.name + suffix, bool(point.unresolved))
+
+    def describe(self, site: str) -> str:
+        return f"vault {self.vault} may have newer data than {site}, in recovery point {self.point} from {self.site}"
+
+    @property
+    def restore_command(self) -> str:
+        return f"pairvol backup restore {self.name} {self.point}"
+
+
 class ScheduleStatus(Message, frozen=True):
     """The state at one site of the schedule of the volume or group ``name``. Times are Unix times of that site."""
 
@@ -37,7 +62,9 @@ class ScheduleStatus(Message, frozen=True):
     """The time at which the array began to follow the schedule."""
     is_active: bool = True
     """False if the other site runs the schedule, or neither can."""
-    keep: int = 0
+    at_seconds: int = 0
+    """The time after midnight UTC at which one of its periods starts."""
+    keep: int | str = 0
     vault: str = ""
     newest_at: float | None = None
     """The time of the data in the newest usable snapshot or recovery point, if one is known."""
@@ -49,8 +76,21 @@ class ScheduleStatus(Message, frozen=True):
     """The size of the regions that the running transfer compares, or None between transfers."""
     has_volumes: bool = True
     """False if this site has no volume or group ``name``, not even an offline one."""
+    evicted: str = ""
+    """The scheduled snapshot that was recently deleted for space."""
+    count: int = 0
+    """The number of valid snapshots of the schedule at this site."""
     damaged_point: str = ""
     """The newest recovery point that the vault has reported to this source as damaged."""
+    announced_seconds: int = 0
+    """At a vault, the interval that the source has stated last."""
+    newer: NewerPoint | None = None
+    """The last point before an unresolved break in the history."""
+
+    @property
+    def has_vault_finding(self) -> bool:
+        """True if health reports something that may end at the vault."""
+        return bool(self.damaged_point or self.newer)
 
     def describe(self) -> str:
         """Return the settings and the current activity."""
@@ -60,7 +100,7 @@ class ScheduleStatus(Message, frozen=True):
 
     def describe_settings(self) -> str:
         """Return a phrase such as ``a backup every 5min to oslo``."""
-        every = f"every {format_interval(self.every_seconds)}"
+        every = format_timing(self.every_seconds, self.at_seconds)
         settings = {
             ScheduleKind.SNAPSHOT: f"a snapshot {every}, keeping {self.keep}",
             ScheduleKind.BACKUP: f"a backup {every} to {self.vault}",
@@ -78,8 +118,11 @@ class ScheduleStatus(Message, frozen=True):
 class ScheduleRequest(Request, frozen=True):
     name: str
     every: str | None = None
-    keep: int | None = None
+    keep: int | str | None = None
+    """The number of snapshots to keep, or rules such as ``24,7d``."""
     off: bool = False
+    at: str | None = None
+    """A time of day in UTC, such as ``02:30``."""
 
 
 class BackupRequest(Request, frozen=True):
@@ -92,10 +135,14 @@ class BackupAddRequest(BackupRequest, frozen=True):
     token: str | None = None
     every: str | None = None
     rate: str | None = None
+    at: str | None = None
 
 
 class BackupListRequest(Request, frozen=True):
-    """The recovery points of ``name``, or the newest of each. ``token`` selects a vault that no backup uses."""
+    """The recovery points of ``name``, or the newest of each.
+
+    ``token`` selects a vault that no backup uses. It can also be the absolute path of a copy of a vault.
+    """
 
     name: str | None = None
     token: str | None = None
@@ -110,14 +157,45 @@ class PromoteRequest(BackupRequest, frozen=True):
 
 
 class BackupRestoreRequest(PromoteRequest, frozen=True):
-    """A restore, which is in place if the volumes exist and there is no ``new_name``."""
+    """A restore, which is in place if the volumes exist and there is no ``new_name``.
+
+    ``file``, ``keep_wwid`` and ``abort`` apply only then. ``file`` is the absolute path of a new store for one volume.
+    """
 
     token: str | None = None
+    file: str | None = None
+    keep_wwid: bool = False
+    abort: bool = False
+
+
+class DeleteRequest(BackupRequest, frozen=True):
+    """One recovery point, or ``all`` of a backup."""
+
+    point: str | None = None
+    all: bool = False
 
 
 class VaultRequest(Request, frozen=True):
+    """Changes of this vault. ``rotate``, ``revoke`` and ``quota`` concern ``source``, which is added if it is new."""
+
     keep: str | None = None
     rotate: bool = False
+    hold: str | None = None
+    """The time for which manual points are held."""
+    source: str = FIRST_SOURCE
+    revoke: bool = False
+    quota: str | None = None
+    """A size such as ``500G``, or ``unlimited``."""
+
+
+class PointNameRequest(BackupRequest, frozen=True):
+    """A recovery point at this vault, by its name or the unique start of that."""
+
+    point: str
+
+
+class ExpectRequest(BackupRequest, frozen=True):
+    every: str
 
 
 class ScheduleResult(Message, frozen=True):
@@ -132,7 +210,7 @@ class ScheduleList(Message, frozen=True):
     schedules: tuple[ScheduleStatus, ...]
 
 
-class ListedPoint(RecoveryPoint, frozen=True):
+class ListedPoint(RecoveryPoint, frozen=True, kw_only=True):
     vault: str
     age_seconds: float
 
@@ -152,12 +230,42 @@ class BackupRestoreResult(Message, frozen=True):
     restored: RestoreResult | None = None
     needs_backup: bool = False
     """True if the ``added`` volumes succeed the original ones, so that health expects a backup of them."""
+    notes: tuple[str, ...] = ()
+    """The ways in which the ``added`` volumes differ from those of the point."""
+    replicate_commands: tuple[str, ...] = ()
+    """For each ``added`` volume, the command that replicates it again."""
+
+
+class VerifyResult(Message, frozen=True):
+    """The verified recovery points, oldest first. A damaged one has a ``problem``."""
+
+    points: tuple[RecoveryPoint, ...]
+
+
+class DeleteResult(Message, frozen=True):
+    name: str
+    deleted: tuple[str, ...]
+    remaining: int
+
+
+class SourceInfo(Message, frozen=True):
+    """An installation that sends backups to this vault. ``quota_bytes`` is 0 if it has no limit."""
+
+    name: str
+    is_revoked: bool
+    used_bytes: int
+    quota_bytes: int
 
 
 class VaultResult(Message, frozen=True):
+    """The settings of a vault. ``token`` is that of ``source``, or "" if it is revoked."""
+
     address: str
     keep: str
     token: str
+    hold: str
+    source: str
+    sources: tuple[SourceInfo, ...]
 
 
 SNAPSHOT_SCHEDULE = CommandSpec("snapshot schedule", ScheduleRequest, ScheduleResult)
@@ -168,4 +276,9 @@ BACKUP_LIST = CommandSpec("backup list", BackupListRequest, BackupList, is_read_
 BACKUP_REMOVE = CommandSpec("backup remove", BackupRequest, ScheduleResult)
 BACKUP_RESTORE = CommandSpec("backup restore", BackupRestoreRequest, BackupRestoreResult)
 BACKUP_PROMOTE = CommandSpec("backup promote", PromoteRequest, BackupRestoreResult)
+BACKUP_VERIFY = CommandSpec("backup verify", BackupListRequest, VerifyResult)
+BACKUP_DELETE = CommandSpec("backup delete", DeleteRequest, DeleteResult)
 BACKUP_VAULT = CommandSpec("backup vault", VaultRequest, VaultResult)
+BACKUP_HOLD = CommandSpec("backup hold", PointNameRequest, RecoveryPoint)
+BACKUP_RELEASE = CommandSpec("backup release", PointNameRequest, RecoveryPoint)
+BACKUP_EXPECT = CommandSpec("backup expect", ExpectRequest, ScheduleResult)

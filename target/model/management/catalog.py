@@ -17,6 +17,7 @@ from typing import Annotated, Literal, NamedTuple, TypeAlias, TypeVar
 from msgspec import Meta, field
 
 from storage_model.formats import Stored, Unsigned
+from target.model.backup.retention import Retention
 from target.model.management.witness import WitnessSettings
 
 Reads: TypeAlias = Literal["confirmed", "lease"]
@@ -192,7 +193,9 @@ class Schedule(Stored, frozen=True):
 
 
 class SnapshotSchedule(Schedule, frozen=True):
-    keep: Annotated[int, Meta(gt=0)]
+    keep: Retention
+    at_seconds: Unsigned = 0
+    """The time after midnight UTC at which one of its periods starts."""
 
 
 class BackupSchedule(Schedule, frozen=True):
@@ -201,6 +204,7 @@ class BackupSchedule(Schedule, frozen=True):
     vault: str
     token: str
     bytes_per_second: Unsigned = 0
+    at_seconds: Unsigned = 0
 
     def __repr__(self) -> str:
         return f"BackupSchedule({self.vault})"  # without the token

@@ -30,7 +30,8 @@ from msgspec import field
 
 from storage_model.formats import Message, Stored, Unsigned, encode_json
 from storage_model.options.sizes import format_bytes
-from target.model.backup.periods import format_interval
+from target.model.backup.periods import format_interval, format_time_of_day, format_timing
+from target.model.backup.retention import Retention
 from target.model.management.catalog import (
     BACKUP,
     SCHEDULE,
@@ -50,7 +51,9 @@ MAX_HISTORY = 1024
 """The number of changes that a version lists. It is assumed to include all older ones."""
 
 _HOST_SETTINGS = tuple(name for name in Host.__struct_fields__ if name != "mappings")
-_SCHEDULE_SETTINGS = SnapshotSchedule.__struct_fields__
+_SCHEDULE_SETTINGS = tuple(name for name in SnapshotSchedule.__struct_fields__ if name != "keep")
+_KEEP_RULES = Retention.__struct_fields__
+"""Each is a fact of its own, so that a merge keeps every snapshot that either site keeps."""
 _TABLES = {"overridden": "overridden"}
 """The fields of the catalog in which each item is one fact, by the first part of its path."""
 _Path = tuple[str, ...]
@@ -155,7 +158,7 @@ class CatalogVersion(Stored, frozen=True, dict=True):
                 if kind in ("host", "setting"):
                     texts.setdefault(name, []).append(_describe_fact(path, fact.value))
                 elif kind in (SCHEDULE, BACKUP) and not (name in replicated and _is_only_site(fact, merged.get(path))):
-                    texts.setdefault(name_entry(kind, name), []).append(_describe_schedule_fact(path, fact.value))
+                    texts.setdefault(name_entry(kind, name), []).append(_describe_schedule_fact(version.catalog, path))
         return {entry: ", ".join(sorted(set(each))) for entry, each in texts.items()}
 
     def make_outline(self) -> Outline:
@@ -205,7 +208,7 @@ def _name_secret(name: str, token: ApiToken) -> _Path:
 
 def _keeps_larger_value(path: _Path) -> bool:
     """Return True if the smaller of two concurrent values would take data away."""
-    return (path[0], *path[2:]) in (("volume", "size"), ("schedule", "keep"))
+    return (path[0], *path[2:3]) in (("volume", "size"), ("schedule", "keep"))
 
 
 def _is_only_site(fact: _Fact, merged: object) -> bool:
@@ -215,14 +218,19 @@ def _is_only_site(fact: _Fact, merged: object) -> bool:
     return isinstance(fact.value, str)
 
 
-def _describe_schedule_fact(path: _Path, value: object) -> str:
+def _describe_schedule_fact(catalog: Catalog, path: _Path) -> str:
     """Return a setting of a snapshot schedule, or the settings of a backup without its token."""
-    if isinstance(value, BackupSchedule):
-        rate = f" at {format_bytes(value.bytes_per_second)}/s" if value.bytes_per_second else ""
-        return f"a backup every {format_interval(value.every_seconds)} to {value.vault}{rate}"
-    if path[2:] == ("every_seconds",) and isinstance(value, int):
-        return f"--every {format_interval(value)}"
-    return f"--keep {value}" if path[2:] == ("keep",) else "the other site's schedule"
+    if path[0] == BACKUP:
+        backup = catalog.backups[path[1]]
+        rate = f" at {format_bytes(backup.bytes_per_second)}/s" if backup.bytes_per_second else ""
+        return f"a backup {format_timing(backup.every_seconds, backup.at_seconds)} to {backup.vault}{rate}"
+    schedule = catalog.schedules[path[1]]
+    options: dict[_Path, str] = {
+        ("every_seconds",): f"--every {format_interval(schedule.every_seconds)}",
+        ("at_seconds",): f"--at {format_time_of_day(schedule.at_seconds)}",
+        ("keep",): f"--keep {schedule.keep}",
+    }
+    return options.get(path[2:3], "the other site's schedule")
 
 
 def _describe_fact(path: _Path, value: object) -> str:
@@ -244,6 +252,7 @@ def _list_facts(catalog: Catalog) -> Iterator[tuple[_Path, object]]:
     for name, schedule in catalog.schedules.items():
         yield (SCHEDULE, name), True
         yield from (((SCHEDULE, name, setting), getattr(schedule, setting)) for setting in _SCHEDULE_SETTINGS)
+        yield from (((SCHEDULE, name, "keep", rule), getattr(schedule.keep, rule)) for rule in _KEEP_RULES)
     for name, backup in catalog.backups.items():
         yield (BACKUP, name), True
         yield (BACKUP, name, "settings"), backup
@@ -269,8 +278,10 @@ def _build_version(facts: dict[_Path, _Fact], history: frozenset[Change], horizo
             catalog = replace(catalog, **{name: values[()]})
         elif kind in _TABLES:
             getattr(catalog, _TABLES[kind])[name] = values[()]
-        elif kind == SCHEDULE and len(values) == 1 + len(_SCHEDULE_SETTINGS):
-            catalog.schedules[name] = SnapshotSchedule(**{setting: values[setting,] for setting in _SCHEDULE_SETTINGS})
+        elif kind == SCHEDULE and len(values) == 1 + len(_SCHEDULE_SETTINGS) + len(_KEEP_RULES):
+            keep = Retention(**{rule: values["keep", rule] for rule in _KEEP_RULES})
+            settings = {setting: values[setting,] for setting in _SCHEDULE_SETTINGS}
+            catalog.schedules[name] = SnapshotSchedule(keep=keep, **settings)
         elif kind == BACKUP and len(values) == 2:
             catalog.backups[name] = values["settings",]
         elif kind == "token" and () in values and len(values) > 1:

@@ -1,6 +1,7 @@
-"""The declarations of ``host add``, ``host set``, ``host remove`` and ``host list``."""
+"""The declarations of the ``host`` commands."""
 
-from collections.abc import Collection
+import shlex
+from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from storage_model.errors import UserError
 from storage_model.formats import Message
@@ -108,6 +109,49 @@ class HostRemoveResult(Message, frozen=True):
     absent_site: str | None
 
 
+class HostReattachRequest(Request, frozen=True):
+    """The initiator ``name`` has detached the earlier disks of ``volumes`` or, if none is given, of all its LUNs."""
+
+    name: str
+    volumes: tuple[str, ...] = ()
+
+
+class ReattachedDisk(Message, frozen=True):
+    """A disk that a host can use again. ``volume`` is "" for an export."""
+
+    site: str
+    lun: int
+    volume: str
+    wwid: str
+
+    @property
+    def label(self) -> str:
+        return f"{self.volume or f'LUN {self.lun}'} at {self.site}"
+
+
+class HostReattachResult(Message, frozen=True):
+    name: str
+    disks: tuple[ReattachedDisk, ...]
+    absent_site: str | None
+
+
+def format_reattach(host: str, volumes: Iterable[str]) -> str:
+    """Return the command line with which an operator confirms that ``host`` has detached the old disks."""
+    return f"pairvol host reattach {shlex.quote(host)} --volume {','.join(volumes)} --force"
+
+
+def list_replacement_steps(old_wwids: Mapping[str, str], hosts: Iterable[str]) -> Iterator[str]:
+    """Yield the commands that detach the disks ``old_wwids``, by volume name, and then admit ``hosts`` again."""
+    yield "# On each host that still has the old devices, unmount them, and remove them as root:"
+    for wwid in old_wwids.values():
+        yield f"multipath -f {wwid}"
+        paths = f"$(udevadm trigger -nv -y 'sd*[a-z]' -p ID_SERIAL={wwid})"
+        yield f"for path in {paths}; do echo 1 >$path/device/delete; done"
+    if commands := [format_reattach(host, old_wwids) for host in hosts]:
+        yield "# Once the WWIDs have changed, confirm that for each host, at the array:"
+        yield from commands
+
+
 class ListedHost(Message, frozen=True):
     """One access rule. ``volumes`` is None for all, and ``chap`` is "none", "one-way" or "mutual"."""
 
@@ -139,4 +183,5 @@ class HostListResult(Message, frozen=True):
 HOST_ADD = CommandSpec("host add", HostAddRequest, HostAddResult)
 HOST_SET = CommandSpec("host set", HostAddRequest, HostAddResult)
 HOST_REMOVE = CommandSpec("host remove", HostRemoveRequest, HostRemoveResult)
+HOST_REATTACH = CommandSpec("host reattach", HostReattachRequest, HostReattachResult)
 HOST_LIST = CommandSpec("host list", Request, HostListResult, is_read_only=True)

@@ -46,6 +46,8 @@ class Plan(Message, frozen=True):
     actions: tuple[str, ...] = ()
     losses: tuple[Loss, ...] = ()
     space: tuple[SpaceNeed, ...] = ()
+    host_steps: tuple[str, ...] = ()
+    """The shell commands and comments with which the operator prepares the hosts, and returns them to service."""
 
     @property
     def is_empty(self) -> bool:
@@ -54,7 +56,7 @@ class Plan(Message, frozen=True):
     def __add__(self, other: "Plan") -> "Plan":
         actions = dict.fromkeys(self.actions + other.actions)
         losses = dict.fromkeys(self.losses + other.losses)
-        return Plan(tuple(actions), tuple(losses), self.space + other.space)
+        return Plan(tuple(actions), tuple(losses), self.space + other.space, self.host_steps + other.host_steps)
 
     def require_confirmation(self, *, is_forced: bool) -> None:
         """Raise NotConfirmed, which lists the losses, if there are any and the command lacks ``--force``."""
@@ -69,6 +71,7 @@ class Plan(Message, frozen=True):
         lines = [f"would {action}" for action in self.actions]
         lines += [f"needs {need.format_size()} for {need.path} at {need.site}" for need in self.space]
         lines += [f"LOSS: {loss.text}" for loss in self.losses]
+        lines += self.host_steps
         outcome = "dry run: nothing was changed" + (
             "; the command needs --force" if self.losses and not is_confirmed else ""
         )

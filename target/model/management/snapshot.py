@@ -60,6 +60,8 @@ class RestoreResult(SnapshotResult, frozen=True):
     wwids: dict[str, str]
     old_wwids: dict[str, str] = field(default_factory=dict)
     """The WWIDs before the command."""
+    stale_hosts: tuple[str, ...] = ()
+    """The hosts that are rejected until ``host reattach``, as far as this site knows them."""
 
 
 class SnapshotList(Message, frozen=True):

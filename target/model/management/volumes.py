@@ -1,4 +1,4 @@
-"""The declarations of ``volume add``, ``set``, ``grow``, ``remove`` and ``list``. Sizes are text, such as "4GiB"."""
+"""The declarations of ``volume add``, ``set``, ``list`` and their like. Sizes are text, such as "4GiB"."""
 
 from typing import Literal, TypeAlias
 
@@ -101,6 +101,18 @@ class VolumeGrowResult(Message, frozen=True):
     """The site that was not connected, and follows when it is."""
 
 
+class VolumeFlattenRequest(Request, frozen=True):
+    name: str
+
+
+class VolumeFlattenResult(Message, frozen=True):
+    """A volume that depends on no recovery point. ``zeroed`` describes the damaged data that zeros have replaced."""
+
+    name: str
+    copied_bytes: int = 0
+    zeroed: str = ""
+
+
 class VolumeRemoveRequest(Request, frozen=True):
     name: str
     erase: bool = False
@@ -132,8 +144,6 @@ class ListedVolume(VolumeSummary, frozen=True, kw_only=True):
     reserved_by: tuple[str, ...]
     used_bytes: int | None
     """The space that the backing store has allocated, or None if it cannot tell."""
-    backup: str | None = None
-    """The backup whose recovery points the volume stores, at a vault."""
 
 
 class VolumeListResult(Message, frozen=True):
@@ -144,5 +154,6 @@ class VolumeListResult(Message, frozen=True):
 VOLUME_ADD = CommandSpec("volume add", VolumeAddRequest, VolumeResult)
 VOLUME_SET = CommandSpec("volume set", VolumeSetRequest, VolumeResult)
 VOLUME_GROW = CommandSpec("volume grow", VolumeGrowRequest, VolumeGrowResult)
+VOLUME_FLATTEN = CommandSpec("volume flatten", VolumeFlattenRequest, VolumeFlattenResult)
 VOLUME_REMOVE = CommandSpec("volume remove", VolumeRemoveRequest, VolumeRemoveResult)
 VOLUME_LIST = CommandSpec("volume list", Request, VolumeListResult, is_read_only=True)

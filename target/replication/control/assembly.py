@@ -29,6 +29,7 @@ from target.scsi.unit.alua_report import announce_changes
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.scsi.unit.reservation_effects import LocalReservations
 from target.snapshots.array_snapshots import ArraySnapshots
+from target.snapshots.snapshot_volume import SnapshotVolume
 
 
 class PairStore(RecordStore, ReservationRecordStore, Protocol):
@@ -37,6 +38,10 @@ class PairStore(RecordStore, ReservationRecordStore, Protocol):
     def load_pair_reservation(self, name: str) -> ReservationRecord:
         """Return the stored reservations of pair ``name``; empty if it has none."""
         ...
+
+
+async def _ignore_pair(name: str) -> None:
+    return
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,6 +63,9 @@ class PairAssembly:
     """Returns the consistency group of a name and a mode (True if active/active), or None if it has no pairs."""
     on_regrouped: Callable[[], Awaitable[None]]
     """Enables failover for any new group, and advertises the pairs. It is awaited after a pair has changed groups."""
+    is_doubted: Callable[[str], bool] = lambda pair: False
+    end_doubt: Callable[[str], Awaitable[None]] = _ignore_pair
+    """With ``is_doubted``, the ``ReplicaHooks`` of these names, given the name of the pair."""
 
     def get_group(self, name: str, is_active_active: bool) -> PairGroup:
         """Return the consistency group ``name`` for pairs of one mode, which is created if it has no pairs."""
@@ -91,15 +99,17 @@ class PairAssembly:
         hooks = ReplicaHooks(
             is_busy=lambda: unit.operation is not None or unit.is_restoring or is_busy(replica),
             has_peer_paths=self._has_peer_paths,
-            list_hosts=lambda: server.lun_identities.list_users(unit),
-            list_stale_hosts=lambda: server.lun_identities.list_stale_initiators(unit),
-            on_stale_hosts=lambda names: server.set_stale_initiators(unit, names),
+            list_hosts=lambda: server.attachments.list_users(unit),
+            list_attachments=lambda: server.attachments.list_for_peer(unit),
+            on_peer_attachments=lambda wwids: server.set_peer_attachments(unit, wwids),
             on_changed=on_changed,
             on_access_changed=lambda: announce_changes(server, unit),
             on_wwid_changed=lambda: self._announce_wwid(unit, replica),
             on_data_lost=lambda reason, is_suspected: self.snapshots.on_data_lost(
                 identity.volume_name, reason, is_suspected=is_suspected
             ),
+            is_doubted=lambda: self.is_doubted(identity.name),
+            end_doubt=lambda: self.end_doubt(identity.name),
             on_resized=unit.on_capacity_changed,
             run_in_thread=self.run_in_thread,
         )
@@ -120,6 +130,8 @@ class PairAssembly:
         control = PairControl(
             replica, group, reservations, PeerCommands(server, unit), self.get_group, self.on_regrouped
         )
+        if isinstance(volume, SnapshotVolume):
+            volume.chain.read_from_peer = control.pair.s_vol.snapshot_reads.read_from_peer
         unit.identity = UnitIdentity(replica.wwid)
         unit.pair = control
         unit.volume = PairedVolume(replica, control.pair.p_vol, control.pair.s_vol)

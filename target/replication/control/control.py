@@ -15,7 +15,7 @@ from storage_model.protocol.forward_frames import ForwardedCommand, ForwardedOut
 from storage_model.protocol.hello_frames import AdvertisedPair
 from storage_model.protocol.link_frames import Answer, Frame, FrameType, ReadyFlag
 from storage_model.protocol.pair_status import PairStatus
-from storage_model.protocol.unit_frames import UnitChange
+from storage_model.protocol.unit_frames import AttachmentReport, UnitChange
 from storage_model.reservations.request import PrOutRequest
 from storage_model.standards.scsi_target_port_groups import AccessState
 from storage_model.standards.scsi_task import ScsiStatus
@@ -349,6 +349,9 @@ class PairControl:
         """Withdraw the claim of ``nexus`` to own the quorum volume, because its RESERVE failed or timed out."""
         await self.quorum_owner.withdraw(nexus)
 
+    def share_attachments(self, wwids: dict[str, str]) -> None:
+        self.pair.handshake.send_attachments(wwids)
+
     async def replicate_unit_change(self, change: UnitChange) -> None:
         """Replicate a parameter change or a reset to the peer.
 
@@ -396,6 +399,7 @@ class PairControl:
     def stop_verify(self, reason: str) -> None:
         """Abort the running verify, if there is one. The differences that it has found stay recorded."""
         if (progress := self.replica.copy.verify_progress) is not None and not progress.is_done:
+            progress.is_cancelled = True
             progress.abort_reason = progress.abort_reason or reason
 
     def set_copy_rate(self, bytes_per_second: int) -> None:
@@ -462,6 +466,9 @@ class PairControl:
             return
         if frame.type is FrameType.COPY_REPORT:
             await handle_report(replica, frame)
+            return
+        if frame.type is FrameType.ATTACHMENTS:
+            replica.hooks.on_peer_attachments(AttachmentReport.decode(frame.payload).wwids)
             return
         if frame.type is FrameType.UNIT_STATE:
             await self.lu_sync.handle_state(frame)

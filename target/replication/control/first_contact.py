@@ -6,7 +6,7 @@ are therefore held: briefly, so that a first installation works without its peer
 predecessor.
 
 Nor can an array tell that its state directory is a restored backup, or that it was replaced. Its replicas are held
-until the peer and the witness have been queried once, and indefinitely if the peer reports that they are outdated.
+until the peer and the witness have been queried once, and for longer if either reports that they are outdated.
 """
 
 import logging
@@ -17,7 +17,7 @@ from enum import Enum, auto
 
 from storage_model.pair.timeouts import FIRST_CONTACT_SECONDS, WITNESS_POLL_INTERVAL_SECONDS
 from storage_model.site_names import SiteNames
-from target.replication.witness.registers import KeyValueStore, StoreUnreachable
+from target.replication.witness.store import KeyValueStore, StoreUnreachable
 from target.runtime.background_tasks import BackgroundTasks
 
 log = logging.getLogger("pairvol.array")
@@ -34,7 +34,7 @@ class Hold(Enum):
     """The configuration requires the peer's answer."""
     RESTARTING = auto()
     OUTDATED = auto()
-    """The peer has seen a later state of this array, but the link is down."""
+    """The peer or the witness has seen a later state of this array, but the link is down."""
 
     @property
     def is_brief(self) -> bool:
@@ -73,13 +73,14 @@ class FirstContact:
         self.started = Event()
         """Set when a brief hold has ended."""
         self._on_change = on_change
+        self._informant = ""
 
     @property
     def problem(self) -> str:
         """A message for the operator while the hold lasts indefinitely; otherwise empty."""
         if self.hold is Hold.OUTDATED:
             return (
-                f"{self._sites.peer} has seen a later state of this array; the replicas here reject host I/O until the"
+                f"{self._informant} has seen a later state of this array; the replicas here reject host I/O until the"
                 " link is up"
             )
         if self.hold not in (Hold.PREDECESSOR, Hold.REQUIRED):
@@ -129,11 +130,17 @@ class FirstContact:
         if self.hold is Hold.RESTARTING:
             self._set(Hold.NONE)
 
-    def on_outdated(self) -> None:
-        """Hold the replicas until the first contact, if that is still to come. The evidence may be unauthenticated."""
+    def on_outdated(self, informant: str) -> None:
+        """Hold the replicas until the first contact, if that is still to come. ``informant`` may be unauthenticated."""
         if self._has_contact and not self._has_contact_since_start and self.hold is not Hold.OUTDATED:
+            self._informant = informant
             self._set(Hold.OUTDATED)
             log.error("%s", self.problem)
+
+    def on_rollback_saved(self) -> None:
+        """End the hold of an outdated array, whose pair records now keep hosts out until an operator decides."""
+        if self.hold is Hold.OUTDATED:
+            self._set(Hold.NONE)
 
     async def stop(self) -> None:
         """Cancel the background tasks."""

@@ -11,7 +11,8 @@ from storage_model.formats import encode_json
 from storage_model.pair.record import MIRRORED_STATES, SUSPENDED_STATES, PairEpoch, PairRefused
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.hello_frames import AdvertisedPair
-from storage_model.protocol.link_frames import PeerStatusFlag, encode_parts, pair_status_frame
+from storage_model.protocol.link_frames import Frame, FrameType, PeerStatusFlag, encode_parts, pair_status_frame
+from storage_model.protocol.unit_frames import AttachmentReport
 from target.replication.control.lu_sync import LuSync
 from target.replication.control.messages import PeerStatus, StatusExtras
 from target.replication.control.reservations import PairReservations
@@ -192,10 +193,17 @@ class Handshake:
         payload = encode_parts(encode_json(committed), self._resync.compress_bitmap(), reservation_state)
         # A growth that is being saved is included, so that the peer never connects with the old size.
         self._sent_grown_bytes = (replica.saving.last_record or replica.record).grown_bytes
-        stale_hosts = replica.hooks.list_stale_hosts() if PeerStatusFlag.RECEIVER_ROLLED_BACK in flags else ()
-        if stale_hosts or self._sent_grown_bytes:
-            payload += encode_parts(encode_json(StatusExtras(tuple(stale_hosts), self._sent_grown_bytes)))
+        if self._sent_grown_bytes:
+            payload += encode_parts(encode_json(StatusExtras(self._sent_grown_bytes)))
+        self.send_attachments(replica.hooks.list_attachments())  # first, because the peer may adopt a WWID
         replica.link.send(pair_status_frame(advertised.ldev, replica.state, flags, payload, statuses_left))
+
+    def send_attachments(self, wwids: dict[str, str]) -> None:
+        """Send ATTACHMENTS, so that the peer rejects these hosts too after a change of the WWID, even when alone."""
+        replica = self._replica
+        if wwids and self.peer_pair is not None and replica.role is not PairRole.SMPL:
+            payload = AttachmentReport(wwids).encode()
+            replica.link.send(Frame(FrameType.ATTACHMENTS, self.peer_pair.ldev, payload=payload))
 
     def _health_flags(self) -> PeerStatusFlag:
         """Return the flags that report rolled-back replicas and failed or recovered disks."""
@@ -233,8 +241,6 @@ class Handshake:
         """
         replica = self._replica
         health_flags = status.rollback_flags
-        if status.stale_hosts:
-            replica.hooks.on_stale_hosts(status.stale_hosts)
         if status.committed.epoch != replica.record.committed.epoch:
             return  # the peer's flags belong to a past epoch
         rolled_back = {replica.identity.peer_serial} if PeerStatusFlag.SENDER_ROLLED_BACK in health_flags else set()

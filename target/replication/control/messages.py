@@ -29,7 +29,6 @@ ROLLBACK_FLAGS = (
 class StatusExtras(Message, frozen=True):
     """The optional last part of a PAIR_STATUS payload. :class:`PeerStatus` describes the fields."""
 
-    stale_hosts: tuple[str, ...] = ()
     grown_bytes: Unsigned = 0
 
 
@@ -44,7 +43,6 @@ class PeerStatus:
     - ``rollback_flags``: the ``ROLLBACK_FLAGS`` of the frame.
     - ``sender_lost_writes``, ``receiver_lost_writes``: the peer's disk, or the local one, lost acknowledged writes.
     - ``is_repaired``: the writes that the peer's disk lost have all been overwritten.
-    - ``stale_hosts``: the initiators that know the volume only under an earlier WWID, if the receiver is rolled back.
     - ``grown_bytes``: its ``PairRecord.grown_bytes``.
     """
 
@@ -58,7 +56,6 @@ class PeerStatus:
     sender_lost_writes: bool = False
     receiver_lost_writes: bool = False
     is_repaired: bool = False
-    stale_hosts: tuple[str, ...] = ()
     grown_bytes: int = 0
 
     @classmethod
@@ -83,7 +80,7 @@ class PeerStatus:
             for flag in (PeerStatusFlag.DISK_FAILED, PeerStatusFlag.PEER_DISK_FAILED, PeerStatusFlag.DISK_RECOVERED)
         )
         extras = decode_payload(StatusExtras, rest[0], "the peer's pair status") if rest else StatusExtras()
-        return cls(*fields, lost, peer_lost, repaired, extras.stale_hosts, extras.grown_bytes)
+        return cls(*fields, lost, peer_lost, repaired, extras.grown_bytes)
 
 
 def _decode_state(number: int) -> PairState:

@@ -68,6 +68,8 @@ class Pair:
         """
         if not (self.replica.state is PairState.PAIR and is_transparent(self._applied, value)):
             self._steady_since = value.epoch
+        if self._applied.state is PairState.SMPL or self._applied.wwid != value.wwid:
+            self.handshake.send_attachments(self.replica.hooks.list_attachments())
         self._applied = value
         if self.replica.role is PairRole.S_VOL:
             self.last_s_vol_epoch = value.epoch

@@ -65,10 +65,11 @@ async def hand_over_p_vol(control: PairControl) -> None:
 
 
 @asynccontextmanager
-async def locked_for_store_change(control: PairControl, *, force: bool) -> AsyncIterator[None]:
+async def locked_for_store_change(control: PairControl, *, force: bool, needs_peer: bool = True) -> AsyncIterator[None]:
     """Suspend the pair with the local replica marked as rolled back, and exclude pair changes during the block.
 
-    The caller holds off the local hosts. Raises UserError, or VolumeError if the record cannot be saved.
+    The caller holds off the local hosts. Without ``needs_peer``, the data will come from elsewhere. Raises UserError,
+    or VolumeError if the record cannot be saved.
     """
     replica = control.replica
     name = control.replica.identity.name
@@ -84,7 +85,8 @@ async def locked_for_store_change(control: PairControl, *, force: bool) -> Async
             ) from None
         raise
     try:
-        check_settled(replica)
+        if needs_peer:
+            check_settled(replica)
         if replica.is_failover_ready and replica.role is PairRole.P_VOL:
             raise UserError(f"pair {name}: the primary has returned to this site", fix="repeat the command")
         if not force and has_own_writes(replica.record, replica.identity.serial, replica):

@@ -270,8 +270,8 @@ class Votes:
             await self.apply(epochs, proposal.dirty_bitmaps)
         return reply is not ProposalVerdict.REJECT
 
-    def _compress_bitmaps(self, names: Collection[str]) -> dict[str, bytes]:
-        return {name: self._pairs[name].resync.compress_bitmap() for name in names}
+    def _compress_bitmaps(self, epochs: EpochsByPair) -> dict[str, bytes]:
+        return {name: self._pairs[name].resync.compress_bitmap(value) for name, value in epochs.items()}
 
     @contextmanager
     def _track_pending(self, epochs: Mapping[str, PairEpoch]) -> Iterator[None]:

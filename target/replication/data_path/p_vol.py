@@ -50,6 +50,7 @@ from target.replication.replica.unreadable import SKIP_BYTES, SourceUnreadable, 
 from target.runtime import eager
 from target.runtime.background_tasks import BackgroundTasks
 from target.runtime.batching import Batcher
+from target.snapshots.snapshot_volume import SnapshotVolume
 
 # Enum operations are slow in Python 3.11.
 _ZEROS = int(WriteFlag.ZEROS)
@@ -100,6 +101,7 @@ class PrimaryVolume:
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
+        self._filter = replica.volume if isinstance(replica.volume, SnapshotVolume) else None
         self.local_writes = LocalWrites(replica)
         self._flushes = Batcher(self._flush_group, MAX_FLUSH_GROUP_SIZE, MAX_CONCURRENT_FLUSHES, is_urgent=not_)
         self._checkpoint_lock = Lock()
@@ -366,6 +368,8 @@ class PrimaryVolume:
         once = batch.once
         # Send in parallel with the local write, unless the peer may rely on the P-VOL having the data.
         is_local_first = replica.current.may_use_leases or once is not None or batch.kept is not None
+        if self._filter is not None and self._filter.is_checked and self._filter.must_wait(batch.extents):
+            is_local_first = True  # the copy to a snapshot may need the old data of a bad block from the peer
         try:
             pending_reply = None if is_local_first else self._send(batch)
             await self._write_local(batch)

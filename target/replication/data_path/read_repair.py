@@ -6,14 +6,16 @@ as failed and the pair continues without it.
 
 import logging
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Final
 
 from storage_model.pair.states import PairRole
 from storage_model.protocol.link_frames import MAX_READ_LENGTH, Answer, Frame, FrameType
-from storage_model.volume import Buffer, InTransition, VolumeError
+from storage_model.volume import Buffer, InTransition, MediumFailure, VolumeError
 from target.replication.data_path.p_vol import describe_mirror_failure
 from target.replication.link.interface import LinkDown
 from target.replication.replica.replica import Replica
+from target.snapshots.snapshot_volume import SnapshotVolume
 
 log = logging.getLogger("pairvol.pair")
 
@@ -40,6 +42,8 @@ class ReadRepair:
             return await self._read_local(offset_bytes, length_bytes)
         except VolumeError as error:
             fault = error
+        if replica.role is PairRole.S_VOL and isinstance(fault, MediumFailure):
+            await self._preserve(offset_bytes, length_bytes)
         data = b"".join(
             [
                 await self._read_from_peer(start, min(MAX_READ_LENGTH, offset_bytes + length_bytes - start), fault)
@@ -50,6 +54,12 @@ class ReadRepair:
             self._log(fault, offset_bytes, length_bytes)
             await self._repair_local(epoch, offset_bytes, data)
         return data
+
+    async def _preserve(self, offset_bytes: int, length_bytes: int) -> None:
+        """Copy a range to the S-VOL's snapshots now, because the P-VOL locks it against their reads for the repair."""
+        if isinstance(volume := self._replica.volume, SnapshotVolume):
+            with suppress(VolumeError):  # the repair reports it
+                await volume.chain.preserve([(offset_bytes, length_bytes)])
 
     async def _read_from_peer(self, offset_bytes: int, length_bytes: int, fault: VolumeError) -> Buffer:
         replica = self._replica

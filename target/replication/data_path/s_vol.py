@@ -31,6 +31,7 @@ from target.replication.data_path.host_access import write_rejection
 from target.replication.data_path.in_doubt_writes import AwaitedWrites
 from target.replication.data_path.p_vol import MAX_CONCURRENT_FLUSHES, MAX_FLUSH_GROUP_SIZE
 from target.replication.data_path.read_repair import ReadRepair
+from target.replication.data_path.snapshot_reads import SnapshotReads
 from target.replication.link.interface import LinkDown
 from target.replication.replica.replica import Replica
 from target.runtime.batching import Batcher
@@ -71,6 +72,7 @@ class SecondaryVolume:
         self.forwarded_writes = ForwardedWrites(replica)
         self.awaited_writes = AwaitedWrites(replica)
         self.atomic_writes = AtomicWrites(replica)
+        self.snapshot_reads = SnapshotReads(replica)
         self.read_repair = ReadRepair(replica, self.atomic_writes.read)
 
     def try_apply_write(self, frame: Frame) -> bool:
@@ -167,7 +169,8 @@ class SecondaryVolume:
         if frame.type is FrameType.FLUSH and replica.role is PairRole.P_VOL:
             return await self._flush_p_vol(frame)
         if frame.type is FrameType.READ and replica.role is PairRole.P_VOL:
-            return await self.read_repair.handle_read(frame)
+            is_for_snapshot = frame.flags & WriteFlag.PRESERVED
+            return await (self.snapshot_reads if is_for_snapshot else self.read_repair).handle_read(frame)
         if frame.type is FrameType.DISK_PROBE and replica.peer_gate.in_flight:
             return Frame(FrameType.ANSWER, flags=Answer.DISK_STALLED)  # an earlier write or probe is still pending
         reply = await self._replicate(frame)

@@ -82,9 +82,9 @@ class ForcedTakeover:
         """
         name = replica.identity.name
         committed = replica.record.committed
-        # A forced resync also sets is_forced, but has no arbiter.
-        if not (committed.is_forced and committed.arbiter) or replica.peer.published_epoch == committed.epoch:
+        if not _is_forced(replica) or replica.peer.published_epoch == committed.epoch:
             return
+        entry = _make_entry(replica)
         for arbiter in takeover_logs(replica.record):
             # Claim the tiebreak register too, so that a peer that has not run its tiebreak yet loses it.
             if (
@@ -92,7 +92,7 @@ class ForcedTakeover:
                 and await self._witness.set_if_absent(arbiter, replica.identity.serial) is None
             ):
                 return
-            if not await self._append(_takeover_keys(arbiter, name), f"{replica.identity.serial} {committed.epoch}"):
+            if not await self._append(_takeover_keys(arbiter, name), entry):
                 return
         replica.peer.on_takeover_published(committed.epoch)
 
@@ -140,16 +140,20 @@ class ForcedTakeover:
         epoch = replica.record.committed.epoch
         for arbiter in takeover_logs(replica.record):
             registers = _takeover_keys(arbiter, replica.identity.name)
-            last = ""
+            entries = []
             for number in count(1):
                 found = await self._witness.read(registers(number))
                 if found is None:
                     return
                 if not found:
                     break
-                last = found
-            is_unchanged = replica.record.committed.epoch == epoch and _serves_alone(replica)
-            if last.partition(" ")[0] == replica.identity.peer_serial and is_unchanged:
+                entries.append(found)
+            if replica.record.committed.epoch != epoch or not _serves_alone(replica):
+                return
+            if _is_forced(replica) and _make_entry(replica) not in entries:
+                replica.peer.on_takeover_published(0)  # the log is outdated, so publish again before it counts
+                return
+            if entries and entries[-1].partition(" ")[0] == replica.identity.peer_serial:
                 await self._self_fence(replica)
                 return
 
@@ -178,6 +182,16 @@ def _serves_alone(replica: Replica) -> bool:
     """Return True for a disconnected P-VOL that accepts writes: it is standalone, or the pair is split."""
     is_split = replica.role is PairRole.P_VOL and replica.state is PairState.PSUS and not replica.is_connected
     return is_split or replica.is_standalone
+
+
+def _is_forced(replica: Replica) -> bool:
+    """Return True if the committed epoch belongs in the log. A forced resync has ``is_forced`` too, but no arbiter."""
+    committed = replica.record.committed
+    return committed.is_forced and bool(committed.arbiter)
+
+
+def _make_entry(replica: Replica) -> str:
+    return f"{replica.identity.serial} {replica.record.committed.epoch}"
 
 
 def _written_key(arbiter: str, pair: str, serial: str) -> str:

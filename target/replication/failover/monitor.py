@@ -29,13 +29,14 @@ task                           one per    purpose
 =============================  =========  ==================================================================
 heartbeat loop                 array      sends heartbeats; ticks the disk watchdogs; signals a lost witness
 ``SelfFencing``                array      isolates the array while it cannot write to its state directory
-``WitnessRegisters`` polling   array      checks that the witness is reachable and has not been rolled back
 ``ArbiterSelection.watch``     group      step 0; polls only until the witness is the arbiter of all pairs
 ``Tiebreak``                   group      steps 2 to 5; runs only during a partition
 ``ForcedTakeover.watch``       group      exchanges forced takeovers through the witness while disconnected
 ``AutoResync.retry_forever``   group      retries the resync of suspended pairs
 ``flush_when_idle``            group      records idle replicas as clean, so that they survive a power loss
 =============================  =========  ==================================================================
+
+``Peer`` runs the polls of ``WitnessRegisters``, because active/passive pairs use the witness too.
 
 The tasks of a protected, idle group have no timer: they wait for ``ReplicaGroup.changes``.
 A group's tasks end with ``PairGroup.stop``, because a reload can remove its last pair while the array runs.
@@ -106,7 +107,7 @@ class FailoverMonitor:
         self._sleep = sleep
         self._self_fencing = self_fencing
         self._is_witness_responding_at_peer = False
-        self._tasks: tuple[Task[None], ...] = ()
+        self._heartbeats: Task[None] | None = None
         self._self_fencing_tasks = BackgroundTasks("self-fencing")
 
     def start(self) -> None:
@@ -120,7 +121,7 @@ class FailoverMonitor:
         Call this after the pairs have been added to their groups and before they are started. If the machine crashed or
         lost power, groups that had unflushed writes also stop serving hosts (self-fence).
         """
-        is_first_call = not self._tasks
+        is_first_call = self._heartbeats is None
         has_lost_power = False
         for group in groups:
             if group.tiebreak is None and any(replica.identity.is_active_active for replica in group.replicas.values()):
@@ -136,12 +137,12 @@ class FailoverMonitor:
                 )
                 group.replicas.on_saved = selection.select_first_arbiter
                 group.replicas.get_protection = partial(self._assess_protection, group)
-                if not self._tasks:
-                    self._tasks = create_task(self._witness.poll_forever()), create_task(self._heartbeat_loop())
+                if self._heartbeats is None:
+                    self._heartbeats = create_task(self._heartbeat_loop())
                     has_lost_power = self._has_lost_power()
                 if has_lost_power:
                     await fence_unless_clean(group.replicas, peer_serial)
-        if is_first_call and self._tasks:
+        if is_first_call and self._heartbeats is not None:
             self._record_startup()  # last, so that a start that ends before the fences are durable is repeated
 
     def _can_save(self) -> bool:
@@ -170,7 +171,7 @@ class FailoverMonitor:
         No heartbeat is sent if there are no active/active pairs, because the peer may not know the frame type. None is
         sent while the link is down either, because the lease grant would only delay a takeover by this array.
         """
-        if self._tasks and self._link.is_up:
+        if self._heartbeats is not None and self._link.is_up:
             sequence = self._heartbeat.next_sequence()
             acknowledged = self._heartbeat.last_received
             flags = HeartbeatFlag.WITNESS_REACHABLE if self._witness.is_usable else HeartbeatFlag.NONE
@@ -199,8 +200,8 @@ class FailoverMonitor:
         Call this while the link is still up. If a handover fails, the peer runs the tiebreak, as after a crash.
         """
         await gather(*map(_leave, groups))
-        for task in self._tasks:
-            task.cancel()
+        if self._heartbeats is not None:
+            self._heartbeats.cancel()
         await self._claims.stop()
         await self._self_fencing_tasks.stop()
 

@@ -14,12 +14,12 @@ Invariants:
 
 import logging
 from asyncio import Event, Task, create_task, gather, shield
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
 from storage_model.pair.record import PairEpoch, PairRefused, is_handover
 from storage_model.pair.states import PairRole
-from storage_model.pair.tiebreak import make_standalone_epoch, registers_to_win
+from storage_model.pair.tiebreak import is_p_vol_arbiter, make_standalone_epoch, possible_arbiters, registers_to_win
 from storage_model.pair.timeouts import (
     FAILED_DISK_DELAY_SECONDS,
     HANDSHAKE_TIMEOUT_SECONDS,
@@ -363,6 +363,24 @@ def _required_registers(ready: Sequence[Replica]) -> list[str] | None:
             return None
         needed |= dict.fromkeys(registers)
     return list(needed)
+
+
+def list_won_registers(replicas: Iterable[Replica]) -> dict[str, str]:
+    """Return this array's serial number by each register that the peer could need to take over what is served here.
+
+    A register that also decides for a failover-ready pair is left to that pair's tiebreak.
+    """
+    won: dict[str, str] = {}
+    undecided: set[str] = set()
+    for replica in replicas:
+        serial = replica.identity.serial
+        committed = replica.record.committed
+        keeps_wwid = replica.role is PairRole.SMPL and committed.wwid_holder == serial and not replica.is_connected
+        if replica.is_failover_ready:
+            undecided.update(possible_arbiters(replica.record))
+        elif replica.is_standalone or keeps_wwid:
+            won |= dict.fromkeys(committed.arbiter.split(), serial)
+    return {each: serial for each, serial in won.items() if each not in undecided and not is_p_vol_arbiter(each)}
 
 
 class PartitionClaims:

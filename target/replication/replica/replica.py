@@ -66,6 +66,10 @@ async def _ignore_data_loss(reason: str, is_suspected: bool) -> None:
     return
 
 
+async def _do_nothing() -> None:
+    return
+
+
 @dataclass(slots=True)
 class ReplicaHooks:
     """Callbacks from a replica to the array and the logical unit that contain it. The defaults do nothing."""
@@ -77,10 +81,10 @@ class ReplicaHooks:
     """Returns True if hosts may have paths to the peer that ALUA can distinguish from those to this array."""
     list_hosts: Callable[[], Collection[ITNexus]] = tuple
     """Returns the logged-in nexuses that have used or identified the volume."""
-    list_stale_hosts: Callable[[], Collection[str]] = tuple
-    """Returns the names of the initiators that know the volume's LUN only under an earlier WWID."""
-    on_stale_hosts: Callable[[Collection[str]], None] = lambda names: None
-    """Called with the peer's ``list_stale_hosts`` if this replica is empty or rolled back."""
+    list_attachments: Callable[[], dict[str, str]] = dict
+    """Returns the WWID that each host may have cached of the volume, by initiator name."""
+    on_peer_attachments: Callable[[dict[str, str]], None] = lambda wwids: None
+    """Called with the peer's ``list_attachments``, and with each later change."""
     on_changed: Callable[["Replica"], None] = lambda replica: None
     """Called after the committed epoch or the pair state has changed."""
     on_access_changed: Callable[[], None] = lambda: None
@@ -89,6 +93,10 @@ class ReplicaHooks:
     """Called after :attr:`Replica.wwid` has changed."""
     on_data_lost: Callable[[str, bool], Awaitable[None]] = _ignore_data_loss
     """Awaited before the replica is marked as empty or rolled back, with the reason and whether it is a suspicion."""
+    is_doubted: Callable[[], bool] = lambda: False
+    """Returns True if the store may differ from the peer outside the dirty regions, because it was missing."""
+    end_doubt: Callable[[], Awaitable[None]] = _do_nothing
+    """Awaited once all regions of such a replica are durably dirty, for a resync that overwrites it."""
     on_resized: Callable[[], None] = lambda: None
     """Called after :attr:`Replica.size_bytes` has changed."""
     run_in_thread: Callable[[Callable[[], Any]], Awaitable[Any]] = _run_inline

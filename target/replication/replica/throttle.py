@@ -215,6 +215,10 @@ class VerifyProgress:
     """The number of regions that were skipped because hosts were writing them."""
     is_done: bool = False
     abort_reason: str = ""
+    is_cancelled: bool = False
+    """True if an operator has aborted it."""
+    is_interrupted: bool = False
+    """True if a pair change or a link loss has aborted it."""
     speed: RateMeter = field(init=False)
     """The rate of the comparison, in bytes per second."""
 

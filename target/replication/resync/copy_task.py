@@ -526,7 +526,7 @@ class CopyTask:
 
     @property
     def _can_repair(self) -> bool:
-        """True if the target can repair the source. With snapshots there, the failed copy would invalidate them."""
+        """True if the target can repair the source. Snapshots there would lose the region."""
         replica = self._replica
         is_target_current = replica.copy.unreadable.repair_epoch == replica.record.committed.epoch
         return is_target_current and not has_snapshots(replica.volume)

@@ -128,7 +128,7 @@ class ImageRestore:
             for replica in replicas:
                 self.progress.pop(replica, None)
             self._update_pins()
-            log.warning("pair %s: resync image restored; hosts must rescan, because the WWID is new", ", ".join(names))
+            log.warning("pair %s: resync image restored; the WWID is new, so reattach the hosts", ", ".join(names))
             self._on_restored()
         self._on_ended()
 
@@ -141,7 +141,8 @@ class ImageRestore:
             replicas[replica].begin(sum(length for _, length in changes))
             await replica.dirty.merge(DirtyBitmap.from_ranges(replica.size_bytes, changes))
         for replica, chain in chains.items():
-            await chain.restore(number, replicas[replica].advance)
+            async with self._snapshots.volumes[replica.identity.volume_name].bypassed():
+                await chain.restore(number, replicas[replica].advance)
 
 
 def _as_restored(records: RecordsByPair) -> RecordsByPair:
@@ -222,6 +223,8 @@ class ResyncImages:
             snapshot = self._snapshots.find_record(number, replica.identity.volume_name)
             if snapshot is None:
                 problem = "its snapshot was deleted"
+            elif snapshot.lost:  # a takeover must not serve zeros for that region in silence
+                problem = "the disk could not read a region before the resync overwrote it"
             else:
                 is_valid = snapshot.state is SnapshotState.VALID
                 problem = _describe_damage(replica) if is_valid else snapshot.problem

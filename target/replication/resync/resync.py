@@ -43,11 +43,31 @@ class Resync:
         self._on_copy_done = on_copy_done
         self.task: Task[None] | None = None
 
-    def compress_bitmap(self) -> bytes:
-        """Return the dirty bitmap for the peer: a byte that is 1 if most regions are probably equal, and the bits."""
+    def compress_bitmap(self, value: PairEpoch | None = None) -> bytes:
+        """Return the dirty bitmap for the peer: a byte that is 1 if most regions are probably equal, and the bits.
+
+        ``value`` is the epoch that is being proposed, if any.
+        """
         dirty = self._replica.dirty
+        bitmap = dirty.bitmap.copy()
         is_coarse = dirty.has_coarse_bits or dirty.has_unflushed
-        return (_COARSE if is_coarse else _EXACT) + dirty.bitmap.copy().compress()
+        if value is not None and self._overwrites_doubted(value):
+            bitmap.union(self._list_doubted(bitmap.size_bytes))
+            is_coarse |= not self._replica.is_rolled_back
+        return (_COARSE if is_coarse else _EXACT) + bitmap.compress()
+
+    def _overwrites_doubted(self, value: PairEpoch) -> bool:
+        """Return True if ``value`` starts a resync to the local replica, and the dirty bits do not suffice for that."""
+        replica = self._replica
+        is_source = (value.p_serial == replica.identity.serial) is (value.source is Side.P_VOL)
+        return value.state is PairState.COPY and not is_source and replica.hooks.is_doubted()
+
+    def _list_doubted(self, size_bytes: int) -> DirtyBitmap:
+        """Return all regions but the mismatches, for which only an operator can choose the source."""
+        regions = DirtyBitmap.from_ranges(size_bytes, [(0, size_bytes)])
+        mismatches = [(start, min(end, size_bytes) - start) for start, end in self._replica.record.mismatches]
+        regions.subtract(DirtyBitmap.from_ranges(size_bytes, mismatches))
+        return regions
 
     async def prepare(self, value: PairEpoch, peer_bitmap: bytes | None, *, has_peer_kept_cache: bool = False) -> None:
         """Durably update the dirty bitmap for a pair change, before its epoch ``value`` is saved as committed.
@@ -83,6 +103,9 @@ class Resync:
             if not keeps_unflushed:
                 replica.dirty.invalidate_unflushed()
             await self._merge(value, peer_bitmap, size_bytes)
+            if self._overwrites_doubted(value):
+                await replica.dirty.merge(self._list_doubted(size_bytes), is_coarse=not replica.is_rolled_back)
+                await replica.hooks.end_doubt()
             is_target_current = keeps_unflushed and _is_s_vol_current(replica)
             replica.copy.unreadable.set_repair_epoch(value.epoch if is_target_current else None)
         elif value.state is PairState.PAIR and replica.role is PairRole.SMPL:  # created without an initial copy

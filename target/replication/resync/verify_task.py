@@ -69,6 +69,13 @@ class VerifyTask:
             yield
         except (LinkDown, VolumeError) as error:
             self.progress.abort_reason = self.progress.abort_reason or str(error)
+            self.progress.is_interrupted |= self._has_pair_changed or not self._replica.is_connected
+
+    @property
+    def _has_pair_changed(self) -> bool:
+        replica = self._replica
+        is_same_epoch = replica.record.committed.epoch == self._epoch
+        return not (is_same_epoch and replica.role is PairRole.P_VOL and replica.can_verify)
 
     @asynccontextmanager
     async def _in_gate(self) -> AsyncIterator[None]:
@@ -76,11 +83,7 @@ class VerifyTask:
         replica = self._replica
         await replica.host_gate.enter()
         try:
-            if (
-                replica.record.committed.epoch != self._epoch
-                or replica.role is not PairRole.P_VOL
-                or not replica.can_verify
-            ):
+            if self._has_pair_changed:
                 raise LinkDown("the pair changed during the verification")
             yield
         finally:

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from storage_model.pair.timeouts import WITNESS_ENDPOINT_CHECK_SECONDS
 from target.replication.witness.member import Document, EtcdMember
-from target.replication.witness.registers import StoreUnreachable
+from target.replication.witness.store import StoreUnreachable
 from target.runtime.background_tasks import BackgroundTasks
 
 log = logging.getLogger("pairvol.witness")

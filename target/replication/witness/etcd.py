@@ -12,7 +12,7 @@ from typing import NamedTuple, Self
 
 from target.replication.witness.cluster import Cluster
 from target.replication.witness.member import NOT_ETCD_MESSAGE, Credentials, Document, EtcdMember
-from target.replication.witness.registers import GuardedResult, StoreUnreachable, WitnessEndpoint
+from target.replication.witness.store import GuardedResult, StoreUnreachable, WitnessEndpoint
 from target.runtime.batching import Batcher
 
 _MAX_READS = 128

@@ -28,7 +28,7 @@ from storage_model.pair.timeouts import (
     WITNESS_REQUEST_TIMEOUT_SECONDS,
     WITNESS_RESOLVE_TIMEOUT_SECONDS,
 )
-from target.replication.witness.registers import StoreUnreachable, WitnessEndpoint
+from target.replication.witness.store import StoreUnreachable, WitnessEndpoint
 
 _NUMERIC = socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
 

@@ -3,13 +3,20 @@
 A witness restored from a backup silently loses registers. Each array therefore keeps a counter there, its witness
 generation, and increments it periodically. A value lower than the array has written means that the witness was rolled
 back; a higher one means that the array was. In both cases the witness is not used until the peer confirms that it has
-not taken over any of the mirroring pairs, and the array has written a new generation.
+not taken over any of the mirroring pairs, and the array has written a new generation. An array that was rolled back,
+and cannot connect, marks its replicas as rolled back instead.
 
 The arrays exchange their generations in heartbeats. An array uses a witness only if it finds the peer's generation
 there too, because the peer could otherwise win the same tiebreak at another witness. A change of the
 configured endpoints needs a stronger check (see below).
 
+A backup can be too recent for the peer's generation to reveal it, and the peer could then win a register again. The
+winner of a tiebreak therefore restores its claims at each poll, until the pairs have reconnected. An array that has
+been away from the witness leaves it time for that: it claims nothing for ``WITNESS_RETURN_POLLS`` polls.
+
 An array that has replaced its peer overwrites the generation of the retired one, which then cannot write any register.
+
+All records are signed (``target.replication.witness.signed_store``). A false register has no winner.
 
 Keys contain the arrays' random identities, not their serial numbers, so that installations can share one etcd.
 
@@ -27,23 +34,23 @@ crashes and link losses. The old witness is never consulted.
 """
 
 import logging
-from asyncio import create_task
-from collections import Counter
+from asyncio import gather
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from enum import Enum
-from typing import NamedTuple, Protocol, TypeVar
+from typing import Protocol
 
-from storage_model.options.address import format_address
 from storage_model.pair.timeouts import (
     WITNESS_FAST_POLL_INTERVAL_SECONDS,
     WITNESS_FAST_POLLS,
     WITNESS_MAX_FAILED_POLLS,
     WITNESS_POLL_INTERVAL_SECONDS,
     WITNESS_POLLS_PER_GENERATION,
+    WITNESS_RETURN_POLLS,
 )
 from storage_model.site_names import SiteNames
 from storage_model.volume import VolumeError
-from target.runtime.background_tasks import BackgroundTasks
+from target.replication.witness.signed_store import Record, SignedStore
+from target.replication.witness.store import StoreUnreachable
 
 log = logging.getLogger("pairvol.witness")
 
@@ -52,8 +59,6 @@ _KEY_IDENTITY_DIGITS = 12
 _UNTRUSTED_MESSAGE = "%s; it is not used until all active/active volumes are connected"
 _MISMATCH_MESSAGE = "%s uses a different witness; configure the same endpoints on both arrays"
 _UNVERIFIED_MESSAGE = "the endpoints have changed; the witness is not used until %s is connected and uses it too"
-
-T = TypeVar("T")
 
 
 class BindingStore(Protocol):
@@ -115,95 +120,6 @@ class WitnessBinding:
         self._verified = endpoints
 
 
-class StoreUnreachable(Exception):
-    """A witness request failed or timed out. It may still take effect later."""
-
-
-class GuardedResult(NamedTuple):
-    """The result of a conditional create at the witness: the values of two keys afterwards, each None if absent.
-
-    ``guard`` is the value of the key that the condition tested, and ``value`` that of the key to be created.
-    ``value`` is meaningful only if the condition held.
-    """
-
-    guard: str | None
-    value: str | None
-
-
-class KeyValueStore(Protocol):
-    """The store behind the witness. Requests may be executed twice or late. All methods raise StoreUnreachable."""
-
-    async def read(self, key: str) -> str | None:
-        """Return the key's value, or None. The read must be linearizable, not from one member's stale copy."""
-        ...
-
-    async def compare_and_swap(self, key: str, old: str | None, new: str) -> str | None:
-        """Set the key to ``new`` if its value is ``old`` (None: absent). Return the resulting value."""
-        ...
-
-    async def create_guarded(self, key: str, value: str, guard: str, expected: str) -> GuardedResult:
-        """Set ``key`` to ``value`` if it is absent and the key ``guard`` has the value ``expected``, atomically.
-
-        Calls with the same guard that start in the same event-loop iteration take effect in one transaction.
-        """
-        ...
-
-
-class WitnessClient(KeyValueStore, Protocol):
-    """A ``KeyValueStore`` together with the state of its connections."""
-
-    @property
-    def refusing_endpoints(self) -> tuple[str, ...]:
-        """The URLs of the endpoints that have refused the connection for the last request."""
-        ...
-
-    @property
-    def endpoint_errors(self) -> dict[str, str | None]:
-        """The error of the last request, by the URL of each endpoint: "" after a success, None before any request."""
-        ...
-
-    @property
-    def certificates(self) -> Mapping[str, Sequence[bytes]]:
-        """The certificates on which the connections depend, in DER format, by label."""
-        ...
-
-    async def read_at_each_endpoint(self, key: str) -> dict[str, str | None]:
-        """Return the key's value, or None, by the URL of each endpoint that responds."""
-        ...
-
-    async def close(self) -> None:
-        """Cancel the requests in flight, and close the connections."""
-        ...
-
-
-class NoWitness:
-    """A ``WitnessClient`` that always fails, for an array without a usable witness configuration."""
-
-    def __init__(self, reason: str = "the configuration has no [witness]") -> None:
-        self._reason = reason
-        self.refusing_endpoints: tuple[str, ...] = ()
-        self.endpoint_errors: dict[str, str | None] = {}
-        self.certificates: Mapping[str, Sequence[bytes]] = {}
-
-    async def read_at_each_endpoint(self, key: str) -> dict[str, str | None]:
-        return {}
-
-    async def close(self) -> None:
-        pass
-
-    async def read(self, key: str) -> str | None:
-        """Raise StoreUnreachable, because no usable witness is configured."""
-        raise StoreUnreachable(self._reason)
-
-    async def compare_and_swap(self, key: str, old: str | None, new: str) -> str | None:
-        """Raise StoreUnreachable, because no usable witness is configured."""
-        return await self.read(key)
-
-    async def create_guarded(self, key: str, value: str, guard: str, expected: str) -> GuardedResult:
-        """Raise StoreUnreachable, because no usable witness is configured."""
-        return GuardedResult(None, await self.read(key))
-
-
 class WitnessGenerationStore(BindingStore, Protocol):
     """Local persistent storage for the array's witness generation."""
 
@@ -214,16 +130,37 @@ class WitnessGenerationStore(BindingStore, Protocol):
         ...
 
 
-class Retirements(Protocol):
-    """The replacements of lost arrays, which the witness passes on to the retired ones."""
+class LocalArray(Protocol):
+    """The array whose facts the polls of the witness publish, and which learns there that it is outdated."""
+
+    @property
+    def is_linked(self) -> bool:
+        """True while the link is up, and the handshakes of the pairs have started."""
+        ...
 
     @property
     def retired_peers(self) -> Sequence[str]:
         """The identities of this array's former peers."""
         ...
 
+    def list_won_registers(self) -> Mapping[str, str]:
+        """Return this array's serial number by each register that the peer could still try to win."""
+        ...
+
+    async def confirm_mirroring(self) -> bool:
+        """Return True if the peer confirms that all pairs that are mirroring here are mirroring there too.
+
+        An open link does not prove that: it may have failed unnoticed, and the witness may have lost the record of a
+        takeover since. Raises VolumeError.
+        """
+        ...
+
     async def on_retired(self) -> None:
         """Stop serving hosts, because the peer has replaced this array. Raises VolumeError."""
+        ...
+
+    async def on_rolled_back(self) -> bool:
+        """Durably mark all replicas as rolled back, or return False to leave that to the link. Raises VolumeError."""
         ...
 
 
@@ -243,41 +180,38 @@ class WitnessRegisters:
     """The write-once registers at the witness that decide tiebreaks, with detection of a restored witness.
 
     A register is written only if this array's counter (generation) at the witness has the expected value.
-    ``identities`` is (this array, peer); the peer's is "" until the arrays have connected for the first time.
-
-    Before an untrusted witness is used again, ``confirm_mirroring`` is called to check with the peer that all pairs
-    mirroring here are also mirroring there. An open link does not prove that: it may have failed unnoticed, and the
-    witness may have lost the record of a takeover since.
+    Before an untrusted witness is used again, the peer must confirm that it has not taken over.
 
     ``is_usable_by_peer`` is the peer's report of its :attr:`is_usable`.
     """
 
     def __init__(
         self,
-        store: KeyValueStore,
+        store: SignedStore,
         generation_store: WitnessGenerationStore,
-        identities: tuple[str, str],
+        array: LocalArray,
         sites: SiteNames,
         random_name: Callable[[], str],
         sleep: Callable[[float], Awaitable[None]],
-        confirm_mirroring: Callable[[], Awaitable[bool]],
-        retirements: Retirements | None = None,
     ) -> None:
         self._store = store
         self._generation_store = generation_store
-        self._identity, self._peer_identity = identities
-        self._generation_key = _generation_key(self._identity)
+        self._array = array
+        self._generation_key = _generation_key(store.identity)
         self._sites = sites
         self._random_name = random_name
         self._sleep = sleep
-        self._confirm_mirroring = confirm_mirroring
         self._binding = WitnessBinding(generation_store)
         self._fast_polls = 0  # remaining
         self._max_generation = generation_store.load_witness_generation()
         """The highest generation that this array has tried to write to the witness. That write may not have arrived."""
         self._min_generation = max(1, self._max_generation - 1)
         """The lowest generation that the witness can have unless it was rolled back."""
-        self._last_read = ""
+        self._last_read = Record()
+        self._polls_until_claim = WITNESS_RETURN_POLLS
+        """The successful polls for which this array still waits, in case the peer has won while it was away."""
+        self._is_checked_by_peer = False
+        """True if the arrays have connected since the witness was last trusted. That has handled any rollback here."""
         self._failed_polls = 0
         self._last_error = ""  # of the most recent failed poll
         self._trust = WitnessTrust.UNKNOWN
@@ -291,7 +225,6 @@ class WitnessRegisters:
         """True if the last poll found the peer's generation."""
         self._has_logged_mismatch = self._has_logged_distrust = self._is_enrolling = self._is_healthy = False
         self.is_usable_by_peer = False
-        self.retirements = retirements
 
     @property
     def is_usable(self) -> bool:
@@ -306,7 +239,7 @@ class WitnessRegisters:
     @property
     def generation(self) -> int:
         """This array's witness generation, to send in heartbeats; 0 if the witness is not trusted."""
-        return int(self._last_read) if self._trust is WitnessTrust.TRUSTED else 0
+        return _parse_generation(self._last_read) if self._trust is WitnessTrust.TRUSTED else 0
 
     @property
     def unusable_reason(self) -> str:
@@ -331,17 +264,22 @@ class WitnessRegisters:
             self._is_healthy = False
             self._has_logged_distrust = True
 
+    def on_connected(self) -> None:
+        """Note that the arrays have connected, and have compared their generation numbers."""
+        self._is_checked_by_peer = True
+
     def on_peer_heartbeat(self, generation: int, *, there: bool) -> None:
         """Record the witness state from the peer's heartbeat: its generation, and whether it can use the witness."""
         if generation and not self._peer_generation:
             self._is_same_witness = False  # unverified, and so unusable, until the next poll
         self._peer_generation = generation
+        self._polls_until_claim = 0  # the link shows a takeover
         self.is_usable_by_peer = there
         self._min_peer_generation = generation or self._min_peer_generation
 
     def set_peer_identity(self, identity: str) -> None:
         """Record the identity of a new peer. No pair has an arbiter at this point, so no register is in use."""
-        self._peer_identity = identity
+        self._store.peer_identity = identity
         self._peer_generation = 0
         self._min_peer_generation = 1
         self._is_peer_enrolled = self.is_usable_by_peer = False
@@ -352,34 +290,42 @@ class WitnessRegisters:
         return self._random_name()
 
     async def read(self, register: str) -> str | None:
-        """Return the register's value, "" if it is unset, or None if the witness is unreachable or untrusted."""
+        """Return the register's value, "" if it is unset, or None if it is false or the witness is unusable."""
+        if not self._can_use_registers:
+            return None
         try:
-            return await self._store.read(self._key(register)) or "" if self._can_use_registers else None
+            found = await self._store.read(self._key(register))
         except StoreUnreachable:
             return None
+        return "" if found.value is None else found.text
 
     async def set_if_absent(self, register: str, value: str) -> str | None:
         """Set the register unless it is set, and return the winning value. None means that the outcome is unknown."""
-        if not self._can_use_registers:
+        if not self._can_use_registers or self._must_wait_for_winner:
             return None
         expected = str(self._min_generation)  # copy: the generation may advance during the request
         try:
-            found = await self._store.create_guarded(self._key(register), value, self._generation_key, expected)
+            guard, found = await self._store.create_guarded(self._key(register), value, self._generation_key, expected)
         except StoreUnreachable as error:
             log.debug("witness: %s", error)
             return None
-        if found.guard == expected:
-            return found.value
-        self._update_trust(found.guard)  # a delayed generation write of this array may have arrived
+        if guard.text == expected:
+            return found.text
+        self._update_trust(guard)  # a delayed generation write of this array may have arrived
         return None
 
     def _key(self, register: str) -> str:
-        arrays = sorted(identity[:_KEY_IDENTITY_DIGITS] for identity in (self._identity, self._peer_identity))
+        identities = self._store.identity, self._store.peer_identity
+        arrays = sorted(identity[:_KEY_IDENTITY_DIGITS] for identity in identities)
         return f"pairvol/{'-'.join(arrays)}/{register}"
 
     @property
     def _can_use_registers(self) -> bool:
         return self._is_valid and self._is_peer_enrolled
+
+    @property
+    def _must_wait_for_winner(self) -> bool:
+        return self._polls_until_claim > 0
 
     @property
     def _is_valid(self) -> bool:
@@ -401,8 +347,10 @@ class WitnessRegisters:
             await self._sleep(WITNESS_FAST_POLL_INTERVAL_SECONDS if self._fast_polls else WITNESS_POLL_INTERVAL_SECONDS)
 
     async def _confirm_with_peer(self) -> bool:
-        is_confirmed = await self._confirm_mirroring()
-        if not is_confirmed:
+        is_confirmed = await self._array.confirm_mirroring()
+        if is_confirmed:
+            self._polls_until_claim = 0
+        else:
             self._fast_polls = 0  # a pair is fenced if it blocks a number of attempts, which must not pass faster
         return is_confirmed
 
@@ -412,8 +360,11 @@ class WitnessRegisters:
             if await self._detect_retirement(found):
                 return
             self._update_trust(found)
+            await self._restore_claims(found)
             await self._publish_retirements(is_full=advance)
             enroll = self._trust is not WitnessTrust.TRUSTED and await self._confirm_with_peer()
+            if self._trust is WitnessTrust.ARRAY_ROLLED_BACK and not (enroll or self._is_checked_by_peer):
+                await self._record_own_rollback(found)
             if enroll or (advance and self._trust is WitnessTrust.TRUSTED):
                 await self._advance_generation(enroll=enroll)
             await self._check_same_witness()
@@ -424,24 +375,34 @@ class WitnessRegisters:
                 log.warning("the witness cannot be used: %s; if an array fails now, host I/O may block", error)
             if self._failed_polls >= WITNESS_MAX_FAILED_POLLS:
                 self._trust = WitnessTrust.UNKNOWN
+                self._polls_until_claim = WITNESS_RETURN_POLLS
         else:
             if self._failed_polls >= WITNESS_MAX_FAILED_POLLS:
                 log.info("witness: reachable again")
             self._failed_polls = 0  # the poll after a failure has tested a write
+            self._polls_until_claim = max(0, self._polls_until_claim - 1)
         self._is_healthy = self._is_valid
 
-    async def exchange_retirements(self) -> None:
-        """Do only the part of a poll that concerns retired arrays. Raises StoreUnreachable or VolumeError."""
-        if not await self._detect_retirement(await self._store.read(self._generation_key)):
-            await self._publish_retirements(is_full=True)
+    async def check_own_state(self) -> bool:
+        """Exchange retirements, as a poll does. Return True if the witness has seen a later state of this array.
 
-    async def _detect_retirement(self, found: str | None) -> bool:
-        """Stop serving hosts, and return True, if the value of this array's generation key shows its retirement."""
-        if self.retirements is None or found != _retirement(by=self._peer_identity):
+        Raises StoreUnreachable or VolumeError.
+        """
+        found = await self._store.read(self._generation_key)
+        if not await self._detect_retirement(found):
+            await self._publish_retirements(is_full=True)
+        return _parse_generation(found) > self._max_generation
+
+    async def _detect_retirement(self, found: Record) -> bool:
+        """Stop serving hosts, and return True, if the record of this array's generation key shows its retirement."""
+        if found.text != _retirement(by=self._store.peer_identity):
+            return False
+        if self._array.is_linked:  # an array refuses the link of a peer that it has retired
+            self._store.report_false_record(self._generation_key)
             return False
         self._trust = WitnessTrust.UNKNOWN
         self._is_healthy = False
-        await self.retirements.on_retired()
+        await self._array.on_retired()
         return True
 
     async def _publish_retirements(self, *, is_full: bool) -> None:
@@ -449,17 +410,35 @@ class WitnessRegisters:
 
         This is repeated, because the witness may lose its data, and a retired array may win a compare-and-set.
         """
-        retired = () if self.retirements is None else self.retirements.retired_peers
-        mark = _retirement(by=self._identity)
+        retired = self._array.retired_peers
         for identity in retired if is_full else retired[-1:]:
-            found = await self._store.read(_generation_key(identity))
-            if found != mark:
-                await self._store.compare_and_swap(_generation_key(identity), found, mark)
+            await self._store.overwrite(_generation_key(identity), _retirement(by=self._store.identity))
+
+    async def _restore_claims(self, generation: Record) -> None:
+        """Write the registers that this array has won again, if the witness has lost them. It need not be trusted.
+
+        Without a ``generation`` of this array at the witness, the peer cannot use any register there.
+        """
+        claims = {self._key(register): value for register, value in self._array.list_won_registers().items()}
+        if not claims or generation.text is None:
+            return
+        records = await gather(*map(self._store.read, claims))
+        lost = [key for key, record in zip(claims, records, strict=True) if record.value is None]
+        guard = self._generation_key, generation.text
+        await gather(*(self._store.create_guarded(key, claims[key], *guard) for key in lost))
+
+    async def _record_own_rollback(self, found: Record) -> None:
+        """Adopt the generation ``found`` once the replicas are marked, so that a later takeover is not marked again."""
+        if await self._array.on_rolled_back():
+            generation = _parse_generation(found)
+            await self._generation_store.save_witness_generation(generation)
+            self._max_generation = generation
+            self._update_trust(found)
 
     async def _check_same_witness(self) -> None:
         is_reported = bool(self._peer_generation)
         expected = self._min_peer_generation
-        found = await self._store.read(_generation_key(self._peer_identity))
+        found = await self._store.read(_generation_key(self._store.peer_identity))
         self._is_peer_enrolled = _parse_generation(found) >= expected
         self._is_same_witness = self._is_peer_enrolled or not is_reported
         is_mismatch = not self._is_same_witness and not self._fast_polls  # the peer may be about to follow
@@ -485,14 +464,12 @@ class WitnessRegisters:
         self._max_generation = generation
         self._is_enrolling = enroll
         await self._binding.prepare_write()
-        self._update_trust(
-            await self._store.compare_and_swap(self._generation_key, self._last_read or None, str(generation))
-        )
+        self._update_trust(await self._store.replace(self._generation_key, self._last_read, str(generation)))
         if enroll and self._trust is WitnessTrust.TRUSTED and self._binding.is_verified:
             log.info("witness: enrolled; it can now decide tiebreaks")
 
-    def _update_trust(self, found: str | None) -> None:
-        self._last_read = found or ""
+    def _update_trust(self, found: Record) -> None:
+        self._last_read = found
         number = _parse_generation(found)
         if number > self._max_generation:
             self._trust = WitnessTrust.ARRAY_ROLLED_BACK
@@ -504,6 +481,7 @@ class WitnessRegisters:
             self._min_generation = max(self._min_generation, number)
             self._has_logged_distrust = False
             self._is_enrolling = False
+            self._is_checked_by_peer = False
         elif self._trust is not WitnessTrust.UNKNOWN and not self._has_logged_distrust:
             self._has_logged_distrust = True
             log.warning(f"witness: {_UNTRUSTED_MESSAGE}", self._trust.value)
@@ -517,89 +495,5 @@ def _retirement(*, by: str) -> str:
     return f"retired by {by}"
 
 
-def _parse_generation(found: str | None) -> int:
-    return int(found) if found is not None and found.isdecimal() else 0
-
-
-class ReplaceableWitness:
-    """A ``WitnessClient`` that forwards to the current client. ``endpoints`` has the URLs of that client."""
-
-    def __init__(self) -> None:
-        self._client: WitnessClient = NoWitness()
-        self.endpoints = frozenset[str]()
-        self._requests = Counter[WitnessClient]()  # in flight
-        self._closing = BackgroundTasks("witness")
-
-    def replace(self, client: WitnessClient, endpoints: frozenset[str]) -> None:
-        """Send all further requests to ``client``. The old client is closed once its requests have ended."""
-        old = self._client
-        self._client = client
-        self.endpoints = endpoints
-        self._close_if_unused(old)
-
-    @property
-    def refusing_endpoints(self) -> tuple[str, ...]:
-        """The URLs of the endpoints that have refused the connection for the last request."""
-        return self._client.refusing_endpoints
-
-    @property
-    def endpoint_errors(self) -> dict[str, str | None]:
-        """The error of the last request, by the URL of each endpoint: "" after a success, None before any request."""
-        return self._client.endpoint_errors
-
-    @property
-    def certificates(self) -> Mapping[str, Sequence[bytes]]:
-        """The certificates on which the connections depend, in DER format, by label."""
-        return self._client.certificates
-
-    async def close(self) -> None:
-        """Cancel the requests in flight, and close the connections."""
-        for client in dict.fromkeys((self._client, *self._requests)):
-            await client.close()
-        await self._closing.stop()
-
-    async def read(self, key: str) -> str | None:
-        """Return the key's value, or None."""
-        return await self._request(lambda client: client.read(key))
-
-    async def read_at_each_endpoint(self, key: str) -> dict[str, str | None]:
-        """Return the key's value, or None, by the URL of each endpoint that responds."""
-        return await self._request(lambda client: client.read_at_each_endpoint(key))
-
-    async def compare_and_swap(self, key: str, old: str | None, new: str) -> str | None:
-        """Set the key to ``new`` if its value is ``old`` (None: absent). Return the resulting value."""
-        return await self._request(lambda client: client.compare_and_swap(key, old, new))
-
-    async def create_guarded(self, key: str, value: str, guard: str, expected: str) -> GuardedResult:
-        """Set ``key`` to ``value`` if it is absent and the key ``guard`` has the value ``expected``, atomically."""
-        return await self._request(lambda client: client.create_guarded(key, value, guard, expected))
-
-    async def _request(self, send: Callable[[WitnessClient], Awaitable[T]]) -> T:
-        client = self._client
-        endpoints = self.endpoints
-        self._requests[client] += 1
-        try:
-            result = await send(client)
-        finally:
-            self._requests[client] -= 1
-            self._close_if_unused(client)
-        if endpoints != self.endpoints:  # the caller would take the response for that of the new witness
-            raise StoreUnreachable("the endpoints have just changed")
-        return result
-
-    def _close_if_unused(self, client: WitnessClient) -> None:
-        if client is not self._client and not self._requests[client]:
-            del self._requests[client]
-            self._closing.add(create_task(client.close()))
-
-
-class WitnessEndpoint(NamedTuple):
-    """The host and port of an etcd member. ``tls`` selects HTTPS."""
-
-    host: str
-    port: int
-    tls: bool = False
-
-    @property
-    def url(self) -> str:
-        return f"{'https' if self.tls else 'http'}://{format_address((self.host, self.port))}"
+def _parse_generation(found: Record) -> int:
+    return int(found.text) if found.text is not None and found.text.isdecimal() else 0

@@ -13,13 +13,15 @@ from target.scsi.unit.features import ListedCommand
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.scsi.unit.task import TaskOutcome
 
+_IDENTITY_PAGES = (pages.VpdPage.UNIT_SERIAL_NUMBER, pages.VpdPage.DEVICE_IDENTIFICATION)
+
 
 def check_ready(lu: LogicalUnit) -> None:
     """Raise NOT READY if the medium is ejected or the LU is offline, being restored or stopped (SBC-3 4.4)."""
     if lu.offline is not None:
         raise CheckCondition(SenseKey.NOT_READY, lu.offline.code)
     if lu.is_restoring:
-        raise CheckCondition(SenseKey.NOT_READY, AscAscq.LOGICAL_UNIT_IS_IN_PROCESS_OF_BECOMING_READY)
+        raise CheckCondition(SenseKey.NOT_READY, AscAscq.LOGICAL_UNIT_NOT_READY_OPERATION_IN_PROGRESS)
     if not lu.is_loaded:
         raise CheckCondition(SenseKey.NOT_READY, AscAscq.MEDIUM_NOT_PRESENT)
     if not lu.is_started:
@@ -51,7 +53,7 @@ async def request_sense(context: CommandContext) -> TaskOutcome:
     """Execute REQUEST SENSE. A pending unit attention is returned as data and cleared (SPC-4 6.39)."""
     lu = context.lu
     cdb = context.cdb
-    context.server.lun_identities.record_use(context.task.nexus, lu)
+    context.server.attachments.record_use(context.task.nexus, lu)
     condition = lu.unit_attentions.take(context.task.nexus)
     if condition is not None:
         sense = SenseData(SenseKey.UNIT_ATTENTION, condition)
@@ -74,7 +76,7 @@ async def inquiry(context: CommandContext) -> TaskOutcome:
     if not cdb[1] & 0x01:
         if cdb[2]:
             raise invalid_field(2)
-        context.server.lun_identities.record_inquiry(nexus, lu, None)
+        context.server.attachments.record_use(nexus, lu)
         identity = lu.identity
         data = pages.standard_inquiry(
             identity.vendor,
@@ -87,7 +89,7 @@ async def inquiry(context: CommandContext) -> TaskOutcome:
     body = lu.identity.present_vpd(cdb[2], _vpd_body(context, cdb[2]))
     if body is None:
         raise invalid_field(2)
-    context.server.lun_identities.record_inquiry(nexus, lu, cdb[2])
+    context.server.attachments.record_use(nexus, lu, reads_wwid=cdb[2] in _IDENTITY_PAGES)
     return context.data_in(pages.vpd_page(cdb[2], body), allocation_length)
 
 

@@ -14,9 +14,9 @@ from storage_model.volume import Buffer
 from target.faults.injector import FaultInjector
 from target.model.array_report import ArrayReport
 from target.scsi.unit.alua import TargetPortGroups
+from target.scsi.unit.attachments import Attachments
 from target.scsi.unit.command_row import CommandRow
 from target.scsi.unit.logical_unit import LogicalUnit
-from target.scsi.unit.lun_identity import LunIdentities
 from target.scsi.unit.lun_mask import Privilege
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 
@@ -97,8 +97,8 @@ class CommandServer(Protocol):
     def faults(self) -> FaultInjector: ...
 
     @property
-    def lun_identities(self) -> LunIdentities:
-        """The record of the WWID that each nexus has seen at each LUN."""
+    def attachments(self) -> Attachments:
+        """The disks that hosts may have cached."""
         ...
 
     async def execute(self, task: ScsiTask) -> TaskOutcome:

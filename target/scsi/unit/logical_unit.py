@@ -158,6 +158,10 @@ class PairCoordinator(UnitCoordinator, Protocol):
         """True for a quorum volume."""
         ...
 
+    def share_attachments(self, wwids: dict[str, str]) -> None:
+        """Notify the peer, if it is connected, of the WWIDs to which hosts are attached. "" ends an attachment."""
+        ...
+
     @property
     def allows_all_access(self) -> bool:
         """True while :meth:`check_current` and :meth:`access_status` admit every command."""
@@ -400,12 +404,10 @@ class LogicalUnit:
         A SCSI-2 initiator puts the LUN into every CDB, and in TEST UNIT READY those bits can mean nothing else. In READ
         and WRITE they are also RDPROTECT and WRPROTECT, which must be rejected even if the value equals the LUN.
         """
-        self.stale_nexuses: dict[ITNexus, bool | None] = {}
-        """Nexuses with a stale LUN mapping: they still expect the disk that was previously at this LUN.
+        self.stale_nexuses: set[ITNexus] = set()
+        """The logged-in nexuses of the hosts that are stale at this LUN (``target.scsi.unit.attachments``).
 
-        The LU appears absent to them until they read its identity again. Each value classifies the INQUIRY commands
-        that the nexus has sent since its last rejected command. None: it has sent none. True: they are a Linux rescan
-        of a known disk, which does not compare identities. False: they are not such a rescan.
+        The LU appears absent to them, except for discovery.
         """
         self._is_started = self._is_loaded = True
         self._operation: BackgroundOperation | None = None
@@ -553,7 +555,7 @@ class LogicalUnit:
 
     @property
     def is_restoring(self) -> bool:
-        """True while an operator's restore of a snapshot has not finished. The LU is not ready then."""
+        """True while an operator's restore has not finished. The LU is not ready then."""
         return self._is_restoring
 
     @is_restoring.setter

@@ -20,7 +20,7 @@ from tests.chaos.pairs.operator import Operator
 from tests.chaos.pairs.ownership_history import OwnershipHistory
 from tests.chaos.pairs.stage import ARRAY, Stage
 from tests.chaos.pairs.volumes import DATA, QUORUM, SITES, VOLUMES
-from tests.chaos.pairs.writers import COMMAND_SECONDS, Initiator, VolumeUnderTest, Writer, rescan_if_needed
+from tests.chaos.pairs.writers import COMMAND_SECONDS, Initiator, VolumeUnderTest, Writer, reattach_if_needed
 from tests.simulation.clients import FLUSH, Client
 
 _HOSTS = (("a", "host-a"), ("b", "host-b"), ("a", "host-c"))
@@ -66,7 +66,7 @@ class Campaign:
             number = len(self._hosts) + 1
             port = self._stage.sites[site].shim_port
             client = Client(f"iqn.2026-11.org.pairvol:{name}", bytes((0, 2, 0x3D, 0, 0, number)), "127.0.0.1", port)
-            self._hosts.append((site, Initiator(number, client, self.journal)))
+            self._hosts.append((site, Initiator(number, client, self._stage.sites[site].array.state, self.journal)))
         self._operator = Operator(
             self._stage,
             self._volumes,
@@ -220,7 +220,7 @@ class Campaign:
                     outcome = await execute_with_ua_retry(
                         site.operator, volume.pair.lun, FLUSH, b"", 0, COMMAND_SECONDS
                     )
-                    await rescan_if_needed(site.operator, volume.pair.lun, outcome)
+                    await reattach_if_needed(site.operator, site.array.state, outcome)
                     reserved = volume.pair is QUORUM and outcome.status == ScsiStatus.RESERVATION_CONFLICT
                     return reserved or outcome.status == ScsiStatus.GOOD
             return False

@@ -1,22 +1,25 @@
 """Initiators that write self-describing blocks to the data pairs through the shims, and read them back."""
 
 import asyncio
+from contextlib import suppress
+from pathlib import Path
 from random import Random
 
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.task import ScsiOutcome
+from storage_model.errors import UserError
 from storage_model.standards.scsi_sense import AscAscq, SenseKey, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.chaos.pairs.blocks import VolumeBlocks, encode
 from tests.chaos.pairs.journal import Journal
 from tests.chaos.pairs.volumes import BLOCK, SITES, PairedVolume
 from tests.simulation.clients import Client, read_cdb, write_cdb
+from tests.support.management import reattach
 
 COMMAND_SECONDS = 5.0
 _UNIT_BLOCKS = 16
 _BACK_OFF_SECONDS = 0.03
 _READS = 0.15
-_IDENTIFY = bytes.fromhex("12018300ff00")
 
 
 class VolumeUnderTest:
@@ -49,9 +52,10 @@ class VolumeUnderTest:
 class Initiator:
     """A client that sends numbered writes and verified reads. ``number`` is the writer ID stored in its blocks."""
 
-    def __init__(self, number: int, client: Client, journal: Journal) -> None:
+    def __init__(self, number: int, client: Client, state_dir: Path, journal: Journal) -> None:
         self.number = number
         self.client = client
+        self._state_dir = state_dir
         self._journal = journal
         self._sequence = 0
 
@@ -66,7 +70,7 @@ class Initiator:
         outcome = await self.client.execute(
             volume.pair.lun, write_cdb(lbas.start, len(lbas)), data, timeout=COMMAND_SECONDS
         )
-        await rescan_if_needed(self.client, volume.pair.lun, outcome)
+        await reattach_if_needed(self.client, self._state_dir, outcome)
         if outcome.status == ScsiStatus.GOOD:
             self._journal.counts["writes acknowledged"] += 1
             volume.blocks.acknowledge(lbas, number)
@@ -90,11 +94,12 @@ class Initiator:
                 self._journal.violated(f"{volume.pair.name}, read by {self.client.name}: {violation}")
 
 
-async def rescan_if_needed(client: Client, lun: int, outcome: ScsiOutcome) -> None:
-    """Identify the disk again if ``outcome`` shows that a resync has changed its WWID. Raises SessionError."""
+async def reattach_if_needed(client: Client, state_dir: Path, outcome: ScsiOutcome) -> None:
+    """Try to have the host reattached if ``outcome`` shows that a resync has changed the WWID."""
     is_check_condition = outcome.status == ScsiStatus.CHECK_CONDITION
     if is_check_condition and decode_sense(outcome.sense).asc_ascq == AscAscq.LOGICAL_UNIT_NOT_SUPPORTED:
-        await client.execute(lun, _IDENTIFY, data_in_length=255, timeout=COMMAND_SECONDS)
+        with suppress(UserError, TimeoutError):
+            await asyncio.wait_for(reattach(state_dir, client.name), COMMAND_SECONDS)
 
 
 def refused_untouched(outcome: ScsiOutcome) -> bool:

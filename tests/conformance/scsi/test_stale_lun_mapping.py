@@ -1,9 +1,10 @@
-"""Stale LUN mappings: after a LUN is reassigned, users of the old LU get 25h/00h until they read the new identity.
+"""Stale LUN mappings: after a LUN is reassigned, users of the old LU get 25h/00h until they are reattached.
 
 A unit attention is not enough: initiators retry the command and would write the old file system over the new LU.
 """
 
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 
 import pytest
 
@@ -87,30 +88,21 @@ async def test_request_sense_reports_the_stale_mapping_without_clearing_it(chang
     assert await sense(changed, READ) == NOT_SUPPORTED
 
 
-@pytest.mark.parametrize("cdb", [SERIAL_NUMBER, IDENTIFICATION], ids=["80h", "83h"])
-async def test_reading_the_identity_clears_the_stale_mapping(changed: Bench, cdb: str) -> None:
-    assert (await changed.run(cdb, lun=LUN)).status is ScsiStatus.GOOD
-    outcome = await changed.run(WRITE, bytes(BLOCK), lun=LUN)
-    assert outcome.sense[12:14] == b"\x29\0"  # as for every new LU
-    assert await sense(changed, WRITE, bytes(BLOCK)) == ""
+async def test_no_discovery_command_clears_the_stale_mapping(changed: Bench) -> None:
+    """``smartctl -i`` reads the identity as a scan does, while the old file system is still mounted."""
+    for cdb in (SERIAL_NUMBER, IDENTIFICATION, STANDARD_INQUIRY, SERIAL_NUMBER, "a0 00 00 000000 00000100"):
+        assert (await changed.run(cdb, lun=LUN)).status is ScsiStatus.GOOD
+        assert await sense(changed, WRITE, bytes(BLOCK)) == NOT_SUPPORTED
 
 
-@pytest.mark.parametrize("cdb", [STANDARD_INQUIRY, "12 01 00 00ff", "12 01 b0 00ff", "a0 00 00 000000 00000100"])
-async def test_routine_inquiries_do_not_clear_the_stale_mapping(changed: Bench, cdb: str) -> None:
-    """Standard INQUIRY data are the same for every disk, and multipath's ALUA prioritizer reads them each time."""
-    assert (await changed.run(cdb, lun=LUN)).status is ScsiStatus.GOOD
-    assert await sense(changed, WRITE, bytes(BLOCK)) == NOT_SUPPORTED
-
-
-async def test_linux_session_rescan_does_not_clear_the_stale_mapping(changed: Bench) -> None:
-    """``iscsiadm -m session -R`` reads the identity of each known disk but does not compare it."""
-    for _ in range(2):
-        for page in ("00", "80", "83", "b0"):
-            assert (await changed.run(f"12 01 {page} 00ff", lun=LUN)).status is ScsiStatus.GOOD
-        assert await sense(changed, TEST_UNIT_READY) == NOT_SUPPORTED
-    for cdb in (STANDARD_INQUIRY, "12 01 00 00ff", SERIAL_NUMBER):  # a scan for new disks
-        await changed.run(cdb, lun=LUN)
-    assert await sense(changed, WRITE, bytes(BLOCK)) == ""
+async def test_reattached_host_can_write_until_the_wwid_changes_again(changed: Bench) -> None:
+    server = changed.server
+    unit = server.logical_units[LUN]
+    for identity in (UnitIdentity("third"), UnitIdentity("fourth")):
+        server.reattach(unit, NEXUS_A.initiator_name)
+        assert await sense(changed, WRITE, bytes(BLOCK)) == ""
+        server.set_identity(unit, identity)
+        assert await sense(changed, WRITE, bytes(BLOCK)) == NOT_SUPPORTED
 
 
 async def test_nexus_that_never_used_the_old_lu_is_unaffected(changed: Bench) -> None:
@@ -169,12 +161,35 @@ async def logged_out(bench: Bench) -> None:
     await bench.server.nexus_lost(NEXUS_A, logged_out=True)
 
 
-@pytest.mark.parametrize(("lose", "answer"), [(connection_lost, NOT_SUPPORTED), (logged_out, "")])
-async def test_stale_mapping_survives_connection_loss_but_not_logout(changed: Bench, lose: Lose, answer: str) -> None:
-    """Linux keeps its disks across a connection loss and a new login. A logout removes them."""
+@pytest.mark.parametrize("lose", [connection_lost, logged_out])
+@pytest.mark.parametrize("nexus", [NEXUS_A, replace(NEXUS_A, isid=b"\x80other")], ids=["same ISID", "new ISID"])
+async def test_stale_mapping_survives_every_new_login(changed: Bench, lose: Lose, nexus: ITNexus) -> None:
+    """libiscsi reconnects with a new ISID."""
     await lose(changed)
-    changed.server.nexus_established(NEXUS_A)
-    assert await sense(changed, WRITE, bytes(BLOCK)) == answer
+    changed.server.nexus_established(nexus)
+    await changed.run(IDENTIFICATION, nexus=nexus, lun=LUN)
+    assert await sense(changed, WRITE, bytes(BLOCK), nexus) == NOT_SUPPORTED
+
+
+async def test_host_that_logged_out_before_the_replacement_is_unaffected(bench: Bench) -> None:
+    replace_lu(bench, OLD)
+    assert await sense(bench, WRITE, bytes(BLOCK)) == ""
+    await logged_out(bench)
+    replace_lu(bench, NEW)
+    bench.server.nexus_established(NEXUS_A)
+    assert await sense(bench, WRITE, bytes(BLOCK)) == ""
+
+
+async def test_logout_of_one_session_leaves_the_host_attached_through_a_lost_one(bench: Bench) -> None:
+    other = replace(NEXUS_A, isid=b"\x80other")
+    bench.server.nexus_established(other)
+    replace_lu(bench, OLD)
+    assert await sense(bench, READ) == await sense(bench, READ, nexus=other) == ""
+    await bench.server.nexus_lost(other)
+    await logged_out(bench)
+    replace_lu(bench, NEW)
+    bench.server.nexus_established(NEXUS_A)
+    assert await sense(bench, READ) == NOT_SUPPORTED
 
 
 async def test_replacement_while_disconnected_makes_the_mapping_stale(bench: Bench) -> None:
@@ -196,5 +211,5 @@ async def test_replacement_while_masked_makes_the_mapping_stale(bench: Bench) ->
     bench.server.set_lun_mask(NEXUS_A, None)
     assert (await bench.run("00")).sense[12:14] == b"\x3f\x0e"
     assert await sense(bench, WRITE, bytes(BLOCK)) == NOT_SUPPORTED
-    await bench.run(IDENTIFICATION, lun=LUN)
+    bench.server.reattach(bench.server.logical_units[LUN], NEXUS_A.initiator_name)
     assert await sense(bench, WRITE, bytes(BLOCK)) == ""

@@ -16,7 +16,7 @@ from scripts.harness.witness import EtcdProcess
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.standards.scsi_task import ScsiStatus
 from target.harness.waiting import wait_until
-from target.replication.witness.registers import WitnessEndpoint
+from target.replication.witness.store import WitnessEndpoint
 from tests.support.link_certificates import Authority
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, until_protected
 from tests.support.witnesses import enable_authentication

@@ -22,8 +22,8 @@ from target.network.tls import read_pem
 from target.replication.witness import cluster, member
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials, EtcdMember
-from target.replication.witness.registers import GuardedResult, StoreUnreachable, WitnessEndpoint
 from target.replication.witness.server import WitnessServer
+from target.replication.witness.store import GuardedResult, StoreUnreachable, WitnessEndpoint
 from tests.support.link_certificates import Authority
 from tests.support.witnesses import enable_authentication
 

@@ -20,8 +20,8 @@ from target.harness.waiting import wait_until
 from target.replication.witness import member
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials
-from target.replication.witness.registers import GuardedResult, StoreUnreachable, WitnessEndpoint
 from target.replication.witness.server import USER
+from target.replication.witness.store import GuardedResult, StoreUnreachable, WitnessEndpoint
 from tests.support.link_certificates import Authority
 from tests.support.witnesses import enable_authentication
 

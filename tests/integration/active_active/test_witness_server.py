@@ -25,8 +25,8 @@ from target.replication.witness import key_file, member, server
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.key_file import KeyDatabase
 from target.replication.witness.member import Credentials
-from target.replication.witness.registers import GuardedResult, StoreUnreachable, WitnessEndpoint
 from target.replication.witness.server import WitnessServer
+from target.replication.witness.store import GuardedResult, StoreUnreachable, WitnessEndpoint
 from tests.support.idle_clients import idle_http_clients
 
 DEADLINE = 30.0

@@ -18,7 +18,7 @@ from target.faults.proxy import CutMode
 from target.harness.processes import free_port
 from target.harness.waiting import wait_until
 from target.pair_control.takeover import TakeoverResult
-from target.replication.witness.registers import NoWitness, WitnessEndpoint
+from target.replication.witness.store import NoWitness, WitnessEndpoint
 from tests.support.cli import cli
 from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays
 

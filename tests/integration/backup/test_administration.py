@@ -2,18 +2,11 @@
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from scripts.harness.managed_sites import ManagedSite
 from storage_model.errors import UserError
-from storage_model.options.address import Address
-from storage_model.options.token import VaultToken
-from target.configuration.volumes import Pending
-from target.faults.proxy import LinkProxy
 from target.harness.waiting import wait_until
 from tests.matrix.installation import run_tool
 from tests.support.backups import (
@@ -24,9 +17,9 @@ from tests.support.backups import (
     read_all,
     running_installation,
     scribble,
+    small_file_system,
     using,
 )
-from tests.support.site_records import store_pending
 
 pytestmark = pytest.mark.slow
 
@@ -35,49 +28,6 @@ pytestmark = pytest.mark.slow
 async def installation(tmp_path: Path) -> AsyncIterator[Installation]:
     async with running_installation(tmp_path) as started:
         yield started
-
-
-async def wait_for_copies(site: ManagedSite, *marks: str) -> None:
-    """Wait until the volumes ``copy-*`` have these pending ``marks``, and no others have a file."""
-
-    async def has_them() -> bool:
-        rows = [each for each in (await site.manage("volume list"))["volumes"] if each["name"].startswith("copy-")]
-        return tuple(each["pending"] for each in rows) == marks and len([*site.state.glob("copy-*.img")]) == len(marks)
-
-    await wait_until(has_them, within=SECONDS, what=f"copies with the marks {marks}")
-
-
-async def test_interrupted_restore_leaves_all_volumes_or_none(installation: Installation) -> None:
-    berlin = installation.sites.berlin
-    token = VaultToken.decode(installation.token)
-    await scribble(berlin, "log", 0, SIZE_BYTES)
-    data = await read_all(berlin, "db", "log")
-    _ = await installation.add_backup()
-    link = LinkProxy(token.address)
-    slow = replace(token, address=Address(*await link.listen())).encode()
-    link.bytes_per_second = 32 << 10
-    for is_killed in (False, True):
-        restore = asyncio.create_task(berlin.manage("backup restore", name="shop", new_name="copy", token=slow))
-        await wait_for_copies(berlin, "restore", "restore")
-        with pytest.raises(UserError, match="is being restored"):
-            await berlin.manage("volume add", name="copy-log")
-        with pytest.raises(UserError, match="already has a volume or group copy-db"):
-            await berlin.manage("backup restore", name="shop", new_name="copy")
-        if is_killed:
-            await berlin.kill()
-            await berlin.start()
-        else:
-            await berlin.cli("job", "cancel", str((await berlin.manage("job list"))["jobs"][0]["id"]))
-        await asyncio.gather(restore, return_exceptions=True)
-        await wait_for_copies(berlin)
-    await link.close()
-
-    await berlin.manage("backup restore", name="shop", new_name="copy")
-    await berlin.kill()
-    store_pending(berlin.state, "copy-log", Pending.RESTORED)  # as if only copy-db had been shown
-    await berlin.start()
-    await wait_for_copies(berlin, "", "")
-    assert await read_all(berlin, "copy-db", "copy-log") == data
 
 
 async def test_volume_that_leaves_its_group_is_announced_and_not_restored(installation: Installation) -> None:
@@ -134,7 +84,7 @@ async def test_command_for_a_member_names_the_backup_of_its_group(installation: 
     berlin = installation.sites.berlin
     oslo = installation.oslo
     await installation.add_backup()
-    for site, verb in ((berlin, "run"), (berlin, "list"), (berlin, "restore"), (berlin, "remove"), (oslo, "promote")):
+    for site, verb in ((berlin, "run"), (berlin, "list"), (berlin, "remove")):
         with pytest.raises(UserError, match="volume db is backed up with its group shop"):
             await site.manage(f"backup {verb}", name="db")
     with pytest.raises(UserError, match="oslo only receives the backups of shop"):
@@ -149,23 +99,6 @@ async def test_backup_of_a_vault_to_itself_needs_force_and_is_listed_once(instal
     await oslo.manage("backup add", name="own", token=installation.token, force=True)
     await oslo.manage("backup run", name="own")
     assert len((await oslo.manage("backup list"))["points"]) == 1
-
-
-async def test_promotion_that_does_not_fit_names_the_reserve(small_vault: None, installation: Installation) -> None:
-    await installation.sites.berlin.manage("volume add", name="big", size="15M")
-    await scribble(installation.sites.berlin, "big", 0, 15 << 20)
-    await installation.add_backup("big")
-    with pytest.raises(UserError, match="including a reserve of"):
-        await installation.oslo.manage("backup promote", name="big")
-
-
-@asynccontextmanager
-async def small_file_system(path: Path) -> AsyncIterator[None]:
-    await run_tool("mount", "--mkdir", "-t", "tmpfs", "-o", "size=32M,mode=700", "tmpfs", path)
-    try:
-        yield
-    finally:
-        await run_tool("umount", "--lazy", path)
 
 
 @pytest.fixture
@@ -250,20 +183,6 @@ async def test_schedules_end_with_the_removal_of_their_last_volume(installation:
         await site.manage("volume remove", name=name, force=True)
         for command in ("backup list", "snapshot schedule list"):
             assert {each["name"] for each in (await berlin.manage(command))["schedules"]} == left
-
-
-async def test_latest_point_is_exported_under_the_names_of_the_source(installation: Installation) -> None:
-    berlin = installation.sites.berlin
-    oslo = installation.oslo
-    await installation.add_backup()
-    point = (await berlin.manage("backup run", name="shop"))["point"]
-    await oslo.manage("host add", name="iqn.2026-11.org.example:drill")
-    plan = await oslo.manage("snapshot export", name="shop", snapshot="latest", host="drill", dry_run=True)
-    exported = await oslo.manage("snapshot export", name="shop", snapshot="latest", host="drill")
-    await berlin.manage("backup run", name="shop")
-    for result in (exported, await oslo.manage("snapshot unexport", name="shop", snapshot="latest")):
-        assert (result["snapshot"], [each["volume"] for each in result["luns"]]) == (point, ["db", "log"])
-    assert "vault.db" not in str([plan["actions"], await oslo.manage("snapshot list")])
 
 
 async def test_backup_outlasts_a_removal_that_the_serving_site_has_not_confirmed(installation: Installation) -> None:

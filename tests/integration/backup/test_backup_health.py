@@ -19,6 +19,7 @@ from tests.support.backups import (
     SIZE_BYTES,
     Installation,
     find_volume,
+    flip_bit,
     read_all,
     running_installation,
     scribble,
@@ -62,6 +63,9 @@ async def test_all_sites_show_progress_and_age_and_failures_clear(installation: 
     assert not (await wait_for_health(oslo, lambda health: health.schedules)).findings
     await installation.add_backup(every="300d", rate="1G")
     await berlin.manage("backup add", name="shop", every=RARELY)
+    await berlin.manage("backup run", name="shop")
+    assert "300d" in (await wait_for_health(oslo, lambda health: health.schedules)).schedules[0].settings_text
+    await oslo.manage("backup expect", name="shop", every=RARELY, force=True)
     for site in (oslo, paris):
         await wait_for_health(site, lambda health: RARELY in health.schedules[0].settings_text)
     assert "shop: a backup every 366d to oslo; the newest recovery point is" in (await berlin.cli("health")).output
@@ -85,22 +89,24 @@ async def test_all_sites_show_progress_and_age_and_failures_clear(installation: 
     assert not (await wait_for_findings(oslo)).schedules
 
 
-async def test_damaged_point_is_reported_until_it_is_deleted(installation: Installation) -> None:
+async def test_damage_is_reported_until_the_source_has_repaired_it(installation: Installation) -> None:
     berlin = installation.sites.berlin
     oslo = installation.oslo
-    await installation.add_backup()
-    with next(oslo.state.glob("vault.db.*.img")).open("r+b") as file:
-        file.write(b"damage")
-    with pytest.raises(UserError, match="is damaged"):
-        await oslo.manage("backup promote", name="shop")
-    at_vault = await wait_for_findings(oslo, Kind.BACKUP_DAMAGED)
-    await berlin.manage("backup run", name="shop")
-    at_source = await wait_for_findings(berlin, Kind.BACKUP_DAMAGED)
-    assert at_source.summary == at_vault.summary
+    await scribble(berlin, "db")
+    data = await read_all(berlin, "db", "log")
+    first = await installation.add_backup()
+    flip_bit(oslo.state, data[0][:4096])
+    verified = await berlin.cli("backup", "verify")
+    assert verified.status == 1 and "volume db has lost 64.0 KiB, in the blocks 0-127" in verified.output
+    with pytest.raises(UserError, match=r"damaged.*--force"):
+        await berlin.manage("backup restore", name="shop", new_name="copy")
+    await oslo.kill()
+    await oslo.start()
 
-    await follow_advice(at_vault, oslo)
-    await berlin.manage("backup run", name="shop")
-    await wait_for_findings(berlin)
+    await follow_advice(await wait_for_findings(oslo, Kind.BACKUP_DAMAGED), berlin)
+    await wait_for_findings(oslo)
+    await berlin.manage("backup restore", name="shop", point=first["point"], new_name="copy")
+    assert await read_all(berlin, "copy-db", "copy-log") == data
 
 
 async def test_promoted_volumes_are_at_risk_until_the_operator_declines_a_backup(installation: Installation) -> None:
@@ -119,7 +125,7 @@ async def test_promoted_volumes_are_at_risk_until_the_operator_declines_a_backup
 
 
 async def test_promoted_vault_returns_to_two_protected_sites(installation: Installation, tmp_path: Path) -> None:
-    """The five steps of "Recover from the loss of both sites" in backup.md."""
+    """The five steps of "Return to two sites after a promotion" in recovery.md."""
     sites = installation.sites
     oslo = installation.oslo
     bergen = ManagedSite(tmp_path, "bergen")
@@ -146,6 +152,9 @@ async def test_promoted_vault_returns_to_two_protected_sites(installation: Insta
         await run(f"witness set {sites.witness.direct_url}")
         for name in ("db", "log"):
             assert "\nprotected" in await run(f"volume set {name} --active-active --group shop")
+        await run("backup promote db --as drill")  # unlike the others, it is never flattened
+        await run("volume set drill --active-active")
+        assert (bergen.state / "drill.img").read_bytes() == data[0]
         commands = await run(host_add)
         assert wwid in commands and bergen.settings["portal"] in commands
         await wait_for_findings(bergen, Kind.BACKUP_MISSING)

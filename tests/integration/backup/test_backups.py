@@ -80,7 +80,7 @@ async def test_restore_in_place_changes_both_sites_and_keeps_snapshots(installat
     for each in (sites.berlin, sites.paris):
         assert [(each.state / f"{name}.img").read_bytes() for name in ("db", "log")] == backed_up
         assert (await find_volume(each, "db"))["wwid"] != wwid
-    await wait_for_snapshots(sites[site], "later")
+    await wait_for_snapshots(sites[site], "later", "before-restore")
 
     await sites[site].manage("backup run", name="shop")
     await sites[site].manage("snapshot restore", name="shop", snapshot="later", force=True)
@@ -98,7 +98,7 @@ async def test_vault_and_new_installation_serve_the_data_of_lost_sites(
     rome = ManagedSite(tmp_path, "rome")
     await scribble(sites.berlin, "log", 0, SIZE_BYTES)
     data = await read_all(sites.berlin, "db", "log")
-    point = await installation.add_backup()
+    await installation.add_backup()
     for each in (sites.berlin, sites.paris, oslo):
         await each.kill()
     await oslo.start()
@@ -106,8 +106,6 @@ async def test_vault_and_new_installation_serve_the_data_of_lost_sites(
     assert (await oslo.cli("backup", "promote", "shop")).status == 0
     assert await read_all(oslo, "db", "log") == data
     await scribble(oslo, "log")
-    await oslo.manage("host add", name="iqn.2026-11.org.example:drill")
-    assert len((await oslo.manage("snapshot export", name="shop", snapshot=point["point"], host="drill"))["luns"]) == 2
 
     rome.init()
     async with running(rome):
@@ -148,40 +146,19 @@ async def test_backups_follow_growth_departure_and_replacement_of_volumes(instal
     await scribble(berlin, "db", 2 * SIZE_BYTES, 512)
     await berlin.manage("volume set", name="log", mode="local", force=True)
     point = await berlin.manage("backup run", name="shop")
-    assert (list(point["checksums"]), point["sent_bytes"]) == (["db"], REGION_BYTES)
+    assert ([each["name"] for each in point["volumes"]], point["sent_bytes"]) == (["db"], REGION_BYTES)
 
     await berlin.manage("volume remove", name="log", force=True)
     await berlin.manage("volume add", name="log", size="1M", mode="active/active", group="shop")
-    await berlin.manage("backup run", name="shop")
-    await berlin.manage("backup restore", name="shop", new_name="new")
+    point = await berlin.manage("backup run", name="shop")
+    with pytest.raises(UserError, match=f"latest is ambiguous.*{first['point']} from berlin or {point['point']}"):
+        await berlin.manage("backup restore", name="shop", new_name="new")
+    await berlin.manage("backup restore", name="shop", point=point["point"], new_name="new")
     assert await read_all(berlin, "new-db", "new-log") == await read_all(berlin, "db", "log")
     with pytest.raises(UserError, match=r"needs a writable volume log of 4MiB.*--as"):
         await berlin.manage("backup restore", name="shop", point=first["point"], force=True)
     await berlin.manage("backup restore", name="shop", point=first["point"], new_name="old")
     assert await read_all(berlin, "old-db", "old-log") == before
-
-
-@pytest.mark.slow
-async def test_damaged_point_is_reported_and_not_restored_and_the_next_is_intact(installation: Installation) -> None:
-    berlin = installation.sites.berlin
-    oslo = installation.oslo
-    await scribble(berlin, "db", 0, SIZE_BYTES)
-    data = await read_all(berlin, "db", "log")
-    _ = await installation.add_backup()
-    with next(oslo.state.glob("vault.db.*.img")).open("r+b") as file:
-        file.write(bytes([data[0][0] ^ 1]))
-
-    with pytest.raises(UserError, match="is damaged, so nothing was restored"):
-        await berlin.manage("backup restore", name="shop", force=True)
-    assert await read_all(berlin, "db", "log") == data
-    await wait_for_snapshots(berlin)
-    await installation.wait_for_point(lambda point: point["problem"] == "volume db: wrong checksum")
-    with pytest.raises(UserError, match="is damaged"):
-        await oslo.manage("backup promote", name="shop")
-
-    assert (await berlin.manage("backup run", name="shop"))["sent_bytes"] == REGION_BYTES
-    await oslo.manage("backup promote", name="shop")
-    assert await read_all(oslo, "db", "log") == data
 
 
 async def test_wrong_input_gets_a_fix_and_a_rotation_revokes_the_token(installation: Installation) -> None:
@@ -199,8 +176,10 @@ async def test_wrong_input_gets_a_fix_and_a_rotation_revokes_the_token(installat
         (berlin, "backup restore", {"point": "1999"}, f"matches no recovery points.* such as {point['point']}"),
         (berlin, "backup promote", {}, "berlin is not a vault"),
         (berlin, "backup remove", {}, "later writes to shop do not reach oslo.*--force"),
-        (oslo, "snapshot restore", {"snapshot": point["point"]}, "run pairvol backup promote shop"),
-        (oslo, "snapshot create", {"snapshot": "now"}, "shop is a backup in this vault"),
+        (berlin, "backup delete", {"point": "latest"}, "berlin is not a vault"),
+        (oslo, "backup delete", {}, "needs either POINT or --all"),
+        (oslo, "backup delete", {"point": point["point"]}, "all backed-up data of shop is lost.*--force"),
+        (oslo, "backup verify", {"token": "/var/empty"}, "--vault /var/empty has no recovery points"),
     ]:
         with pytest.raises(UserError, match=message):
             await site.manage(command, **{"name": "shop", **arguments})
@@ -230,7 +209,7 @@ async def test_schedule_follows_a_failover_and_deletes_only_its_own_snapshots(in
     assert (await paris.cli("snapshot", "schedule", "shop", "--every", "1s", "--keep", "2")).status == 0
     await wait_until(lambda: has_rotated("berlin"), within=SECONDS, what="snapshots at berlin")
     assert {site for site, _ in seen} == {"berlin"}
-    with pytest.raises(UserError, match="all but the newest 1 scheduled snapshots of shop are deleted"):
+    with pytest.raises(UserError, match=r"all but 1 of the . scheduled snapshots of shop are deleted"):
         await paris.manage("snapshot schedule", name="shop", keep=1)
 
     await berlin.kill()
@@ -241,21 +220,6 @@ async def test_schedule_follows_a_failover_and_deletes_only_its_own_snapshots(in
     await berlin.manage("snapshot schedule", name="shop", off=True)
     assert (await paris.cli("snapshot", "schedule")).output.startswith("no schedule")
     assert (await berlin.manage("snapshot list"))["snapshots"][0]["snapshot"] == "auto-2020-01-01T00:00:00"
-
-
-async def test_volumes_of_a_vault_are_labelled_and_refused_by_other_commands(installation: Installation) -> None:
-    oslo = installation.oslo
-    _ = await installation.add_backup()
-    name = (await oslo.manage("volume list"))["volumes"][0]["name"]
-    for words in (["status"], ["volume", "list"]):
-        assert "vault shop - stores recovery points" in " ".join((await oslo.cli(*words)).output.split())
-    for line in (
-        f"host add iqn.2026-11.org.example:host --volume {name}",
-        f"volume grow {name} 1G",
-        f"volume move {name} --site oslo",
-        f"volume set {name} --active-passive",
-    ):
-        assert "run pairvol backup promote shop" in (await oslo.cli(*line.split())).error, line
 
 
 @pytest.mark.slow

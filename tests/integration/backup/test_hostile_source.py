@@ -9,7 +9,7 @@ import pytest
 from storage_model.errors import UserError
 from storage_model.options.token import VaultToken
 from target.management.backup.transport import VaultClient
-from target.model.backup.protocol import BEGIN, COMMIT, MAX_VOLUME_BYTES, BeginRequest, CommitRequest, VolumeShape
+from target.model.backup.protocol import BEGIN, COMMIT, MAX_VOLUME_BYTES, BeginRequest, PointRequest, VolumeShape
 from tests.support.backups import SIZE_BYTES, read_all, running_installation, scribble
 
 _DESCRIPTORS = 80
@@ -18,7 +18,7 @@ _DESCRIPTORS = 80
 async def flood(vault: VaultClient) -> None:
     for name in map("flood{}".format, range(_DESCRIPTORS)):
         begun = await vault.call(BEGIN, BeginRequest(name, "x", 1, (VolumeShape("v", 4096, 512),), {}))
-        await vault.call(COMMIT, CommitRequest(name, begun.id, {"v": "0"}))
+        await vault.call(COMMIT, PointRequest(name, begun.id))
 
 
 @pytest.mark.slow
@@ -34,8 +34,7 @@ async def test_point_is_promoted_after_absurd_volumes_and_a_flood_of_backups(tmp
             for size_bytes, block in [(SIZE_BYTES + 1, 512), (1, 512), (512, 0), (512, -1), (MAX_VOLUME_BYTES, 512)]:
                 with suppress(UserError):
                     await vault.call(BEGIN, BeginRequest("shop", "x", 1, (VolumeShape("db", size_bytes, block),), {}))
-            with pytest.raises(UserError, match="open files, and the limit is 40"):
-                await flood(vault)
+            await flood(vault)  # a point keeps no file open
         await oslo.manage("backup promote", name="shop", new_name="drill")
         await oslo.kill()
         await oslo.start()

@@ -1,4 +1,4 @@
-"""Unrelated or stale data does not become the newest recovery point unless an operator confirms it."""
+"""Unrelated or stale data never displaces the last good recovery point, or becomes latest unnoticed."""
 
 import signal
 from collections.abc import AsyncIterator
@@ -11,7 +11,7 @@ from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from storage_model.errors import UserError
 from target.harness.processes import running
 from target.harness.waiting import wait_until
-from tests.support.backups import RARELY, SECONDS, SIZE_BYTES, Installation, running_installation, scribble
+from tests.support.backups import RARELY, SECONDS, SIZE_BYTES, Installation, read_all, running_installation, scribble
 
 pytestmark = pytest.mark.slow
 
@@ -73,36 +73,124 @@ async def active_passive(installation: Installation) -> ManagedSites:
     return installation.sites
 
 
-async def test_superseded_primary_sends_a_point_only_with_force(active_passive: ManagedSites) -> None:
+async def list_newer(site: ManagedSite) -> list[str]:
+    """Return the commands that health advises because a vault may have newer data."""
+    findings = (await site.manage("health"))["findings"]
+    return [fix["command"] for each in findings if each["kind"] == "backup_newer" for fix in each["fixes"]]
+
+
+async def test_point_of_a_superseded_primary_is_not_latest_until_the_vault_releases_the_other(
+    installation: Installation, active_passive: ManagedSites
+) -> None:
     berlin = active_passive.berlin
     paris = active_passive.paris
+    oslo = installation.oslo
     berlin.process.send_signal(signal.SIGSTOP)
     await wait_until(lambda: "is down" in paris.log, within=SECONDS, what="the link loss")
     await paris.cli("pair", "takeover", "ap", "--force")
     await scribble(paris, "ap")
-    await paris.manage("backup run", name="ap")
+    good = await paris.manage("backup run", name="ap")
+    assert not await list_newer(paris)
     await paris.kill()
 
     berlin.process.send_signal(signal.SIGCONT)
-    with pytest.raises(UserError, match="paris may have taken over"):
-        await berlin.manage("backup run", name="ap")
-    await berlin.kill()
-    await berlin.start()
-    await berlin.manage("backup add", name="ap", every="1s")
-    await wait_for_status(berlin, "problem")
-    with pytest.raises(UserError, match=r"paris may have taken over.*--force"):
-        await berlin.manage("backup run", name="ap")
-    assert (await berlin.manage("backup list"))["points"][-1]["site"] == "paris"
-    assert (await berlin.manage("backup run", name="ap", force=True))["site"] == "berlin"
+    await wait_until(lambda: "is down" in berlin.log, within=SECONDS, what="the link loss")
+    await scribble(berlin, "ap")
+    await berlin.manage("backup run", name="ap")
+    with pytest.raises(UserError, match=f"latest is ambiguous.*{good['point']} from paris or .* from berlin"):
+        await oslo.manage("backup promote", name="ap", new_name="drill")
+    restore, release = await list_newer(berlin)
+    assert restore == f"pairvol backup restore ap {good['point']} --force"
+    assert await wait_until(partial(list_newer, oslo), within=SECONDS, what="the vault's finding") == [release]
+    assert (await oslo.cli(*release.split()[1:])).status == 0
+    assert (await oslo.manage("backup promote", name="ap", new_name="drill"))["point"]["site"] == "berlin"
 
 
-async def test_primary_continues_alone_after_a_swap(active_passive: ManagedSites) -> None:
+async def test_stale_takeover_names_the_newer_point_and_its_restore_ends_the_break(
+    installation: Installation, active_passive: ManagedSites
+) -> None:
     berlin = active_passive.berlin
     paris = active_passive.paris
-    assert (await paris.cli("pair", "swap", "ap")).status == 0
-    await wait_until(lambda: "continuing after berlin" in paris.log, within=SECONDS, what="the handover of the backup")
+    assert (await berlin.cli("pair", "split", "ap")).status == 0
+    await scribble(berlin, "ap")
+    data = await read_all(berlin, "ap")
+    good = await berlin.manage("backup run", name="ap")
     await berlin.kill()
-    assert (await paris.manage("backup run", name="ap"))["site"] == "paris"
+    await wait_until(lambda: "is down" in paris.log, within=SECONDS, what="the link loss")
+    restore = f"pairvol backup restore ap {good['point']}"
+    assert restore in (await paris.cli("pair", "takeover", "ap", "--incomplete", "--dry-run")).output
+    assert (await paris.cli("pair", "takeover", "ap", "--incomplete", "--force")).status == 0
+    await paris.manage("backup run", name="ap")
+    assert (await list_newer(paris))[0] == f"{restore} --force"
+
+    await paris.manage("backup restore", name="ap", point=good["point"], force=True)
+    assert await read_all(paris, "ap") == data
+    newest = await paris.manage("backup run", name="ap")
+    assert not await list_newer(paris)
+    assert (await installation.oslo.manage("backup promote", name="ap"))["point"]["id"] == newest["id"]
+
+
+async def test_restart_swap_and_growth_continue_the_history(active_passive: ManagedSites) -> None:
+    async def add_point(site: ManagedSite) -> None:
+        await scribble(site, "ap")
+        await wait_for_status(site, "is_active")
+        await site.manage("backup run", name="ap")
+
+    berlin = active_passive.berlin
+    paris = active_passive.paris
+    await add_point(berlin)
+    await berlin.kill()
+    await berlin.start()
+    await active_passive.linked()
+    await add_point(berlin)
+    await berlin.manage("pair wait", name="ap")
+    await berlin.manage("volume grow", name="ap", size="2M")
+    assert (await paris.cli("pair", "swap", "ap")).status == 0
+    await berlin.kill()
+    await add_point(paris)
+    points = (await paris.manage("backup list", name="ap"))["points"]
+    assert len({each["provenance"]["line"] for each in points}) == 1 and not any(each["unresolved"] for each in points)
+
+
+async def test_second_source_has_its_own_backups_and_can_be_revoked(installation: Installation, tmp_path: Path) -> None:
+    oslo = installation.oslo
+    rome = ManagedSite(tmp_path, "rome")
+    first = await installation.add_backup()
+    token = (await oslo.manage("backup vault", source="acme", quota="1G"))["token"]
+    rome.init()
+    async with running(rome):
+        await rome.manage("volume add", name="shop", size="1M")
+        await scribble(rome, "shop")
+        await rome.manage("backup add", name="shop", token=token, every=RARELY)
+        await rome.manage("backup run", name="shop")
+        assert {each["site"] for each in (await rome.manage("backup list", name="shop"))["points"]} == {"rome"}
+        assert [each["id"] for each in (await oslo.manage("backup list", name="shop"))["points"]] == [first["id"]]
+        await oslo.manage("backup promote", name="shop@acme", new_name="drill")
+        assert await read_all(oslo, "drill") == await read_all(rome, "shop")
+        await oslo.manage("backup vault", source="acme", revoke=True, force=True)
+        with pytest.raises(UserError, match="revoked"):
+            await rome.manage("backup run", name="shop")
+    await installation.sites.berlin.manage("backup run", name="shop")
+
+
+async def test_restore_of_a_removed_volume_continues_its_backups_without_an_operator(
+    installation: Installation,
+) -> None:
+    berlin = installation.sites.berlin
+    await berlin.manage("volume add", name="own", size="1M")
+    await scribble(berlin, "own")
+    await installation.add_backup("own")
+    await berlin.manage("volume remove", name="own", force=True)
+    await berlin.manage("backup restore", name="own", token=installation.token, directory=str(berlin.state.parent))
+    await scribble(berlin, "own")
+    await berlin.manage("backup add", name="own", token=installation.token, every=RARELY, force=True)
+    await berlin.manage("backup run", name="own")
+    first, _ = (await berlin.manage("backup list", name="own"))["points"]
+    assert not first["unresolved"] and not await list_newer(berlin)
+
+    pack = next(installation.oslo.state.glob("vault/own/packs/*.data"))
+    with pytest.raises(UserError, match="is in the array's own vault directory"):
+        await installation.oslo.manage("volume add", name="thief", file=str(pack), size="1M", force=True)
 
 
 async def test_backups_continue_after_the_primary_has_shut_down(installation: Installation) -> None:

@@ -224,7 +224,7 @@ async def test_takeover_swaps_when_connected_and_needs_force_when_partitioned(tm
         )
         status, _, error = await cli(b, "cci", "horctakeover", "data0")
         assert (status, "a resync needs a source" in error) == (225, True)
-        assert "a new WWID can make the hosts at both sites rescan" in output
+        assert "a new WWID can interrupt the hosts at both sites" in output
         assert (
             "data0 gets a new WWID" in (await cli(b, "cci", "pairresync", "data0", "--good", "p", "--dry-run")).output
         )

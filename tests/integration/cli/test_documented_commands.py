@@ -32,7 +32,7 @@ NOT_RUN = {
     "scripts/README.md": 1,
     "target/docs/api.md": 3,
     "target/docs/volumes.md": 1,
-    "tests/README.md": 1,
+    "tests/README.md": 2,
 }
 """The number of excluded blocks on each page. Exclude a block only if it needs root, other software or hours."""
 

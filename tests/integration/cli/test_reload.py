@@ -1,7 +1,6 @@
 """Configuration reload by SIGHUP while hosts use the array."""
 
 import asyncio
-import json
 import os
 import signal
 import sqlite3
@@ -14,6 +13,7 @@ import pytest
 from target.harness.waiting import wait_until
 from tests.support.array_process import HOST, running_array
 from tests.support.array_reload import ARRAY, VOLUME, Served
+from tests.support.management import reattach
 
 MIB = 1 << 20
 OTHER = VOLUME.format(1, 1).replace("v1", "other")
@@ -87,7 +87,7 @@ async def test_adding_a_known_volume_fails_if_its_file_is_missing(served: Served
     assert (mount / "v2.img").stat().st_size == MIB
 
 
-async def test_reassigned_lun_rejects_io_until_the_host_rescans(served: Served, tmp_path: Path) -> None:
+async def test_reassigned_lun_rejects_io_until_the_host_is_reattached(served: Served, tmp_path: Path) -> None:
     assert (await served.session.execute(1, WRITE, b"a" * 512)).status == 0
     assert "configuration reloaded" in await served.reload(VOLUME.format(0, 1), OTHER)
     assert [await served.sense(0) for _ in range(2)] == ["6 3f0e", ""]
@@ -96,17 +96,17 @@ async def test_reassigned_lun_rejects_io_until_the_host_rescans(served: Served, 
     assert b"a" not in (tmp_path / "other.img").read_bytes()
     assert "LUN 1: the WWID changed since" in served.array.log
     await served.session.execute(1, DEVICE_IDENTIFICATION, data_in_length=255)
+    assert await served.sense(1) == "5 2500"
+    await reattach(tmp_path, HOST)
     assert [await served.sense(1) for _ in range(2)] == ["6 2900", ""]
     assert (await served.session.execute(1, WRITE, b"b" * 512)).status == 0
 
 
-async def test_reassigned_lun_is_usable_after_a_new_login(served: Served) -> None:
-    """A logout removes the host's disks, so it cannot confuse the new volume with the old one."""
+async def test_reassigned_lun_rejects_io_after_a_new_login(served: Served) -> None:
     assert "configuration reloaded" in await served.reload(VOLUME.format(0, 1), OTHER)
-    assert await served.sense(1) == "5 2500"
     await served.session.logout()
     served.session = await served.array.connect()
-    assert [await served.sense(1) for _ in range(2)] == ["6 2900", ""]
+    assert await served.sense(1) == "5 2500"
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
@@ -132,7 +132,7 @@ async def test_lun_reassigned_across_a_restart_rejects_io(tmp_path: Path, number
 
 def _disks_known(state_dir: Path) -> int:
     with closing(sqlite3.connect(state_dir / "metadata.sqlite")) as database:
-        return sum(len(json.loads(units)) for (units,) in database.execute("SELECT wwids FROM lun_mapping"))
+        return len(database.execute("SELECT lun FROM attachment").fetchall())
 
 
 @pytest.mark.parametrize(

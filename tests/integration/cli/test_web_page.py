@@ -199,12 +199,14 @@ async def test_page_and_metrics_show_a_backup_at_its_source_and_vault(tmp_path: 
         await berlin.manage("backup add", name="db", token=token, every="300d")
         await berlin.manage("backup run", name="db")
         await scribble(berlin, "db", 0, 16 << 20)
-        await berlin.manage("backup add", name="db", every=RARELY, rate="64K")  # a longer interval starts a transfer
+        await berlin.manage("backup add", name="db", every=RARELY, rate="64K")
+        transfer = asyncio.create_task(berlin.manage("backup run", name="db"))
         for site, phrases in (
             (berlin, ["a backup every 366d to oslo", "MiB of 16.0 MiB"]),
-            (oslo, ["MiB of the next point received", "stores recovery points", "recovery point of db"]),
+            (oslo, ["MiB of the next point received"]),
         ):
             await browser.call("Page.navigate", url=f"http://{site.options.http}/")
             await check_page(browser, f"backup-{site.site}", "good", "the newest recovery point is", *phrases)
             await browser.call("Page.navigate", url=f"http://{site.options.http}/metrics")
             await browser.until_shown("pre", "pairvol_schedule_age_seconds{", 'scope="db"}')
+        transfer.cancel()

@@ -249,7 +249,7 @@ async def test_superseded_replica_is_served_only_with_incomplete(sites: Sites) -
     assert "use --incomplete" in await sites.refuse("berlin", "takeover db --force")
     assert (await sites.refuse("berlin", "takeover db --incomplete")).endswith(NEEDS_FORCE)
     await sites.succeed("berlin", "takeover db --incomplete --force")
-    await sites.a.execute(DB, bytes.fromhex("120183004000"), data_in_length=64)  # a rescan, because the WWID is new
+    await sites.a.reattach()  # because the WWID is new
     assert (await sites.a.status(DB)).role is PairRole.P_VOL and await sites.write("berlin")
 
 

@@ -37,6 +37,7 @@ async def bench() -> AsyncIterator[Bench]:
     array.config.state_dir = None
     array.peer.controls = {}
     array.restores.running = {}
+    array.volumes.values = tuple
     service = ManagementService(array, Mock(wait_for_reload=AsyncMock()))
     service._is_started.set()
     peer = RpcConnection(lambda frame: call_soon(array.peer.rpc.receive, frame), reject_call)

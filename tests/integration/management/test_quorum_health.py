@@ -259,7 +259,7 @@ async def test_repeated_takeover_changes_the_owner_until_the_site_is_replaced(cl
     assert status == 0 and "repeat the takeover with --owner" in error
     node2 = await cluster.add_host("node2", "paris", GROUP)
     node3 = await cluster.add_host("node3", "paris", GROUP)
-    await until_health(cluster, "paris", "^NO SERVICE at paris: quorum\n")
+    await until_health(cluster, "paris", "^NO SERVICE at paris: .*not served: quorum\n")
 
     await cluster.run("pair takeover quorum --single --force --owner node2", "paris")
     second = await node2.log_in()

@@ -417,7 +417,7 @@ async def test_host_from_before_a_restore_is_stale_at_a_site_that_has_forgotten_
     await until_protected(berlin, paris)
     with closing(await log_in(paris, berlin)) as session:
         assert sense_of(await execute(session, write_cdb(0, 1), b"y" * 512)) == (5, 0x2500)
-        await execute(session, bytes((0x12, 1, 0x83, 4, 0, 0)), length=1024)
+        await berlin.manage("host reattach", name=HOST, force=True)
         assert (await execute(session, write_cdb(0, 1), b"z" * 512)).status == 0
 
 

@@ -17,6 +17,7 @@ from target.api.client import Unreachable
 from target.harness.processes import ROOT
 from target.harness.waiting import wait_until
 from tests.support import pausing_array
+from tests.support.array_process import identity
 from tests.support.pair_of_arrays import BLOCK, write_cdb
 
 pytestmark = pytest.mark.slow
@@ -24,7 +25,7 @@ pytestmark = pytest.mark.slow
 MIB = 1 << 20
 HOST = "iqn.2026-11.org.example:node1"
 OFFSETS = (0, 2 * MIB, 5 * MIB)
-NOT_READY = (2, 0x0401)
+NOT_READY = (2, 0x0407)
 
 
 @pytest.fixture
@@ -116,7 +117,7 @@ async def test_restore_of_a_active_active_group_survives_a_kill_and_admits_no_wr
     assert (refused.status, refused.error.count("\n")) == (2, 1)
     assert "all writes to db, logs since snapshot one of shop are lost" in refused.error
     assert "the WWIDs change, so hosts must add the disks again" in refused.error
-    assert f"these hosts lose db, logs until they rescan: {HOST} at berlin" in refused.error
+    assert f"these hosts lose db, logs until you reattach them: {HOST} at berlin" in refused.error
     refused = await paris.cli("snapshot", "restore", "shop", "one", "--keep-wwid", "--force")
     assert f"hosts are logged in: {HOST} at berlin; log them out" in refused.error
     assert (await paris.status(0)).role is PairRole.S_VOL
@@ -159,7 +160,35 @@ async def test_restore_prints_the_commands_for_hosts_only_if_the_wwids_change(si
     (new,) = await list_wwids(berlin)
     flush, delete, add, rescan = (line for line in output.partition("\n\n")[2].splitlines() if line[:1].isalpha())
     assert (flush, add, rescan) == (f"multipath -f {old}", f"multipath -a {new}", "iscsiadm -m session --rescan")
-    assert delete.replace(old, "WWID") in (ROOT / "target/docs/snapshots.md").read_text()  # which a Linux guest runs
+    assert delete.replace(old, "WWID") in (ROOT / "target/docs/recovery.md").read_text()  # which a Linux guest runs
+
+
+async def test_overlooked_host_is_rejected_at_both_sites_until_the_printed_command(sites: ManagedSites) -> None:
+    berlin = sites.berlin
+    paris = sites.paris
+    await add_group(sites, "active/active")
+    await berlin.manage("host add", name=HOST, volumes=["db"], chap=False)
+    await berlin.manage("snapshot create", name="shop", snapshot="one")
+    at_paris = await paris.connect(HOST)
+    assert await write(at_paris, 0, 0, b"b") is None
+    command = f"pairvol host reattach {HOST} --volume db,logs --force"
+    assert command in (await berlin.cli("snapshot", "restore", "shop", "one", "--dry-run")).output
+    assert command in (await berlin.cli("snapshot", "restore", "shop", "one", "--force")).output
+    await at_paris.logout()
+
+    sessions = [await site.connect(HOST) for site in (berlin, paris)]
+    for session in sessions:
+        await identity(session, 0)
+        assert await write(session, 0, 0, b"c") == (5, 0x2500)
+    assert f"pairvol host reattach {HOST} --volume db --force" in (await berlin.cli("health")).output
+    refused = await berlin.cli(*command.split()[1:-1])
+    assert f"{HOST} corrupts db at berlin, db at paris if it has not detached" in refused.error
+    assert contents(berlin, "db") == contents(paris, "db") == b"aaa"
+
+    done = await berlin.cli(*command.split()[1:])
+    assert f"multipath -a {(await list_wwids(berlin))[0]}" in done.output
+    assert [await write(session, 0, 0, b"d") for session in sessions] == [None, None]
+    assert not (await paris.manage("host reattach", name=HOST.partition(":")[2]))["is_changed"]
 
 
 async def test_restore_at_the_s_vol_keeps_the_roles_and_a_lost_snapshot_is_never_served(sites: ManagedSites) -> None:

@@ -5,7 +5,7 @@ import os
 import shutil
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
@@ -21,6 +21,7 @@ from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
 from storage_model.protocol.pair_status import StatusFlag
 from storage_model.snapshot import RestoreSize, SnapshotRecord, SnapshotState
 from storage_model.volume import Buffer, MediumFailure, SpaceExhausted, Volume
+from target.array.array import Array
 from target.array.snapshots.operations import create_snapshot, delete_snapshot, find_snapshot
 from target.array.snapshots.pairs import RestoredPairs
 from target.array.snapshots.restore import Restore
@@ -121,8 +122,14 @@ def take_snapshot(array: IscsiArray, name: str = "data", lun: int = 0) -> None:
     fill(array, b"b", lun)
 
 
+def start_restore(
+    array: Array, records: Sequence[SnapshotRecord], *check_hosts: Callable[[], Awaitable[None]]
+) -> Restore:
+    return array.restores.start(array.restores.open_snapshot(records), *check_hosts)
+
+
 def start(array: IscsiArray, name: str = "data") -> Restore:
-    return array.thread.call(lambda: array.array.restores.start(find_snapshot(array.array, name, "one")))
+    return array.thread.call(lambda: start_restore(array.array, find_snapshot(array.array, name, "one")))
 
 
 def restore(array: IscsiArray, name: str = "data") -> None:
@@ -211,7 +218,7 @@ def test_host_that_logs_in_late_cancels_the_restore_and_the_pair_resyncs(array_p
         raise UserError("hosts are logged in; log them out")
 
     take_snapshot(a, lun=1)
-    running = a.thread.call(lambda: a.array.restores.start(find_snapshot(a.array, "data", "one"), check_hosts))
+    running = a.thread.call(lambda: start_restore(a.array, find_snapshot(a.array, "data", "one"), check_hosts))
     with pytest.raises(UserError, match="was not restored: hosts are logged in"):
         a.thread.run(running.wait())
     array_pair.wait_until(lambda: a.status(1).state is PairState.PAIR, what="the resync")
@@ -373,9 +380,9 @@ async def test_lu_stays_not_ready_while_the_state_restoring_may_be_on_disk(
 
         monkeypatch.setattr(array.metadata, "save_snapshots", save_badly)
         with pytest.raises(UserError, match="flush failed; the volumes stay not ready"):
-            await array.restores.start(array.snapshots.list_records(number=number)).wait()
+            await start_restore(array, array.snapshots.list_records(number=number)).wait()
         assert array.metadata.load_snapshots()[0].state is SnapshotState.RESTORING and array.units[0].is_restoring
-        await array.restores.start(array.snapshots.list_records(number=number)).wait()
+        await start_restore(array, array.snapshots.list_records(number=number)).wait()
         assert not array.units[0].is_restoring and await array.units[0].volume.read(0, len(OLD)) == OLD
 
 
@@ -393,7 +400,7 @@ async def test_encrypted_volume_is_restored_with_its_holes(tmp_path: Path) -> No
         number = await snapshot_and_overwrite(array)
         volume = array.units[0].volume
         await volume.write(REGION_BYTES, OLD)
-        await array.restores.start(array.snapshots.list_records(number=number)).wait()
+        await start_restore(array, array.snapshots.list_records(number=number)).wait()
         assert await volume.read(0, 2 * REGION_BYTES) == OLD.ljust(2 * REGION_BYTES, b"\0")
 
 
@@ -488,7 +495,7 @@ def test_abort_in_favour_of_a_stale_peer_gives_a_new_wwid(
     pause.error = SpaceExhausted("disk full")
     with pytest.raises(UserError, match="the volumes stay not ready"):
         restore(a)
-    losses = a.thread.call(lambda: list_abort_losses(a.array, find_snapshot(a.array, "data", "one")))
+    losses = a.thread.call(lambda: list_abort_losses(a.array, ["data"]))
     assert [each.kind for each in losses] == [LossKind.DATA, LossKind.HOST_DISK]
     a.thread.run(a.array.restores.abort(1))
     array_pair.wait_until(lambda: a.status(1).state is b.status(1).state is PairState.PAIR, what="the resync")
@@ -503,7 +510,7 @@ def test_running_restore_stops_for_an_abort(array_pair: ArrayPair, pause: Pause,
 
     async def abort() -> None:
         asyncio.get_running_loop().call_soon(setattr, pause, "is_held", False)
-        await a.array.restores.abort(running.records[0].number)
+        await a.array.restores.abort(running.subject.key)
 
     a.thread.run(abort())
     with pytest.raises(UserError, match="an operator has aborted it"):
@@ -522,7 +529,7 @@ async def test_unfinished_restore_continues_after_a_crash_but_not_from_a_backup_
         old = array.units[0].identity
         records = array.snapshots.list_records(number=await snapshot_and_overwrite(array))
         with pytest.raises(UserError, match="disk full"):
-            await array.restores.start(records).wait()
+            await start_restore(array, records).wait()
         shutil.copytree(tmp_path / "state", tmp_path / "backup", ignore=shutil.ignore_patterns("*.sock"))
     pause.error = None
     async with running(tmp_path) as array:
@@ -541,6 +548,7 @@ async def test_snapshot_is_invalid_after_a_backup_has_replaced_a_file_that_a_cra
 ) -> None:
     path = tmp_path / "v.img"
     async with running(tmp_path, FILE + OTHER) as array:
+        await array.units[0].volume.write(0, b"e" * len(OLD))  # an empty file would keep the volume offline
         backup = path.read_bytes()
         await snapshot_and_overwrite(array)
         await array.crash()

@@ -302,7 +302,7 @@ async def test_new_volume_avoids_the_lun_of_an_ended_export_that_a_host_remember
     server = site.array.server
     nexus = ITNexus(HOST, bytes(6))
     server.nexus_established(nexus)
-    server.lun_identities.record_use(nexus, server.logical_units[export["lun"]])
+    server.attachments.record_use(nexus, server.logical_units[export["lun"]])
     await site.run("snapshot unexport", name="db", snapshot="nightly")
     assert (await site.run("volume add", name="new", size="1M"))["lun"] == export["lun"] + 1
 

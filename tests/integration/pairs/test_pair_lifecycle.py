@@ -78,7 +78,7 @@ async def test_swap_refused_when_both_sides_were_written(arrays: PairOfArrays) -
     await arrays.a.until(0, PairState.PAIR)
     assert arrays.equal()
     assert sense_of(await arrays.a.read(0, 2000)) == (0x5, 0x2500), "the host knows the discarded write"
-    assert (await arrays.a.execute(0, bytes([0x12, 1, 0x83, 0, 255, 0]), data_in_length=255)).status == 0
+    await arrays.a.reattach()
     assert (await arrays.a.read(0, 2000)).data_in == block("B's")
     assert (await arrays.a.read(0, 1)).data_in == bytes(BLOCK)
 

@@ -51,7 +51,7 @@ async def test_volumes_share_a_wwid_only_while_paired(arrays: PairOfArrays) -> N
     assert await disk(arrays.a) == first and await disk(arrays.b) == second
 
 
-async def test_host_must_rescan_before_writing_to_a_volume_whose_wwid_changed(arrays: PairOfArrays) -> None:
+async def test_host_must_be_reattached_before_writing_to_a_volume_whose_wwid_changed(arrays: PairOfArrays) -> None:
     """The volume no longer holds the file system that the host has mounted."""
     at_a = await arrays.a.connect(HOST)
     at_b = await arrays.b.connect(HOST)
@@ -62,13 +62,35 @@ async def test_host_must_rescan_before_writing_to_a_volume_whose_wwid_changed(ar
     assert await write(at_b) == await write(at_b) == NOT_SUPPORTED
     assert (await arrays.a.status(0)).stale_lun_sessions == 0
     assert (await arrays.b.status(0)).stale_lun_sessions == 1
-    await identity(at_b, 0)
+    await arrays.b.reattach(HOST)
     assert (await arrays.b.status(0)).stale_lun_sessions == 0
     assert await write(at_b) != NOT_SUPPORTED, "the S-VOL's usual rejection"
     await arrays.a.control(0, PairOut.DELETE)
     assert await write(at_a) is None
     assert await write(at_b) == NOT_SUPPORTED
+    await arrays.b.reattach(HOST)
+    assert await write(at_b) is None
+
+
+@pytest.mark.parametrize("logs_out", [False, True])
+async def test_host_of_the_lost_array_is_rejected_after_a_stale_takeover(arrays: PairOfArrays, logs_out: bool) -> None:
+    """The host has never used array B, which knows it only from array A, and has restarted since."""
+    await arrays.create()
+    at_a = await arrays.a.connect(HOST)
+    assert await write(at_a) is None
+    if logs_out:
+        await at_a.logout()
+    await arrays.a.control(0, PairOut.SPLIT)
+    assert (await arrays.a.write(0, 0, DATA)).status == 0
+    await restart(arrays.b)
+    await arrays.linked()  # the handshake shows that the replica at B is stale
+    await arrays.a.kill()
+    await restart(arrays.b)
+    await arrays.b.control(0, PairOut.TAKEOVER, PairOption.FORCE)
+    at_b = await arrays.b.connect(HOST)
     await identity(at_b, 0)
+    assert await write(at_b) == (None if logs_out else NOT_SUPPORTED)
+    await arrays.b.reattach(HOST)
     assert await write(at_b) is None
 
 

@@ -14,7 +14,6 @@ import pytest
 from pairvol.testing import Device
 from scripts.harness.managed_sites import ManagedSites
 from storage_model.errors import UserError
-from storage_model.nexus import ITNexus
 from storage_model.snapshot import SnapshotExport
 from storage_model.volume import SpaceExhausted
 from target.harness.arrays import ArrayProgram
@@ -22,6 +21,7 @@ from target.harness.processes import free_port
 from target.harness.waiting import wait_until
 from target.model.api import JsonObject
 from target.model.health.report import Kind
+from target.scsi.unit.attachments import Attachment
 from target.snapshots import file_store
 from tests.support.array_reload import reload_array
 from tests.support.client_tools import run_tool
@@ -229,7 +229,7 @@ async def test_export_ends_although_the_disk_of_its_overlay_hangs(
 
 async def test_lun_that_the_host_remembers_is_the_last_choice(tmp_path: Path) -> None:
     async with running(tmp_path) as array:
-        array.server.lun_identities.restore([(ITNexus(BACKUP, bytes(6)), dict.fromkeys(range(253), "wwid"))])
+        array.server.attachments.restore((lun, BACKUP, Attachment(of_lost_sessions="wwid")) for lun in range(253))
         choose = array.volumes.exports.choose_luns
         assert choose(2, APP, avoided=[1]) == [2, 3]
         assert (choose(2, BACKUP, avoided=[253]), choose(3, BACKUP, avoided=[])) == ([253, 254], [1, 253, 254])

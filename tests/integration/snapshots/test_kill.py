@@ -22,7 +22,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.api.client import Unreachable
 from target.harness.arrays import ArrayProgram
 from target.harness.waiting import wait_until
-from tests.support.management import manage
+from tests.support.management import manage, reattach
 
 HOST = "iqn.2026-11.org.example:host"
 BACKUP = "iqn.2026-11.org.example:backup"
@@ -30,7 +30,6 @@ CHUNK_BYTES = 12 << 10
 CHUNKS = 60
 WRITERS = 3
 """The chunks straddle regions. Writer ``n`` has every third chunk, so the writers share all regions."""
-READ_WWID = bytes.fromhex("12018300ff00")
 
 Share = tuple[int, ...]
 """The stamps in the chunks of one writer."""
@@ -77,9 +76,9 @@ class Campaign:
         return await manage(self.state, f"snapshot {verb}", name="v", snapshot=snapshot, **arguments)
 
     async def write(self, writer: int) -> None:
+        await reattach(self.state, f"{HOST}{writer}")  # a restore may have changed the WWID
         session = await self.array.connect(f"{HOST}{writer}")
         history = self.history[writer]
-        await execute(session, 0, READ_WWID, length=255)  # a restore may have changed it
         try:
             while self.is_writing:
                 index = self.random.randrange(CHUNKS // WRITERS)
@@ -98,10 +97,10 @@ class Campaign:
                 await session.logout()
 
     async def read(self, host: str, lun: int) -> list[Share]:
+        await reattach(self.state, host)  # the LUN may have had another disk before a kill
         session = await self.array.connect(host)
         length = CHUNKS * CHUNK_BYTES
         try:
-            await execute(session, lun, READ_WWID, length=255)  # the LUN may have had another export before a kill
             data = await execute(session, lun, struct.pack(">BBIBHB", 0x28, 0, 0, 0, length // 512, 0), length=length)
         finally:
             with suppress(SessionError):

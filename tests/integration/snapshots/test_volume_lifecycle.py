@@ -14,6 +14,7 @@ import pytest
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
 from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.snapshot import PointRestore
 from storage_model.standards.scsi_sanitize import SANITIZE_IMMED, Overwrite, Sanitize
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
@@ -114,6 +115,7 @@ async def test_file_modified_while_the_array_was_stopped_loses_its_snapshots(tmp
 async def test_file_restored_after_a_crash_loses_its_snapshots_and_its_wwid(tmp_path: Path) -> None:
     async with running(tmp_path) as array:
         wwid = array.units[0].identity.serial
+        await array.volumes["v"].filter.write(0, NEW)  # an empty copy would stay offline
         shutil.copy2(tmp_path / "v.img", tmp_path / "copy")
         await array.volumes["v"].filter.write(0, OLD)
         await create_snapshot(array, "v", "s")
@@ -149,6 +151,7 @@ async def test_invalidation_leaves_no_file(tmp_path: Path, number: int) -> None:
 
 async def test_copy_that_replaces_the_open_file_is_not_stamped(tmp_path: Path) -> None:
     async with running(tmp_path) as array:
+        await array.volumes["v"].filter.write(0, NEW)  # an empty copy would stay offline
         shutil.copy2(tmp_path / "v.img", tmp_path / "copy")
         await array.volumes["v"].filter.write(0, OLD)
         await create_snapshot(array, "v", "s")
@@ -163,7 +166,7 @@ async def test_written_file_is_stamped_periodically(tmp_path: Path, monkeypatch:
     monkeypatch.setattr("target.array.volumes.STAMP_INTERVAL_SECONDS", 0.01)
     async with running(tmp_path) as array:
         stamp = read_stamp(tmp_path / "v.img")
-        modify(tmp_path / "v.img")
+        await array.units[0].volume.write(0, NEW)
         await wait_until(lambda: stamp not in array.metadata.load_stamps().values(), what="a later stamp")
         assert stamp is not None
 
@@ -181,6 +184,15 @@ async def test_renamed_volume_keeps_its_snapshots(tmp_path: Path, number: int) -
     async with running(tmp_path, FILE.replace('"v"', '"w"')) as array:
         assert [(each.volume, each.scope) for each in array.snapshots.list_records()] == [("w", "w")]
         assert await read_snapshot(array, number, "w") == OLD
+
+
+async def test_renamed_volume_stays_not_ready_if_it_is_half_restored(tmp_path: Path) -> None:
+    async with running(tmp_path, FILE) as array:
+        restore = PointRestore("id", "v", "point", volume_id=array.volumes["v"].backend.volume_id)
+        await array.volumes.point_restores.save({"v": restore})
+    async with running(tmp_path, FILE.replace('"v"', '"w"')) as array:
+        assert array.volumes["w"].unit.is_restoring
+        assert array.storage.metadata.load_point_restores() == {"w": restore}
 
 
 @pytest.mark.parametrize("is_modified", [False, True])

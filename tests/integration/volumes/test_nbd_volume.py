@@ -17,6 +17,7 @@ from tests.support.array_process import running_array
 from tests.support.disk_user import GOOD, DiskUser
 from tests.support.management import manage
 from tests.support.pair_of_arrays import PairOfArrays
+from tests.support.snapshot_array import running
 
 X = b"x" * 4096
 Y = b"y" * 4096
@@ -178,3 +179,18 @@ async def test_volume_add_serves_an_export_and_replicates_one(server: Server, tm
         added = await manage(a.state, "volume add", name="db", mode="active/passive", nbd=server.uri)
         assert (added["state"], added["sites"][0]["file"]) == ("in sync", server.uri)
         assert (b.state / "db.img").read_bytes() == server.file.read_bytes() == X.ljust(1 << 20, b"\0")
+
+
+async def test_export_that_comes_back_empty_is_not_read_until_the_original_is_back(
+    server: Server, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    await server.start("nbdkit", "file", server.file)
+    async with running(tmp_path, f'[[volumes]]\nname = "v"\nnbd = "{server.uri}"\n') as array:
+        volume = array.units[0].volume
+        await volume.write(0, X, fua=True)
+        await array.volumes["v"].flush_and_stamp(should_flush=False)
+        await server.start("nbdkit", "memory", "64M")
+        read = asyncio.create_task(volume.read(0, len(X)))
+        await wait_until(lambda: "has come back empty" in caplog.text, what="the refusal")
+        await server.start("nbdkit", "file", server.file)
+        assert await read == X

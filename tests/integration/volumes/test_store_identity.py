@@ -67,11 +67,11 @@ async def test_files_that_lost_only_their_attributes_keep_wwids_and_snapshots(tm
 async def test_modified_file_gets_a_new_wwid_if_its_old_data_is_known(tmp_path: Path, dependant: str | None) -> None:
     async with running(tmp_path) as array:
         old = array.units[0].identity
-        identities = array.server.lun_identities
+        identities = array.server.attachments
         nexus = ITNexus("iqn.host", bytes(6))
         identities.on_nexus_established(nexus)
         identities.record_use(nexus, array.units[0])
-        identities.on_nexus_lost(nexus, logged_out=dependant != "host")
+        identities.on_nexus_lost(nexus, {}, logged_out=dependant != "host")
         if dependant == "snapshot":
             await snapshot_and_overwrite(array)
     os.utime(tmp_path / "v.img", (0, 0))

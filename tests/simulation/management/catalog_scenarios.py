@@ -243,7 +243,7 @@ async def overridden_schedule_deletes_no_snapshot_until_it_is_confirmed(world: W
         await world.must("snapshot schedule log --every 3s --keep 2 --force", "paris")
     assert await _count_snapshots(world, "log") > 2
     (command,) = await _expect_finding(world, "overridden", "--every 1d")
-    await _expect_refusal(world, command.removeprefix("pairvol "), "all but the newest 2 scheduled snapshots")
+    await _expect_refusal(world, command.removeprefix("pairvol "), "all but 2 of the")
     await _follow(world, f"{command} --force")
     await _expect_healthy(world)
     assert await _count_snapshots(world, "log") <= 3  # one more exists from its creation to the next expiry
@@ -381,7 +381,7 @@ async def takeover_and_resync_of_a_part_of_a_group_list_the_tear_as_a_loss(world
         await asyncio.sleep(2)
         await writer.stop()
         await _expect_refusal(world, "pair takeover wal", "group log is no longer consistent", "paris")
-        await world.must("pair takeover log --force", "paris")
+        await world.must("pair takeover log --force --incomplete", "paris")
     await _expect_refusal(world, "pair resync wal --from berlin", "with the data of berlin in wal and that of paris")
     commands = await _expect_finding(world, "split_brain", "")
     assert sorted(commands) == [f"pairvol pair resync log --from {site} --force" for site in world.sites]

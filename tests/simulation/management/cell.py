@@ -16,17 +16,17 @@ from typing import Any, TypeVar
 from scripts.harness.managed_sites import ManagedSite
 from target.assembly.running_array import import_deferred_modules
 from target.cli.table import load_commands
+from target.management.setup.commands import SiteOptions, init_vault
 from tests.simulation.management.invocations import NODE, SETUP, Invocation
 from tests.simulation.management.observation import State, observe, read_wwids
 from tests.simulation.management.state_disk import read_image
-from tests.simulation.management.world import ADDRESSES, Backup, World
+from tests.simulation.management.world import ADDRESSES, MACHINES, START_SECONDS, VAULT, Backup, World
 from tests.simulation.management.writer import Writer
 from tests.simulation.run import run_until_violation
 
 OUTAGE_SECONDS = 8.0
 SETTLE_SECONDS = 20.0
 """The time after the repair in which the sites must complete or undo the command, without an operator."""
-_START_SECONDS = 2.0
 _BUSY_PAUSE_SECONDS = 0.02
 """The host's pause between two writes while the command runs undisturbed."""
 _LOG_LINES = 400
@@ -40,6 +40,13 @@ class Fault(StrEnum):
     POWER_BERLIN = "power-berlin"
     POWER_PARIS = "power-paris"
     CUT_LINK = "cut-link"
+    KILL_VAULT = "kill-oslo"
+    POWER_VAULT = "power-oslo"
+    CUT_VAULT = "cut-oslo"
+
+    @property
+    def needs_vault(self) -> bool:
+        return self.endswith(VAULT)
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +71,8 @@ class Lab:
         load_commands()
         self._root = root
         self._is_verbose = verbose
-        self._backup = asyncio.run(_init_and_join(root))
+        self.empty = self._backup = asyncio.run(_init_and_join(root))
+        """The machines before they have a volume."""
         self._backup, self.host = self.run_scenario(_add_volumes)
 
     def run(self, invocation: Invocation, fault: Fault | None = None, step: int = 0) -> Outcome:
@@ -74,17 +82,26 @@ class Lab:
             verbose=self._is_verbose and fault is not None,
         )
 
-    def run_scenario(self, scenario: Callable[[World], Coroutine[Any, Any, T]], *, verbose: bool = False) -> T:
-        """Start both sites, and return the result of ``scenario``. Raises CellFailed.
+    def run_scenario(
+        self,
+        scenario: Callable[[World], Coroutine[Any, Any, T]],
+        *,
+        verbose: bool = False,
+        backup: Backup | None = None,
+        seed: int = 0,
+    ) -> T:
+        """Start the sites, and return the result of ``scenario``. Raises CellFailed.
 
-        It runs in a process of its own, because killed arrays leave descriptors and global state.
+        It runs in a process of its own, because killed arrays leave descriptors and global state. ``backup`` replaces
+        the installation with its volumes.
         """
         reader, writer = os.pipe()
         if not (pid := os.fork()):
             sys.unraisablehook = lambda unraisable: None  # the coroutines of killed arrays never end
             try:
                 with open(writer, "wb") as pipe:
-                    pickle.dump(self._simulate(scenario, verbose), pipe)
+                    world = World(self._root, backup or self._backup, seed)
+                    pickle.dump(self._simulate(world, scenario, verbose), pipe)
             finally:
                 os._exit(0)
         os.close(writer)
@@ -98,14 +115,15 @@ class Lab:
             raise result
         return result
 
-    def _simulate(self, scenario: Callable[[World], Coroutine[Any, Any, T]], verbose: bool) -> T | CellFailed:
-        world = World(self._root, self._backup)
+    def _simulate(
+        self, world: World, scenario: Callable[[World], Coroutine[Any, Any, T]], verbose: bool
+    ) -> T | CellFailed:
         results: list[T] = []
 
         async def run() -> None:
             for site in world.sites.values():
                 site.start()
-            await asyncio.sleep(_START_SECONDS)
+            await asyncio.sleep(START_SECONDS)
             results.append(await scenario(world))
 
         with world.installed(verbose=verbose):
@@ -116,7 +134,8 @@ class Lab:
 
 
 async def _init_and_join(root: Path) -> Backup:
-    """Set up both sites with real processes, and return their state."""
+    """Set up both sites with real processes, and the vault. Return their state."""
+    init_vault(root / VAULT, SiteOptions(VAULT, MACHINES[VAULT]), None, None)
     berlin, paris = (ManagedSite(root, name, host=address) for name, address in ADDRESSES.items())
     token = berlin.init("http://127.0.0.1:9")  # no request goes there before a volume needs the witness
     try:
@@ -126,7 +145,7 @@ async def _init_and_join(root: Path) -> Backup:
         await paris.until_linked()
     finally:
         await asyncio.gather(berlin.stop(), paris.stop())
-    return Backup({site.site: read_image(site.state) for site in (berlin, paris)}, {}, time.time())
+    return Backup({name: read_image(root / name) for name in (*ADDRESSES, VAULT)}, {}, time.time())
 
 
 async def _add_volumes(world: World) -> tuple[Backup, dict[str, Any]]:
@@ -150,10 +169,9 @@ class _Cell:
         world = self._world
         await world.must("pair swap db")  # either site may have taken over when both stopped
         await world.must("pair wait db protected")
-        await self._write_for(_START_SECONDS)
-        for line in invocation.prepare:
-            await world.must(line)
-        await self._write_for(_START_SECONDS)
+        await self._write_for(START_SECONDS)
+        command = await invocation.prepare_in(world)
+        await self._write_for(START_SECONDS)
         wwids = await read_wwids(world)
         before = await observe(world, self._writer, wwids)
 
@@ -162,7 +180,7 @@ class _Cell:
         self._writer.start()
         world.loop.call_later(1.0, setattr, self._writer, "pause_seconds", idle_pause_seconds)
         world.on_step = self._on_step
-        reply = await world.pairvol(invocation.line, invocation.site)
+        reply = await world.pairvol(command, invocation.site)
         world.on_step = lambda: None
         if self._repair is not None:
             await self._repair
@@ -186,20 +204,20 @@ class _Cell:
 
     def _inject(self, fault: Fault) -> Coroutine[Any, Any, None]:
         """Inject ``fault`` at once, and return the coroutine that repairs it."""
-        network = self._world.network
-        ends = tuple(ADDRESSES.values())
-
-        async def repair_link() -> None:
-            await asyncio.sleep(OUTAGE_SECONDS)
-            network.unblock(*ends)
-            network.unblock(*reversed(ends))
-
-        if fault is Fault.CUT_LINK:
-            network.block(*ends)
-            network.block(*reversed(ends))
-            return repair_link()
+        world = self._world
         kind, _, name = fault.partition("-")
-        site = self._world.sites[name]
+        links = [(site, VAULT) for site in ADDRESSES] if fault.needs_vault else [("berlin", "paris")]
+
+        async def repair_links() -> None:
+            await asyncio.sleep(OUTAGE_SECONDS)
+            for link in links:
+                world.set_connected(*link, is_connected=True)
+
+        if kind == "cut":
+            for link in links:
+                world.set_connected(*link, is_connected=False)
+            return repair_links()
+        site = world.machines[name]
         crash = site.freeze(loses_power=kind == "power")
 
         async def restart() -> None:

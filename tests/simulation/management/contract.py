@@ -31,6 +31,13 @@ ACTIONS = {
     "restore": "each restore undoes the writes since the previous one",
     "restore-local": "each restore undoes the writes since the previous one",
     "restore-secondary": "each restore undoes the writes since the previous one",
+    **dict.fromkeys(("backup-run", "backup-run-secondary"), "each run adds a recovery point"),
+    **dict.fromkeys(
+        ("backup-restore", "backup-restore-active-active", "backup-restore-local"),
+        "each restore undoes the writes since the previous one",
+    ),
+    **dict.fromkeys(("backup-restore-as", "backup-promote"), "a volume with the name may have other data by now"),
+    "backup-verify": "each verification reads the data again",
     "rekey-link": "each rotation generates new credentials",
     "reconnect": "it replaces the connection",
 }
@@ -70,16 +77,15 @@ class _Check:
         self._world = world
         self._writer = Writer(world, host)
         self._invocation = invocation
+        self._line = ""
         self._wwids: dict[str, str] = {}
 
     async def run(self) -> None:
         world = self._world
-        line = self._invocation.line
         await world.must("pair swap db")  # either site may have taken over when both stopped
         await world.must("pair wait db protected")
         await self._write()
-        for each in self._invocation.prepare:
-            await world.must(each)
+        self._line = line = await self._invocation.prepare_in(world)
         await self._write()
         self._wwids = await read_wwids(world)
 
@@ -101,7 +107,7 @@ class _Check:
             await self._check_repetition(after)
 
     async def _check_repetition(self, before: State) -> None:
-        line = self._invocation.line
+        line = self._line
         plan = await self._pairvol(f"{line} --dry-run")
         result = await self._pairvol(line)
         assert result.outcome == plan.outcome, f"repeated, the dry run gave {plan}, but the command {result}"

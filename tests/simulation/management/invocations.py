@@ -1,8 +1,11 @@
 """The installation, and the uses of each changing command that are interrupted in it."""
 
+import asyncio
+import json
 from dataclasses import KW_ONLY, dataclass
 
 from target.cli.table import load_commands
+from tests.simulation.management.world import START_SECONDS, VAULT, World
 
 NODE = "iqn.2026-11.org.example:node"
 _OTHER = "iqn.2026-11.org.example:other"
@@ -17,7 +20,10 @@ SETUP = (
 
 @dataclass(frozen=True, slots=True)
 class Invocation:
-    """One command line, which runs at ``site``. The lines of ``prepare`` run at berlin before it, undisturbed."""
+    """One command line, which runs at ``site``. The lines of ``prepare`` run at berlin before it, undisturbed.
+
+    If a line has ``{token}``, the vault runs, and that is its token. ``{point}`` is the oldest recovery point.
+    """
 
     name: str
     line: str
@@ -32,12 +38,38 @@ class Invocation:
         """The name of the row in the command table."""
         return next(each.name for each in load_commands() if f"{self.line} ".startswith(f"{each.name} "))
 
+    @property
+    def needs_vault(self) -> bool:
+        return any("{token}" in line for line in (self.line, *self.prepare))
+
+    async def prepare_in(self, world: World) -> str:
+        """Start the vault if it is needed, and run the lines of ``prepare``. Return the complete command line."""
+        token = await world.start_vault() if self.needs_vault else ""
+        for line in self.prepare:
+            await world.must(await _fill_in(world, line, token), VAULT if line == _DRILL else "berlin")
+            await asyncio.sleep(START_SECONDS if self.needs_vault else 0)  # a new backup sends its first point
+        return await _fill_in(world, self.line, token)
+
+
+async def _fill_in(world: World, line: str, token: str) -> str:
+    if "{point}" not in line:
+        return line.format(token=token)
+    newest = json.loads(await world.must("backup list --json", VAULT))["points"][0]
+    oldest = json.loads(await world.must(f"backup list {newest['name']} --json", VAULT))["points"][0]
+    return line.format(token=token, point=oldest["point"])
+
 
 _ADD_NEW = "volume add new 1M --active-active"
 _SNAPSHOT = "snapshot create log first"
 _EXPORT = f"snapshot export log first --host {_OTHER}"
 _ADD_OTHER = f"host add {_OTHER} --volume db"
 _SCHEDULE = "snapshot schedule log --every 1h --keep 2"
+_BACKUP = "backup add log {token} --every 52w"
+_END = "backup remove log --force"
+_DRILL = "backup promote log --as drill"
+"""The only line of a preparation that runs at the vault."""
+_BACKUP_DB = "backup add db {token} --every 52w"
+_BACKUP_SOLO = "backup add solo {token} --every 52w"
 
 INVOCATIONS = (
     Invocation("add", _ADD_NEW),
@@ -72,6 +104,27 @@ INVOCATIONS = (
     Invocation(
         "restore-secondary", "snapshot restore log first --force", site="paris", prepare=(f"{_SNAPSHOT} --site paris",)
     ),
+    Invocation("backup-add", _BACKUP),
+    Invocation("backup-run", "backup run log", prepare=(_BACKUP,)),
+    Invocation("backup-run-secondary", "backup run log", site="paris", prepare=(_BACKUP,)),
+    Invocation("backup-restore", "backup restore log latest --force", prepare=(_BACKUP,)),
+    Invocation("backup-restore-active-active", "backup restore db latest --force", prepare=(_BACKUP_DB,)),
+    Invocation("backup-restore-local", "backup restore solo latest --force", prepare=(_BACKUP_SOLO,)),
+    Invocation("backup-restore-as", "backup restore log latest --as new", prepare=(_BACKUP,)),
+    Invocation("backup-promote", "backup promote log", site=VAULT, prepare=(_BACKUP,)),
+    Invocation("backup-verify", "backup verify log", prepare=(_BACKUP,)),
+    Invocation(
+        "backup-delete", "backup delete log --all --force", site=VAULT, prepare=(_BACKUP, "backup run log", _END)
+    ),
+    Invocation("flatten", "volume flatten drill", site=VAULT, prepare=(_BACKUP, _DRILL)),
+    Invocation("backup-remove", "backup remove log --force", prepare=(_BACKUP,)),
+    Invocation("backup-hold", "backup hold log {point}", site=VAULT, prepare=(_BACKUP, "backup run log")),
+    Invocation("backup-release", "backup release log latest --force", site=VAULT, prepare=(_BACKUP, "backup run log")),
+    Invocation(
+        "backup-expect", "backup expect log --every 300d --force", site=VAULT, prepare=(_BACKUP, "backup run log")
+    ),
+    Invocation("backup-source", "backup vault --source acme --quota 1G", site=VAULT, prepare=(_BACKUP,)),
+    Invocation("backup-vault", "backup vault --keep 10d --force", site=VAULT, prepare=(_BACKUP,)),
     Invocation("split", "pair split log"),
     Invocation("resync", "pair resync log", prepare=("pair split log",)),
     Invocation("swap", "pair swap log", site="paris"),
@@ -88,14 +141,13 @@ INVOCATIONS = (
     Invocation("cci-takeover", "cci horctakeover log", site="paris", success=1),
 )
 
-_NEEDS_TLS = "it needs asyncio's TLS or HTTP, which the simulated network lacks"
 _NEEDS_FAULT = "it runs only after a failure, which the command matrix provides"
 _NOT_STORED = "it stores nothing"
 NOT_INTERRUPTED = {
-    **dict.fromkeys((f"backup {verb}" for verb in ("add", "run", "restore", "promote", "remove", "vault")), _NEEDS_TLS),
-    "witness set": _NEEDS_TLS,
+    "witness set": "it needs the HTTP of a real witness",
     **dict.fromkeys(("pair takeover", "volume accept", "site replace", "site remove", "site revoke"), _NEEDS_FAULT),
     **dict.fromkeys(("pair throttle", "site reconnect", "config reload", "fault", "job cancel"), _NOT_STORED),
+    "host reattach": "each site acts alone, and health advises a repetition at a site that has missed it",
     "volume verify": "it changes no configuration",
     "volume activate": "it needs Ceph",
 }

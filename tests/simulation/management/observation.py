@@ -1,10 +1,11 @@
 """The state of an installation, as the commands of ``pairvol`` and a host show it."""
 
 import json
+import re
 from typing import Any
 
 from tests.simulation.management.state_disk import FileImage
-from tests.simulation.management.world import World
+from tests.simulation.management.world import VAULT, World
 from tests.simulation.management.writer import Writer
 
 State = dict[str, str]
@@ -12,6 +13,8 @@ State = dict[str, str]
 
 _VOLUME_KEYS = "size", "mode", "group", "fence", "lun", "file", "pending", "is_offline", "pair_state", "reserved_by"
 _HOST_KEYS = "volumes", "near", "read_only"
+_TIME = re.compile(r"\d{4}-\d\d-\d\dT[\d:]+")
+"""The time in a generated name, which depends on the fault."""
 
 
 async def observe(world: World, writer: Writer, wwids: dict[str, str]) -> State:
@@ -23,10 +26,12 @@ async def observe(world: World, writer: Writer, wwids: dict[str, str]) -> State:
         state[host["name"]] = _select(host, _HOST_KEYS)
     for each in (await _query(world, "snapshot list"))["snapshots"]:
         if each["kind"] == "user":
-            subject = f"{each['site']}: snapshot {each['name']} {each['snapshot']}"
+            subject = f"{each['site']}: snapshot {each['name']} {_TIME.sub('TIME', each['snapshot'])}"
             state[subject] = _select(each, ("state", "exported_to"))
     for each in (await _query(world, "site list"))["sites"]:
         state[f"{each['name']}: addresses"] = _select(each, ("link_address", "portals"))
+    if world.machines[VAULT].is_running:
+        state |= await _observe_vault(world)
     for volume in writer.volumes:
         state[f"host's data in {volume}"] = await writer.check(volume)
     return state
@@ -35,7 +40,7 @@ async def observe(world: World, writer: Writer, wwids: dict[str, str]) -> State:
 async def _observe_site(world: World, site: str, wwids: dict[str, str]) -> State:
     state: State = {}
     health = await _query(world, "health", site)
-    # A session stays marked as stale even if its WWID returns, until a fault ends it. The WWIDs are compared below.
+    # A stale host is a finding only while it is logged in, which a fault changes. The WWIDs are compared below.
     findings = [each for each in health["findings"] if each["kind"] != "stale_lun_mapping"]
     state["health"] = " ".join(sorted({f"{each['kind']}({each['subject']})" for each in findings}))
     # An active/active volume fails over by itself, so its primary may be at either site.
@@ -49,11 +54,26 @@ async def _observe_site(world: World, site: str, wwids: dict[str, str]) -> State
             state[f"replicas of {name}"] = "differ" if verification.status else "equal"
     schedules = (await _query(world, "snapshot schedule", site))["schedules"]
     state["schedules"] = " ".join(each["name"] for each in schedules)
+    backups = (await _query(world, "backup list", site))["schedules"]
+    state["backups"] = " ".join(_select(each, ("name", "every_seconds", "vault")) for each in backups)
     grants = (await _query(world, "site list --credentials", site))["grants"]
     state["tokens"] = " ".join(f"{each['name']} {sorted(each['sites'])}" for each in grants if each["kind"] == "api")
     stores = sorted(world.sites[site].disk.root.glob("*.img"))
     state["files with data"] = " ".join(path.name for path in stores if FileImage.read(path).extents)
     return state
+
+
+async def _observe_vault(world: World) -> State:
+    """Return the vault's settings, its volumes, and the backups that have a recovery point."""
+    state = {"retention": (await _query(world, "backup vault", VAULT))["keep"]}
+    findings = (await _query(world, "health", VAULT))["findings"]
+    state["health"] = " ".join(sorted({f"{each['kind']}({each['subject']})" for each in findings}))
+    for newest in (await _query(world, "backup list", VAULT))["points"]:
+        points = (await _query(world, f"backup list {newest['name']}", VAULT))["points"]
+        state[f"backup {newest['name']}"] = " ".join(sorted({each["problem"] or "valid" for each in points}))
+    for volume in (await _query(world, "volume list", VAULT))["volumes"]:
+        state[f"volume {volume['name']}"] = _select(volume, _VOLUME_KEYS)
+    return {f"{VAULT}: {key}": value for key, value in state.items()}
 
 
 async def read_wwids(world: World) -> dict[str, str]:

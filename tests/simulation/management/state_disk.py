@@ -75,7 +75,7 @@ class StateDisk:
         self.root = root
         self._files: dict[int, FileImage] = {}  # by inode, as are the next two
         self._directories: dict[int, dict[str, tuple[int, bool]]] = {}  # each entry's inode, and if it is a directory
-        self._pinned: list[int] = []  # open descriptors, which keep the file system from reusing an inode
+        self._pinned: dict[int, int] = {}  # open descriptors, which keep the file system from reusing an inode
         self.replace_contents(image)
 
     def replace_contents(self, image: Image) -> None:
@@ -104,16 +104,19 @@ class StateDisk:
         if is_data_only:
             before = self._files.get(status.st_ino, FileImage())
             image = replace(image, attributes=before.attributes, mtime_ns=before.mtime_ns)
-        if status.st_ino not in self._files:
-            self._pinned.append(os.open(path, os.O_PATH))
+        self._pin(path)
         self._files[status.st_ino] = image
 
     def _sync_directory(self, directory: Path) -> None:
         entries = [each for each in directory.iterdir() if each.is_dir() or each.is_file()]
-        self._pinned += [os.open(each, os.O_PATH) for each in entries]
-        self._directories[directory.stat().st_ino] = {
-            each.name: (each.stat().st_ino, each.is_dir()) for each in entries
-        }
+        self._directories[directory.stat().st_ino] = {each.name: (self._pin(each), each.is_dir()) for each in entries}
+
+    def _pin(self, path: Path) -> int:
+        """Keep the inode of ``path`` from being reused, and return its number."""
+        inode = path.stat().st_ino
+        if inode not in self._pinned:
+            self._pinned[inode] = os.open(path, os.O_PATH)
+        return inode
 
     def read_durable_image(self) -> Image:
         """Return the contents after a power cut."""

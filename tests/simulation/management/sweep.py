@@ -52,6 +52,7 @@ class Selection:
         cells = [
             (fault, step)
             for fault in Fault
+            if invocation.needs_vault or not fault.needs_vault
             for step in range(1, steps + 1)
             if any(fnmatchcase(f"{invocation.name}/{fault}/{step}", pattern) for pattern in patterns)
         ]

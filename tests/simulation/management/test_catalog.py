@@ -1,20 +1,10 @@
 """The scenarios of the catalog and of groups, on the simulated installation."""
 
-import multiprocessing
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 import pytest
 
 from tests.simulation.management.catalog_scenarios import SCENARIOS, Scenario
-from tests.simulation.management.sweep import run_in_lab
-
-
-@pytest.fixture(scope="module")
-def simulate(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[Scenario], None]]:
-    """A function that runs a scenario on a fresh copy of one installation. Raises CellFailed."""
-    directory = str(tmp_path_factory.mktemp("lab"))
-    with multiprocessing.get_context("spawn").Pool(1) as pool:  # unlike this process, its worker can fork
-        yield lambda scenario: pool.apply(run_in_lab, (directory, scenario))
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda each: each.__name__)

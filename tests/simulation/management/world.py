@@ -1,12 +1,14 @@
-"""Two complete arrays, management included, on the simulator's loop, network and witness.
+"""Two complete arrays and a vault, management included, on the simulator's loop, network and witness.
 
-The state directories are real, and come from ``pairvol init`` and ``join``. The link has TLS, hosts use CHAP, and the
-operator runs ``pairvol`` on the admin socket. :meth:`World.installed` replaces the threads and the syncs.
+The state directories are real, and come from ``pairvol init`` and ``join``. The link and the vault have TLS, hosts use
+CHAP, and the operator runs ``pairvol`` on the admin socket. :meth:`World.installed` replaces the threads and the syncs.
 """
 
 import asyncio
 import io
+import json
 import os
+import shlex
 import sqlite3
 import time
 from collections.abc import Callable, Iterator
@@ -26,6 +28,7 @@ from storage_model.errors import PairvolError
 from storage_model.process.locations import ADMIN_SOCKET, ISCSI_SOCKET
 from target.array.array import Array
 from target.array.health import HealthMonitor
+from target.array.verify_schedule import VerifySchedule
 from target.assembly.config_source import ConfigSource
 from target.assembly.running_array import running_array
 from target.cli.arguments import parse_arguments
@@ -51,13 +54,18 @@ from tests.simulation.witness import SimulatedEtcd
 
 ADDRESSES = {"berlin": "127.0.0.1", "paris": "127.0.0.2"}
 """The address of each site, which is also the name of its simulated machine."""
+VAULT = "oslo"
+MACHINES = ADDRESSES | {VAULT: "127.0.0.7", "rome": "127.0.0.8"}
+"""The address of every machine that can have an array. rome is for a new installation."""
+START_SECONDS = 2.0
+"""The time after which a started array serves, and has reached its peer."""
 _SOCKET_PORTS = {ADMIN_SOCKET: 1, ISCSI_SOCKET: 2}
 _THREAD_SECONDS = 0.001
 
 
 @dataclass(frozen=True, slots=True)
 class Backup:
-    """The state directories of both stopped sites and the witness's keys, as of the Unix time ``taken_at``."""
+    """The state directories of the stopped machines and the witness's keys, as of the Unix time ``taken_at``."""
 
     images: dict[str, Image]
     witness: dict[str, str]
@@ -78,7 +86,7 @@ class Site:
 
     def __init__(self, world: "World", name: str, root: Path, image: Image) -> None:
         self.name = name
-        self.machine = world.network.machine(ADDRESSES[name])
+        self.machine = world.network.machine(MACHINES[name])
         self.disk = StateDisk(root / name, image)
         self.databases: dict[sqlite3.Connection, int] = {}
         """The open databases of the running array, with the number of their changes that were reported as steps."""
@@ -86,15 +94,24 @@ class Site:
         self._should_stop = asyncio.Event()
         self.array: Array
         self.process: Process
-        self._main: asyncio.Task[None]
+        self._main: asyncio.Task[None] | None = None
+
+    @property
+    def is_running(self) -> bool:
+        return self._main is not None and not self._main.done() and self.process.alive
 
     def start(self) -> None:
         """Boot the machine if it is off, and start the array as ``pairvol serve`` does."""
         if not self.machine.up:
             self._world.network.boot(self.machine)
         self.databases = {}
+        self._should_stop = asyncio.Event()
         self.process = Process(self.name, self.machine, self._world.loop)
         self._main = self.process.start(self._serve())
+
+    async def start_and_wait(self) -> None:
+        self.start()
+        await asyncio.sleep(START_SECONDS)
 
     async def _serve(self) -> None:
         process = self.process
@@ -108,8 +125,11 @@ class Site:
                 self._world.journal.violated(f"the array of {self.name} has ended: {error!r}")
 
     async def stop(self) -> None:
-        self._should_stop.set()
-        await self._main
+        """Shut the array down, if it runs."""
+        if self._main is not None and self.is_running:
+            self._should_stop.set()
+            await self._main
+            self._world.network.kill(self.process, power=False)
 
     def freeze(self, *, loses_power: bool) -> Callable[[], None]:
         """Stop the array in the middle of its present callback. Return the function that completes its crash."""
@@ -126,32 +146,55 @@ class Site:
 
 
 class World(Environment):
-    """The sites of ``backup``, in ``root``. ``on_step`` is called after each durable step of either array.
+    """The machines of ``backup``, in ``root``. ``on_step`` is called after each durable step of any array.
+
+    ``sites`` are the machines of the replicated installation, without the vault.
 
     A *durable step* is an fsync(2) or a metadata transaction. The syncs of host data and bitmaps use fdatasync(2).
     """
 
-    def __init__(self, root: Path, backup: Backup) -> None:
-        super().__init__(0)
+    def __init__(self, root: Path, backup: Backup, seed: int = 0) -> None:
+        super().__init__(seed)
+        self._seed = seed
         self.wall_offset = backup.taken_at + 60
         self.etcd = SimulatedEtcd(self.network, self.random, self.journal)
         self.etcd.data = dict(backup.witness)
-        self.sites = {name: Site(self, name, root, image) for name, image in backup.images.items()}
+        self.machines = {name: Site(self, name, root, image) for name, image in backup.images.items()}
+        self.sites = {name: site for name, site in self.machines.items() if name in ADDRESSES}
         self.on_step: Callable[[], None] = lambda: None
+        self.sites_with_storage_faults: set[str] = set()
         self._operator = self.network.machine("operator")
 
+    def has_storage_fault(self, name: str) -> bool:
+        return name in self.sites_with_storage_faults
+
     async def stop(self) -> Backup:
-        """Stop both arrays at once, and return their state."""
-        await asyncio.gather(*(site.stop() for site in self.sites.values()))
-        images = {name: read_image(site.disk.root) for name, site in self.sites.items()}
+        """Stop all arrays at once, and return their state."""
+        await asyncio.gather(*(site.stop() for site in self.machines.values()))
+        images = {name: read_image(site.disk.root) for name, site in self.machines.items()}
         return Backup(images, self.etcd.data, time.time())
+
+    async def start_vault(self) -> str:
+        """Start the vault, which has the default retention, and return its token."""
+        await self.machines[VAULT].start_and_wait()
+        return str(json.loads(await self.must("backup vault --json", VAULT))["token"])
+
+    def skip_time(self, seconds: float) -> None:
+        """Advance every wall clock, and no timer. For the schedules, that is an idle period which costs nothing."""
+        self.wall_offset += seconds
+
+    def set_connected(self, one: str, other: str, *, is_connected: bool) -> None:
+        """Cut or restore the network between two machines."""
+        change = self.network.unblock if is_connected else self.network.block
+        change(MACHINES[one], MACHINES[other])
+        change(MACHINES[other], MACHINES[one])
 
     async def pairvol(self, line: str, site: str = "berlin") -> Reply:
         """Run a command line at ``site``. Only one may run at a time."""
 
         async def run() -> int:
             try:
-                args = parse_arguments(["-a", str(self.sites[site].disk.root), *line.split()], "pairvol")
+                args = parse_arguments(["-a", str(self.machines[site].disk.root), *shlex.split(line)], "pairvol")
                 args.command.prepare(args)
                 return cast(int, await args.command.log_in_and_run(args))
             except PairvolError as problem:
@@ -177,7 +220,8 @@ class World(Environment):
         start_health = HealthMonitor.start
         replacements = (
             (HealthMonitor, "start", start_health),  # with real files, it can run
-            (JoinService, "start", _do_nothing),  # the simulated network lacks asyncio's TLS
+            (VerifySchedule, "start", VerifySchedule.start),
+            (JoinService, "start", _do_nothing),  # it would peek at a real socket
             (link_transport, "is_loopback", lambda host: False),  # it would tune a real socket
             (listener_probe, "_probe", lambda *arguments: None),  # it would bind a real socket
             (IscsiPortal, "start_unix_socket", _listen_on_iscsi_socket),
@@ -199,7 +243,7 @@ class World(Environment):
             (os, "pwritev", partial(self._pwritev, os.pwritev)),
             (sqlite3, "connect", partial(self._open_database, sqlite3.connect)),
         )
-        with substituted(Random(0)), surroundings(self, 0, verbose=verbose), ExitStack() as patches:
+        with substituted(Random(self._seed)), surroundings(self, self._seed, verbose=verbose), ExitStack() as patches:
             for owner, name, replacement in replacements:
                 patches.enter_context(patch.object(owner, name, replacement))
             yield
@@ -208,7 +252,7 @@ class World(Environment):
     def _current_site(self) -> Site:
         process = PROCESS.get()
         assert process is not None
-        return self.sites[process.name]
+        return self.machines[process.name]
 
     def _open_witness(self) -> object:
         return self.etcd.seen_by(self._current_site.machine.name)
@@ -292,4 +336,4 @@ async def _listen_on_admin_socket(server: ApiServer, path: Path) -> None:
 
 def _find_port(socket_path: Path) -> tuple[str, int]:
     """Return the simulated TCP address that stands for a Unix socket in a state directory."""
-    return ADDRESSES[socket_path.parent.name], _SOCKET_PORTS[socket_path.name]
+    return MACHINES[socket_path.parent.name], _SOCKET_PORTS[socket_path.name]

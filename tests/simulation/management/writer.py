@@ -24,6 +24,7 @@ _SLOTS = 3
 """The number of blocks that the host writes in each volume. Each is in another region."""
 _TIMEOUT_SECONDS = 5.0
 _RETRY_SECONDS = 0.5
+_INACCESSIBLE = "not accessible"
 _WRITER_ISID = b"\x80\0\0\0\0\1"
 _READER_ISID = b"\x80\0\0\0\0\2"
 
@@ -50,6 +51,7 @@ class Writer:
     """The host that ``host add --json`` has described as ``settings``. It has one FUA write in flight per volume."""
 
     def __init__(self, world: World, settings: dict[str, Any]) -> None:
+        self._world = world
         self._name = settings["name"]
         self._chap = ChapCredentials(settings["chap"]["user"], Secret(settings["chap"]["secret"].encode()))
         self._paths = [_Path(site) for site in settings["sites"]]
@@ -93,16 +95,21 @@ class Writer:
 
     async def check(self, volume: str) -> str:
         """Return "complete" if the volume has every acknowledged write, or else a description of its data."""
+        result = await self._process.start(self._check(volume))
+        if result != _INACCESSIBLE:
+            return result
+        for site in self._world.sites:  # this host has no cache, so an operator can admit it to a new WWID
+            await self._world.pairvol(f"host reattach {self._name} --volume {volume} --force", site)
         return await self._process.start(self._check(volume))
 
     async def _check(self, volume: str) -> str:
-        paths = [_Path(path.portal, _READER_ISID) for path in self._paths]  # a new nexus knows no former WWID
+        paths = [_Path(path.portal, _READER_ISID) for path in self._paths]
         numbers = []
         try:
             for slot in self._slots[volume]:
                 data = await self._send(paths, volume, read_cdb(slot.lba, 1), length_bytes=BLOCK)
                 if data is None:
-                    return "not accessible"
+                    return _INACCESSIBLE
                 numbers.append(int.from_bytes(data))
         finally:
             for session in filter(None, (path.session for path in paths)):

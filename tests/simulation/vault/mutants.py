@@ -1,20 +1,16 @@
 """Simulator mutants for backups. Each omits one safeguard, and ``scripts/simulate --backups`` must catch it."""
 
-from dataclasses import replace
 from typing import Any
 
-from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
-from storage_model.snapshot import SnapshotKind
-from target.backup import transfer, vault
+from storage_model.pair.dirty_bitmap import DirtyBitmap
+from target.backup import receiver, transfer, vault
+from target.backup.archive import Archive
 from target.backup.images import VolumeImage
-from target.backup.vault import Vault
-from target.snapshots import array_snapshots
+from target.backup.packs import Packs
+from target.model.backup.retention import Retention
 from target.snapshots.array_snapshots import ArraySnapshots
-from target.snapshots.chain import SnapshotChain
 from target.snapshots.change_tracker import ChangeTracker
-from target.snapshots.side_file import SideFile
 from tests.simulation.active_active_mutants import Method, Patch
-from tests.simulation.event_loop import PROCESS
 
 
 def _omitted(original: Method) -> Method:
@@ -34,34 +30,37 @@ def _earlier_changes_cleared(original: Method) -> Method:
 
 
 def _nothing_overwritten(original: Method) -> Method:
-    return lambda point, checksum, overwritten: original(point, checksum, DirtyBitmap(0).compress())
+    return lambda point, overwritten: original(point, DirtyBitmap(0).compress())
 
 
 def _any_transfer(original: Method) -> Method:
-    return lambda self, request: getattr(self._backups.get(request.name), "transfer", None) or original(self, request)
+    return lambda self, id: self.transfer is not None and not any(each.id == id for each in self.archive.points)
 
 
-def _flushed_only_at_sources(original: Method) -> Method:
-    return lambda volumes: original(() if getattr(PROCESS.get(), "name", "") == "oslo" else volumes)
+def _not_synced(original: Method) -> Method:
+    return lambda self, paths: original(self, [])
 
 
-def _as_user_snapshot(original: Method) -> Method:
-    return lambda self, file, record: original(
-        self, file, replace(record, kind=SnapshotKind.USER) if record.point else record
-    )
+def _without_heirs(original: Method) -> Method:
+    return lambda *_: []
 
 
-def _older_snapshot_ignored(original: Method) -> Method:
-    async def overwrite(self: Any, number: int, regions: Any) -> None:
-        await self.preserve([(each * REGION_BYTES, 1) for each in regions])
-        file = self._require(number)
-        await file.store({each: data[: file.region_bytes(each)] for each, data in regions.items()})
+def _without_previous(original: Method) -> Method:
+    async def free_volume(self: Any, tombstone: Any, volume: str) -> None:
+        heirs = [each.roots[volume] for each in self._list_heirs(tombstone, volume)]
+        async for visit in self.trees.walk(tombstone.roots[volume], tombstone.regions[volume], heirs):
+            await self.packs.free_regions(visit.data.values())
+        await original(self, tombstone, volume)
 
-    return overwrite
+    return free_volume
+
+
+def _nothing_freed(original: Method) -> Method:
+    return lambda self, references: original(self, [])
 
 
 def _newest_retained(original: Method) -> Method:
-    return lambda points, retention: {number for number, _ in points[-sum(retention.values()) :]}
+    return lambda self, *arguments: original(Retention(self.count_most(1)), *arguments)
 
 
 BACKUP_MUTANTS: dict[str, tuple[Patch, ...]] = {
@@ -69,11 +68,12 @@ BACKUP_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "fast-path-untracked": ((ChangeTracker, "record_writes", _omitted),),
     "restore-keeps-tracker": ((ArraySnapshots, "open_for_restore", lambda original: ArraySnapshots.get_snapshots),),
     "failed-transfer-clears-changes": ((ChangeTracker, "checkpoint", _earlier_changes_cleared),),
-    "overwritten-regions-ignored": ((vault, "Base", _nothing_overwritten),),
-    "late-request-accepted": ((Vault, "_require_transfer", _any_transfer),),
-    "point-not-flushed": ((array_snapshots, "_flush_in_turn", _flushed_only_at_sources),),
-    "full-vault-drops-points": ((SideFile, "__init__", _as_user_snapshot),),
-    "download-changes-older-snapshot": ((SnapshotChain, "overwrite", _older_snapshot_ignored),),
-    "later-point-displaces": ((vault, "select_retained", _newest_retained),),
+    "overwritten-regions-ignored": ((receiver, "Base", _nothing_overwritten),),
+    "late-request-accepted": ((vault._Backup, "has_transfer", _any_transfer),),
+    "point-not-flushed": ((Packs, "_sync", _not_synced),),
+    "deletion-ignores-next-point": ((Archive, "_list_heirs", _without_heirs),),
+    "deletion-ignores-previous-point": ((Archive, "_free_volume", _without_previous),),
+    "deletion-keeps-data": ((Packs, "free_regions", _nothing_freed),),
+    "later-point-displaces": ((Retention, "select", _newest_retained),),
     "transfer-snapshot-kept": ((ArraySnapshots, "discard", _omitted),),
 }

@@ -6,21 +6,20 @@ The two sites do not replicate, so each changes the group on its own. For the va
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import replace
-from functools import partial
 from itertools import count
 
 from storage_model.errors import UserError
 from storage_model.snapshot import SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import VolumeError
 from target.backup.copier import Copier
-from target.backup.images import SnapshotImage
-from target.backup.transfer import Upload, download, temporary_snapshot
+from target.backup.transfer import Upload, download
 from target.model.backup.protocol import LIST, ListRequest, RecoveryPoint, VolumeShape
 from tests.simulation.sites import Environment
 from tests.simulation.vault.machines import BLOCK_BYTES, GROUP, Disk, Server, State, summarize
 from tests.simulation.vault.vault_server import VaultServer
+from tests.support.fake_disk import FakeDisk
 from tests.support.snapshot_storage import FakeSideFiles
+from tests.support.vault_bench import as_image
 
 _BLOCKS = {"db": 9, "log": 4}
 _MAX_USER_SNAPSHOTS = 3
@@ -142,26 +141,18 @@ class SourceServer(Server):
             await self.transfer
 
     async def _download(self) -> None:
-        """Turn a random point into a user snapshot, as a restore in place does."""
+        """Copy a random point over a copy of the present data, as a restore in place does."""
         if not (points := (await self._vault.call(LIST, ListRequest(GROUP))).points):
             return
         point = self.random.choice(points)
-        snapshots = self.snapshots
-        name = next(self._names)
-        self.journal.note(self.name, "downloads", point.id, "as snapshot", name)
-        async with temporary_snapshot(snapshots, list(self.disks), GROUP, lambda: None) as number:
-            records = snapshots.list_records(number=number)
-            targets = {
-                each.volume: SnapshotImage(each.size_bytes, snapshots.get_snapshots(each.volume), number)
-                for each in records
-            }
-            await download(self._vault, point, targets, Copier())
-            self._vault.check_data(point, state := await self.read_snapshot(records))
-            await snapshots.amend(records, partial(replace, kind=SnapshotKind.USER, name=name))
-        snapshots.require_state(number, SnapshotState.VALID)
-        if not self.is_sanitizing:
-            self._expected[name] = state
-            self.journal.outcomes["downloads"] += 1
+        self.journal.note(self.name, "downloads", point.id)
+        copies = {name: FakeDisk(disk.size_bytes) for name, disk in self.disks.items()}
+        for name, copy in copies.items():
+            await copy.write(0, await self.disks[name].read(0, copy.size_bytes))
+        await download(self._vault, point, {name: as_image(each) for name, each in copies.items()}, Copier())
+        state = {name: summarize(await each.read(0, each.size_bytes)) for name, each in copies.items()}
+        self._vault.check_data(point, state)
+        self.journal.outcomes["downloads"] += 1
 
     # The operator
 

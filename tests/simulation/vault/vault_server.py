@@ -1,32 +1,40 @@
 """The simulated vault, the unreliable network that leads to it, and the invariants of its recovery points."""
 
 import asyncio
-from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
 from itertools import groupby
 
 from storage_model.errors import UserError
-from storage_model.snapshot import SnapshotState
-from storage_model.volume import SpaceExhausted, VolumeError
-from target.backup.copier import Copier, format_checksum, select_all
-from target.backup.images import SnapshotImage
-from target.backup.vault import StoredPoint, Vault, describe_point
+from storage_model.volume import VolumeError
+from target.backup.vault import Vault
 from target.model.backup.periods import find_period
-from target.model.backup.protocol import BeginRequest, Begun, RecoveryPoint, RegionsRequest, VolumeShape, WriteRequest
+from target.model.backup.policy import Rules
+from target.model.backup.protocol import (
+    COMMIT,
+    READ,
+    BeginRequest,
+    Begun,
+    RecoveryPoint,
+    RegionsRequest,
+    VolumeShape,
+    WriteRequest,
+)
+from target.model.backup.retention import Retention
 from target.model.management.command import CommandSpec, RequestT, ResultT
-from target.snapshots.interfaces import SnapshotLost
+from target.snapshots.side_file import count_regions
 from tests.simulation.sites import Environment
-from tests.simulation.vault.machines import GROUP, Disk, Server, State
-from tests.support.snapshot_storage import FakeSideFiles
+from tests.simulation.vault.machines import GROUP, Server, State, summarize
+from tests.support.vault_bench import SMALL_NODE_BYTES, count_slots, count_used
+from tests.support.vault_files import FakeVaultFiles
 
 _CLOCK_RATE = 1000
 """The vault's clock runs this much faster than the virtual time, so that periods and read leases end during a run."""
-_RETENTION = {300: 2, 1500: 2}
+_RETENTION = {60: 3, 3600: 2}
 _TIMEOUT_SECONDS = 0.3
 
 
 class VaultServer(Server):
-    """The ``VaultStorage`` of a real ``Vault``, and the ``VaultAccess`` of its sources."""
+    """A real ``Vault`` on fake ``files``, and the ``VaultAccess`` of its sources."""
 
     def __init__(self, environment: Environment) -> None:
         super().__init__("oslo", environment)
@@ -34,49 +42,37 @@ class VaultServer(Server):
         self.histories: dict[str, list[State]] = {}
         """The states that the group has had, oldest first, by site."""
         self.checked_blocks = 0
+        self.files = FakeVaultFiles(self.power)
+        self._vault: Vault
         self._candidates: dict[str, Callable[[], Sequence[State]]] = {}  # the states since each transfer began
         self._contents: dict[str, State] = {}  # of each point, when it was first read
         self._times: dict[str, float] = {}  # of all points that have existed, oldest first
 
+    def restart(self, *, is_power_lost: bool) -> None:
+        self.process.kill()
+        if is_power_lost:
+            self.files.cut_power()
+        self.start()
+
     async def serve(self) -> None:
-        self._vault = Vault(
+        self._vault = self._make_vault()
+        await self._vault.load()
+        self._vault.resume_deletions()
+        await self.check_points()
+
+    def _make_vault(self) -> Vault:
+        return Vault(
             self.name,
-            self.snapshots,
-            self,
-            _RETENTION,
+            self.files,
+            Rules(Retention(minutes=_RETENTION[60], hours=_RETENTION[3600])),
             lambda: _CLOCK_RATE * self._loop.now(),
             lambda: self.random.randbytes(4).hex(),
         )
-        await self.check_points()
-
-    # Storage
-
-    async def provide(self, name: str, shape: VolumeShape) -> str:
-        if (disk := self.disks.get(shape.name)) is None:
-            disk = self.disks[shape.name] = Disk(shape.size_bytes, self.power)
-            store = self.stores[shape.name] = FakeSideFiles(self.power)
-            await self.snapshots.attach(shape.name, disk, store)
-        if shape.size_bytes < disk.size_bytes:
-            raise UserError("the request is older than the growth of the volume")
-        if shape.size_bytes > disk.size_bytes:
-            await disk.grow(shape.size_bytes)
-        return shape.name
-
-    async def check_space(self, volume: str, length_bytes: int) -> None:
-        await self.stores[volume].check_space(length_bytes)
-        await self.power.step()
-
-    async def on_committed(self, name: str, volumes: Collection[str]) -> None:
-        self.journal.outcomes["recovery points"] += 1
-        self.process.start(self.check_points(newest=1)).add_done_callback(asyncio.Task.result)
 
     def set_full(self, is_full: bool) -> None:
         """Fill the file system up to its reserve, or so suddenly that writes fail; or free it."""
-        is_sudden = is_full and self.random.random() < 0.5
-        for store in self.stores.values():
-            store.is_full = is_full and not is_sudden
-        for file in self.list_files():
-            file.fail("write", SpaceExhausted("ENOSPC")) if is_sudden else file.repair()
+        self.files.is_exhausted = is_full and self.random.random() < 0.5
+        self.files.is_full = is_full and not self.files.is_exhausted
 
     # Network
 
@@ -108,6 +104,10 @@ class VaultServer(Server):
             first = len(history := self.histories[request.site]) - 1
             self._candidates[result.id] = lambda: history[first:]
             self.journal.note(request.site, "began transfer", result.id)
+        if spec.name == COMMIT.name and isinstance(result, RecoveryPoint):
+            self.journal.outcomes["recovery points"] += 1
+            self._times.setdefault(result.id, result.created_at)
+            self.process.start(self.check_points(newest=1)).add_done_callback(asyncio.Task.result)
         return result
 
     # Invariants
@@ -122,20 +122,26 @@ class VaultServer(Server):
     async def check_points(self, newest: int = 0) -> None:
         """Check the ``newest`` points, or all."""
         self._check_retention()
-        for stored in self._vault.list_points().get(GROUP, [])[-newest:]:
-            with suppress(SnapshotLost):  # it has expired, or else the next check reports it
-                await self._check_point(stored)
+        for point in self._list_points()[-newest:]:
+            reader = self._make_vault()  # without the cache and the leases of the running vault
+            try:
+                state = {each.name: await self._read_volume(reader, point, each) for each in point.volumes}
+            except UserError as error:
+                self.require(point not in self._list_points(), f"point {point.id} cannot be read: {error}")
+            else:
+                self.check_data(point, state)
 
-    async def _check_point(self, stored: StoredPoint) -> None:
-        self.check_data(describe_point(stored), await self.read_snapshot([record for record, _ in stored]))
-        for record, origin in stored:
-            image = SnapshotImage(record.size_bytes, self.snapshots.get_snapshots(record.volume), record.number)
-            checksum = await Copier().compute_checksum(image, select_all(record.size_bytes))
-            self.require(format_checksum(checksum) == origin.checksum, f"point {origin.id} has a wrong checksum")
+    def _list_points(self) -> list[RecoveryPoint]:
+        backup = self._vault._backups.get(GROUP)
+        return [each.describe() for each in backup.archive.points if not each.is_being_deleted] if backup else []
+
+    async def _read_volume(self, reader: Vault, point: RecoveryPoint, shape: VolumeShape) -> dict[int, int]:
+        regions = list(range(count_regions(shape.size_bytes)))
+        return summarize(await reader.call(READ, RegionsRequest(GROUP, point.id, shape.name, regions)))
 
     def _check_retention(self) -> None:
         """Check that all points are intact, and include the newest and the first of each of the latest periods."""
-        points = {each.id: each for each in map(describe_point, self._vault.list_points().get(GROUP, []))}
+        points = {each.id: each for each in self._vault.list_points().get(GROUP, [])}
         for point in points.values():
             self.require(not point.problem, f"point {point.id} has become invalid: {point.problem}")
             self._times[point.id] = point.created_at
@@ -146,6 +152,9 @@ class VaultServer(Server):
         self.require(points.keys() >= set(wanted), f"it must keep the points {wanted}, but has {list(points)}")
 
     async def check_end(self) -> None:
-        states = [each.state for each in self.snapshots.list_records(volume="db")]
-        self.require(len(states) <= 1 + sum(_RETENTION.values()), "expired points remain")
-        self.require(all(each.state is SnapshotState.VALID for each in self.snapshots.list_records()), "leaked space")
+        await self.check_points()
+        self.require(len(self._list_points()) <= 1 + sum(_RETENTION.values()), "expired points remain")
+        contents = self.files.contents
+        stored = count_slots(contents, ".data"), count_slots(contents, ".map-b", SMALL_NODE_BYTES)
+        self.require(stored == await count_used(self._vault, GROUP), "leaked space")
+        self.require(sum("/points/" in each for each in contents) <= 2 * len(self._list_points()), "leaked manifests")

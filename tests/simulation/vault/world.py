@@ -14,6 +14,7 @@ from tests.simulation.sites import Environment
 from tests.simulation.vault.machines import BLOCK_BYTES, Server
 from tests.simulation.vault.source_server import SourceServer
 from tests.simulation.vault.vault_server import VaultServer
+from tests.support.vault_bench import scale_down
 
 _FAULTS_PER_RUN = 5
 _FAULTS = ("power loss", "kill", "failover", "cancellation", "growth", "full vault", "catalog error", "lost cache")
@@ -60,6 +61,10 @@ class _World(Environment):
                 self.vault.set_full(True)
                 await asyncio.sleep(seconds)
                 self.vault.set_full(False)
+            case "catalog error" if server is self.vault:
+                self.vault.files.error_rate = 0.2
+                await asyncio.sleep(seconds)
+                self.vault.files.error_rate = 0
             case "catalog error" if server.is_ready:
                 server.catalog.is_broken = True
                 await asyncio.sleep(seconds)
@@ -97,6 +102,7 @@ def run_backup_seed(seed: int, *, verbose: bool = False, digest: bool = False, t
     with (
         patch.multiple(copier, BATCH_REGIONS=2, MAX_BATCHES=2, MAX_SCAN_REGIONS=4, _MIN_SCAN_REGIONS=2),
         patch.multiple(images, _MIN_DATA_REGIONS=1),
+        scale_down(),
         patch.multiple(change_tracker, _MAX_RECENT_REGIONS=1),
         surroundings(world, seed, verbose=verbose),
     ):

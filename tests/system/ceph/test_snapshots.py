@@ -113,6 +113,7 @@ async def test_paired_image_restores_its_resync_image_and_a_snapshot(gateways: G
         await a.kill()
         await b.until(0, PairState.PSUE)
         await cli(b.port, "pair", "takeover", "data", "--force")
+        await b.reattach()
         await wait_until(is_readable, within=SECONDS, what="the restore")
         assert await content() == X + X
         assert b.session is not None

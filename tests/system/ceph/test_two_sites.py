@@ -1,6 +1,7 @@
 """Two sites whose default stores are Ceph pools, managed by commands alone, while a host verifies its data."""
 
 import asyncio
+import copy
 import itertools
 import json
 import secrets
@@ -12,6 +13,7 @@ from typing import Any
 import pytest
 
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
+from target.harness.processes import running
 from target.harness.waiting import wait_until
 from tests.matrix.hosts import GOOD, REGIONS, ZEROS, Contents, Host
 from tests.system.ceph.small_ceph import SmallCeph
@@ -124,6 +126,27 @@ async def pools(ceph: SmallCeph, tmp_path: Path) -> AsyncIterator[PoolSites]:
         await pools.host.log_out()
         await pools.sites.stop()
     assert "Traceback" not in pools.sites.berlin.log + pools.sites.paris.log
+
+
+async def test_changes_are_backed_up_and_a_point_is_restored_in_place(pools: PoolSites, tmp_path: Path) -> None:
+    oslo = ManagedSite(tmp_path, "oslo")
+    token = oslo.init_vault("400s")
+    await pools.add_volume("--active-active")
+    assert await pools.write("berlin", 0)
+    async with running(oslo):
+        await pools.run(f"backup add db {token} --every 366d")
+        await pools.run("backup run db")
+        assert await pools.write("paris", 1)
+        assert 0 < (await pools.run("backup run db"))["sent_bytes"] < MIB
+        backed_up = copy.deepcopy(pools.contents)
+        for region in range(3):
+            assert await pools.write("berlin", region)
+        await pools.host.log_out()
+        await pools.run("backup restore db latest --keep-wwid --force")
+    pools.contents = backed_up
+    await pools.verify("berlin")
+    await pools.run("volume verify db")
+    assert "pairvol.before-restore." in pools.ceph.run("rbd", "snap", "ls", f"{pools.places['berlin']}/db")
 
 
 async def test_add_grow_snapshot_restore_and_failover(pools: PoolSites) -> None:

@@ -1,4 +1,7 @@
-"""PostgreSQL, with its data and its log on two volumes of a group, recovers at the vault after the loss of both sites.
+"""PostgreSQL, with its data and its log on two volumes of a group, recovers from a mistake and from a disaster.
+
+A table is dropped, and three backup intervals later the point before that is restored. Then both sites are lost, and
+the vault promotes its newest point. The vault has the default retention.
 
 It takes too long for the system suite, which does not collect this file. Run it by name:
 ``sudo scripts/test --system -s tests/system/linux/postgresql_promotion.py``.
@@ -40,9 +43,14 @@ sync
 start
 pgbench --initialize --quiet
 psql -c 'CREATE TABLE commits (number int PRIMARY KEY)'
+psql -c 'CREATE TABLE orders AS SELECT generate_series(1, 10000) AS number' -c 'CREATE INDEX ON orders (number)'
+"""
+_START_BENCHMARK = "pgbench --no-vacuum --client 2 --time 3600 &>/share/pgbench &"
+_DETACH = """
+multipath -f {wwid}
+for path in $(udevadm trigger -nv -y 'sd*[a-z]' -p ID_SERIAL={wwid}); do echo 1 >$path/device/delete; done
 """
 _START_LOAD = """
-pgbench --client 2 --time 3600 &>/share/pgbench &
 psql -c 'CHECKPOINT'
 while sleep 7; do psql -c 'CHECKPOINT'; done &>/dev/null &
 (seq -f 'INSERT INTO commits VALUES (%.0f) RETURNING number;' 9999999 | psql -qAt -v ON_ERROR_STOP=1) &>/share/commits &
@@ -80,11 +88,24 @@ async def set_up_sites(berlin: ArrayMachine, paris: ArrayMachine, witness: str) 
         await run(berlin, f"pairvol volume add {name} 512M --active-active --group shop")
 
 
+def name_initiator(host: HostMachine) -> str:
+    return f"iqn.2026-11.org.example:{host.guest.name}"
+
+
 async def attach(host: HostMachine, site: ArrayMachine, *, should_format: bool) -> set[str]:
     """Start ``host``, mount both volumes of ``site`` there, and return their WWIDs."""
-    await host.start(iqn := f"iqn.2026-11.org.example:{host.guest.name}")
-    await run(host, make_setup_script(await run(site, f"pairvol host add {iqn} --volume data --volume log")))
-    wwids = {each["name"]: each["wwid"] for each in (await query(site, "volume list"))["volumes"]}
+    await host.start(name_initiator(host))
+    host_add = f"pairvol host add {name_initiator(host)} --volume data --volume log"
+    await run(host, make_setup_script(await run(site, host_add)))
+    return await mount(host, site, should_format=should_format)
+
+
+async def list_wwids(site: ArrayMachine) -> dict[str, str]:
+    return {each["name"]: each["wwid"] for each in (await query(site, "volume list"))["volumes"]}
+
+
+async def mount(host: HostMachine, site: ArrayMachine, *, should_format: bool) -> set[str]:
+    wwids = await list_wwids(site)
     for name in ("data", "log"):
         await run(host, f"udevadm wait --settle --timeout=120 {(device := f'/dev/mapper/{wwids[name]}')}")
         if should_format:
@@ -98,6 +119,7 @@ class Timeline:
 
     def __init__(self, host: HostMachine, vault: ArrayMachine) -> None:
         self._file = host.share / "commits"
+        self._file.touch()
         self._vault = vault
         self.commits: list[float] = []
         self.points: list[float] = []
@@ -107,31 +129,68 @@ class Timeline:
         self.points += [time.time()] * (self._vault.array.log.count("of shop: received") - len(self.points))
 
     async def wait_for_worst_moment(self) -> None:
-        """Return when the transfer after point number POINTS has begun to overwrite the vault's volumes."""
+        """Return when the transfer after POINTS further points has begun to send data."""
+        self.update()
+        count = len(self.points) + POINTS
 
         def has_points() -> bool:
             self.update()
-            return len(self.points) >= POINTS
+            return len(self.points) >= count
 
         def is_overwriting() -> bool:
             self.update()
-            return any(each.stat().st_mtime > self.points[-1] for each in self._vault.state.glob("vault.data.*.img"))
+            packs = self._vault.state.glob("vault/shop/packs/*.data")
+            return any(each.stat().st_mtime > self.points[-1] for each in packs)
 
         for condition in (has_points, is_overwriting):
             await wait_until(condition, within=_WAIT_SECONDS, interval=0.02, what=condition.__name__)
 
 
+async def start_and_check(host: HostMachine) -> None:
+    """Start the database, which must recover from a crash, and check its tables and indexes."""
+    assert "redo done at" in await run(host, "rm -f /tmp/server.log; start || true; cat /tmp/server.log; pg_isready")
+    await run(host, "pg_amcheck --install-missing --heapallindexed --parent-check postgres")
+    assert int(await run(host, "psql -At -c 'SELECT count(*) FROM orders'")) == 10000
+
+
+async def drop_table_and_restore(host: HostMachine, site: ArrayMachine) -> set[str]:
+    """Drop a table under load, wait three intervals, and restore the point before that. Return the new WWIDs."""
+
+    async def wait_for_points(count: int, after: float) -> list[Any]:
+        async def list_points() -> list[Any]:
+            points = (await query(site, "backup list shop"))["points"]
+            return points if sum(each["created_at"] > after for each in points) >= count else []
+
+        return await wait_until(list_points, within=_WAIT_SECONDS, interval=1, what=f"{count} more points")
+
+    await run(host, _START_BENCHMARK)
+    before = (await wait_for_points(1, time.time()))[-1]
+    await run(host, "psql -c 'DROP TABLE orders'")
+    assert before["point"] in [each["point"] for each in await wait_for_points(3, time.time())]
+
+    await run(host, "as_owner pg_ctl -D /m/data/pg -m fast -t 170 stop; umount /m/data /m/log; udevadm settle")
+    for wwid in (await list_wwids(site)).values():
+        await run(host, _DETACH.format(wwid=wwid))
+    await run(site, f"pairvol backup restore shop {before['point']} --force")
+    await run(site, f"pairvol host reattach {name_initiator(host)} --force")
+    for wwid in (await list_wwids(site)).values():
+        await run(host, f"multipath -a {wwid}")
+    await run(host, "iscsiadm -m session --rescan")
+    wwids = await mount(host, site, should_format=False)
+    await start_and_check(host)
+    return wwids
+
+
 async def recover_database(host: HostMachine) -> int:
     """Start and check the database, and return the number of the last commit that it has."""
-    assert "redo done at" in await run(host, "start || true; cat /tmp/server.log; pg_isready")
-    await run(host, "pg_amcheck --install-missing --heapallindexed --parent-check postgres")
+    await start_and_check(host)
     count, last, transactions, *balances = map(int, (await run(host, _QUERY)).split("|"))
     assert count == last and transactions and len(set(balances)) == 1
     await run(host, "as_owner pg_ctl -D /m/data/pg stop; pg_checksums --check /m/data/pg")
     return last
 
 
-async def test_promoted_database_is_intact_and_lacks_at_most_an_interval_and_a_transfer(
+async def test_restored_and_promoted_database_is_intact_and_lacks_at_most_an_interval_and_a_transfer(
     guest: Guest, second_guest: Guest, network: Network, linux_directory: Path
 ) -> None:
     host = HostMachine(guest, linux_directory)
@@ -144,11 +203,12 @@ async def test_promoted_database_is_intact_and_lacks_at_most_an_interval_and_a_t
             stack.push_async_callback(each.stop)
         berlin, paris, oslo = machines
         await set_up_sites(berlin, paris, token)
-        vault = await query(oslo, f"init oslo --address {_ADDRESSES['oslo']} --vault --keep 48h,30d --systemd")
+        vault = await query(oslo, f"init oslo --address {_ADDRESSES['oslo']} --vault --systemd")
         old_wwids = await attach(host, berlin, should_format=True)
         await run(host, _CREATE)
-        await run(host, _START_LOAD)
         await run(berlin, f"pairvol backup add shop {vault['vault_token']} --every {INTERVAL_SECONDS}s")
+        old_wwids |= await drop_table_and_restore(host, berlin)
+        await run(host, _START_BENCHMARK + _START_LOAD)
         await (timeline := Timeline(host, oslo)).wait_for_worst_moment()
         destroyed_at = time.time()
         await asyncio.gather(berlin.destroy(), paris.destroy(), guest.kill(), witness.kill())

@@ -173,7 +173,7 @@ async def test_fsynced_files_survive_backup_restore_and_site_replacement(
         await admin.run("node1", "rm /srv/night0-*; sync; fstrim /srv")
         await admin.write_files("node1", "upgrade")
         await admin.until_health("berlin", "HEALTHY")
-        await admin.follow(list_commands("snapshots", "Restore"))
+        await admin.follow(list_commands("recovery", "Restore a snapshot"))
         await admin.until_paths("node1", 2)
         assert await admin.read_files("node1") == files
 
@@ -191,7 +191,7 @@ async def test_fsynced_files_survive_backup_restore_and_site_replacement(
         assert await admin.read_files("recovery") == files
         files |= await admin.write_files("recovery", "recovered")
 
-        await admin.follow([swap_sites(each) for each in list_commands("running-two-sites", "Replace a lost site")])
+        await admin.follow([swap_sites(each) for each in list_commands("recovery", "Replace a lost site")])
         await admin.follow(list_commands("recovery", "Add the second path to a recovery host"))
         await admin.until_paths("recovery", 2)
         files |= await admin.write_files("recovery", "replaced")

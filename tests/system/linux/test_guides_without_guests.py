@@ -90,7 +90,7 @@ async def test_image_backup_is_restored_at_both_sites(sites: Sites) -> None:
     await sites.follow("snapshots", "Create, list and delete")
     await sites.follow("snapshots", "Back up with qemu-img")
     await sites.run_io("berlin", 0, "write -P 2 0 1M")
-    await sites.follow("backup", "Import a disk image")
+    await sites.follow("recovery", "Restore a disk image")
     listed = await sites.run(Command("paris", "pairvol volume list"))
     (lun,) = re.findall(r"^db-restored +(\d+)", listed, re.MULTILINE)
     await sites.machines["berlin"].array.stop()
@@ -105,11 +105,14 @@ async def test_vault_undoes_a_mistake_and_outlives_both_sites(sites: Sites) -> N
     await sites.run(Command("berlin", "pairvol backup add shop --every 366d"))  # so that no point has the mistake
     await sites.run(Command("berlin", "pairvol backup run shop"))
     await sites.run_io("berlin", 0, "write -P 9 0 1M")
-    await sites.follow("backup", "Restore a recovery point")
+    await sites.follow("backup", "Verify recovery points")
+    sites.values["POINT"] = "latest"
+    await sites.follow("recovery", "Restore a recovery point")
     await sites.run_io("paris", 0, "read -P 8 0 1M")
     for site in ("berlin", "paris"):
         await sites.machines[site].destroy()
-    await sites.follow("backup", "Recover from the loss of both sites")
+    await sites.follow("recovery", "Promote a recovery point")
+    await sites.follow("recovery", "Restore to a new installation")
     await sites.run(Command("berlin", f"pairvol host add {_NODE1} --volume db"))
     for site in ("oslo", "berlin"):
         await sites.run_io(site, 0, "read -P 8 0 1M")
@@ -130,7 +133,7 @@ async def test_restored_machine_is_resynced_and_then_decommissioned(sites: Sites
     (sites.directory / "backup").rename(paris.state)
     await paris.array.start()
     await sites.until_health("berlin", "rolled back")
-    await sites.follow("backup", "Restore the machine of a site")
+    await sites.follow("recovery", "A machine was rolled back")
     await sites.until_health("berlin", "HEALTHY")
     await sites.run_io("paris", 0, "read -P 3 0 1M")
 
@@ -153,13 +156,11 @@ async def test_takeover_split_brain_and_failback(sites: Sites) -> None:
     await berlin.kill()
     await paris.start()
     await sites.until_health("paris", "NO SERVICE")
-    takeover, *failback = list_commands("recovery", "Site loss")
-    await sites.run(takeover)
+    await sites.follow("recovery", "One site is lost")
     await sites.run_io("paris", 0, "write -P 6 0 1M")
     await berlin.start()
     await sites.until_health("berlin", "SPLIT BRAIN")
     await sites.follow("recovery", "Split brain")
-    for command in failback:
-        await sites.run(command)
+    await sites.follow("recovery", "Fail back")
     await sites.run_io("berlin", 0, "read -P 6 0 1M")
     await sites.run_io("berlin", 0, "write -P 7 0 1M")

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from target.harness.arrays import ArrayProgram
+from tests.support.management import reattach
 from tests.system.linux.guest import Guest, StepFailed
 from tests.system.linux.linux_array import BLOCKS_4096, DATA, GROWING, PORTAL, SECOND_PORTAL, TARGET, UNITS, LinuxArray
 from tests.system.linux.logins import CHAP, DATA_DIGEST, HEADER, LOGINS, MUTUAL
@@ -126,6 +127,7 @@ async def test_remapped_lun_rejects_writes_of_the_mounted_file_system(guest: Gue
     await step.tell("changed")
     await step.announces("refused")
     assert not array.has_data("another")
+    await reattach(array.directory, "iqn.2026-11.org.example:plain")
     await step.tell("go on")
     await step.ended()
     assert array.allocated_bytes("another") >= 64 << 10

@@ -36,9 +36,14 @@ MAX_PAUSE_SECONDS = 20.0
 
 
 def list_procedures() -> dict[str, list[Command]]:
-    """Return the commands of each procedure by title: all of "Running two sites", and three from other pages."""
+    """Return the commands of each procedure by title: all of "Running two sites", and five from other pages."""
     guide = page("target/docs/running-two-sites.md").text.splitlines()
     procedures = {line[3:]: list_commands("running-two-sites", line[3:]) for line in guide if line.startswith("## ")}
+    last_title, last_commands = procedures.popitem()  # stays last, because it restarts berlin
+    procedures |= {
+        title: list_commands("recovery", title) for title in ("Replace a failed disk", "Replace a lost site")
+    }
+    procedures[last_title] = last_commands
     upgrade = re.findall(r"^\d\. Run `(.+?)`", page("target/docs/upgrading.md").text, re.MULTILINE)
     assert "systemctl restart pairvol" in upgrade
     (witness_set,) = (

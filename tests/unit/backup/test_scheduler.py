@@ -1,7 +1,9 @@
 """The times at which schedules run, under virtual time, with real snapshots and a real vault."""
 
 import asyncio
+import re
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, MagicMock
 
@@ -9,6 +11,7 @@ import pytest
 
 from target.management.backup import scheduler
 from target.management.backup.scheduler import MAX_RETRY_SECONDS, Scheduler
+from target.model.backup.retention import Retention
 from target.model.management.catalog import BackupSchedule, SnapshotSchedule
 from tests.support.snapshot_storage import Bench
 from tests.support.vault_bench import VaultBench
@@ -20,28 +23,37 @@ _START = 1_800_000_000 + EVERY // 2
 
 def make_array(source: Bench) -> MagicMock:
     """Return a stand-in for an array without a peer, which serves the volume of ``source``."""
-    config = MagicMock(pending=None, encrypted=False, rbd=None, backup="", block_length=512)
+    config = MagicMock(pending=None, encrypted=False, rbd=None, block_length=512)
+    config.configure_mock(name="v", group="", physical_block_length=None, thin=True, quorum=False)
     volume = MagicMock(config=config, pair=None, control=None, filter=source.volume, check_responds=AsyncMock())
-    volume.name = "v"
+    volume.configure_mock(name="v", shared_name="v", wwid="w", has_foreign_writes=False)
     volume.unit = MagicMock(volume=source.volume, is_restoring=False, offline=None)
+    volume.backend.gateway = None
     volumes = MagicMock(values=lambda: [volume], list_controls=lambda _: [], stamp=AsyncMock())
     volumes.__getitem__.return_value = volumes.get.return_value = volume
+    volumes.eviction.evicted = {}
     volumes.__contains__.return_value = True
-    volumes.groups.select.return_value = [MagicMock(volume="v")]
-    return MagicMock(volumes=volumes, snapshots=source.snapshots, peer=None, config=MagicMock(peer_site_name="berlin"))
+    volumes.groups.select.return_value = [MagicMock(volume="v", shared_name="v")]
+    array = MagicMock(volumes=volumes, snapshots=source.snapshots, peer=None)
+    array.configure_mock(**{"config.site_name": "paris", "metadata.identity": "1"})
+    return array
 
 
 class Site:
-    """One schedule of ``kind``, whose results are the snapshots of ``results``. ``offset`` sets the site's clock."""
+    """One schedule of ``kind``, whose results are stored in ``store``. ``offset`` sets the site's clock."""
 
     def __init__(self, bench: VaultBench, kind: str) -> None:
         self.bench = bench
         self.offset = _START
-        self.results = bench.target if kind == "backup" else bench.source
+        self._is_backup = kind == "backup"
+        self.store = bench.files if self._is_backup else bench.source.store
+        self._marks: bytes = b"{}"
+        self._files = MagicMock(load=lambda kind, *_: kind.decode(self._marks))
+        self._files.write_secret = lambda _, data: setattr(self, "_marks", data)
         self._catalog = MagicMock()
-        self._catalog.version.catalog = SimpleNamespace(
+        self.catalog = self._catalog.version.catalog = SimpleNamespace(
             backups={"v": BackupSchedule("1", EVERY, "oslo", "")} if kind == "backup" else {},
-            schedules={"v": SnapshotSchedule("1", EVERY, 2)} if kind == "snapshot" else {},
+            schedules={"v": SnapshotSchedule("1", EVERY, Retention(2))} if kind == "snapshot" else {},
         )
 
     def time(self) -> float:
@@ -54,14 +66,21 @@ class Site:
         await self.bench.source.start(self.time)
         array = make_array(self.bench.source)
         array.remote = MagicMock(catalog=self._catalog.version.catalog, conflicts=())
-        self.scheduler = Scheduler(array, MagicMock(), self._catalog, AsyncMock())
+        self.scheduler = Scheduler(array, MagicMock(files=self._files), self._catalog, AsyncMock())
         await self.scheduler.start()
 
     async def count_runs(self, seconds: float) -> int:
         """Return the number of snapshots or recovery points that are taken in the next ``seconds``."""
-        before = max(self.results.store.files, default=0)
+        before = self._count_all_runs()
         await asyncio.sleep(seconds)
-        return max(self.results.store.files) - before
+        return self._count_all_runs() - before
+
+    def _count_all_runs(self) -> int:
+        return len(self.list_states()) if self._is_backup else max(self.bench.source.store.files, default=0)
+
+    def list_states(self) -> list[str]:
+        points = self.bench.vault.list_points().get("v", [])
+        return [each.problem or "valid" for each in points] if self._is_backup else self.bench.source.states
 
 
 @pytest.fixture(params=["snapshot", "backup"])
@@ -74,6 +93,7 @@ async def site(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(scheduler, "VaultToken", MagicMock())
     monkeypatch.setattr(scheduler, "load_settings", lambda _: None)
     monkeypatch.setattr(scheduler, "time", site)
+    monkeypatch.setattr(asyncio, "to_thread", AsyncMock(side_effect=lambda work, *arguments: work(*arguments)))
     await site.start()
     assert await site.count_runs(5) == 1
     yield site
@@ -84,12 +104,18 @@ async def test_schedule_runs_at_the_start_of_each_period(site: Site) -> None:
     assert [await site.count_runs(each) for each in (EVERY // 2 - 6, 2, 3 * EVERY)] == [0, 1, 3]
 
 
+async def test_schedule_with_a_time_of_day_runs_at_that_time(site: Site) -> None:
+    for schedules in (site.catalog.backups, site.catalog.schedules):
+        schedules |= {name: replace(each, every_seconds=86400, at_seconds=9 * 3600) for name, each in schedules.items()}
+    assert [await site.count_runs(each) for each in (9 * 3600 - site.time() % 86400 - 2, 4, 600)] == [0, 1, 0]
+
+
 @pytest.mark.parametrize("periods", [-100_000, -1, 1, 100_000])
 async def test_clock_jump_causes_no_burst_no_gap_and_no_expiry(site: Site, periods: int) -> None:
     assert await site.count_runs(EVERY) == 1
     site.offset += periods * EVERY
     assert await site.count_runs(10) <= 1
-    assert site.results.states == ["valid", "valid"]
+    assert site.list_states() == ["valid", "valid"]
     assert [await site.count_runs(EVERY) for _ in range(3)] == [1, 1, 1]
 
 
@@ -102,25 +128,29 @@ async def test_restart_runs_once_only_if_periods_were_missed(site: Site, downtim
 
 
 async def test_failed_run_is_reported_and_retried_within_its_period(site: Site) -> None:
-    site.results.store.is_full = True
+    site.store.is_full = True
     assert await site.count_runs(3 * EVERY) == 0
-    assert "the disk is full" in site.scheduler.update()[0].problem
-    site.results.store.is_full = False
+    assert re.search("the disk is full|it has no space", site.scheduler.update()[0].problem)
+    site.store.is_full = False
     await asyncio.sleep(MAX_RETRY_SECONDS + 2)
-    assert site.results.states == ["valid", "valid"] and not site.scheduler.update()[0].problem
+    assert site.list_states() == ["valid", "valid"] and not site.scheduler.update()[0].problem
 
 
 @pytest.mark.parametrize("site", ["backup"], indirect=True)
 async def test_point_of_a_superseded_peer_does_not_count_for_its_period(site: Site) -> None:
-    site.offset += EVERY
+    await site.scheduler.stop()
+    await asyncio.sleep(EVERY)
     await site.bench.back_up(EVERY)
+    await site.start()
     assert await site.count_runs(10) == 1
 
 
 @pytest.mark.parametrize("site", ["backup"], indirect=True)
 async def test_point_of_a_superseded_peer_is_displaced_after_a_failed_attempt(site: Site) -> None:
-    site.offset += EVERY
+    await site.scheduler.stop()
+    await asyncio.sleep(EVERY)
     await site.bench.back_up(EVERY)
+    await site.start()
     site.bench.source.store.is_full = True
     assert await site.count_runs(5) == 0
     site.bench.source.store.is_full = False

@@ -24,8 +24,8 @@ from target.model.backup.protocol import (
     COMMIT,
     LIST,
     READ,
-    CommitRequest,
     ListRequest,
+    PointRequest,
     RegionsRequest,
 )
 from target.network import listener as shared_listener
@@ -52,9 +52,10 @@ class Listener:
         made = generate_service_certificate("vault", "127.0.0.1")
         fingerprint = certificate_fingerprint(ssl.PEM_cert_to_DER_cert(made.certificate))
         self.token = VaultToken(Address("127.0.0.1", free_port()), fingerprint, _SECRET)
-        self.server = VaultServer(bench.vault, create_context(is_server=True, own=made), _SECRET)
+        self.server = VaultServer(bench.vault.handlers, create_context(is_server=True, own=made))
+        self.server.set_sources({_SECRET: bench.vault})
         self.client = VaultClient(self.token)
-        self.disk = bench.target.disk
+        self.disk = bench.files.gate
         self.writers: list[asyncio.StreamWriter] = []
 
     async def send(self, data: bytes) -> asyncio.StreamReader:
@@ -155,7 +156,7 @@ async def test_read_is_repeated_after_a_disconnection_and_commit_is_not(listener
     await listener.client.call(LIST, ListRequest())  # opens the connection that COMMIT uses
     await restart()
     with pytest.raises(UserError, match="does not answer"):
-        await listener.client.call(COMMIT, CommitRequest("v", "0", {}))
+        await listener.client.call(COMMIT, PointRequest("v", "0"))
 
 
 async def start_pipelined_reads(listener: Listener, client: VaultClient) -> list[asyncio.Task[bytes]]:

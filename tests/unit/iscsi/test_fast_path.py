@@ -72,7 +72,7 @@ STATES: dict[str, Callable[[LogicalUnit], object]] = {
     "stopped": lambda unit: setattr(unit, "is_started", False),
     "no medium": lambda unit: setattr(unit, "is_loaded", False),
     "closed": lambda unit: unit.tasks.close(),
-    "stale LUN mapping": lambda unit: unit.stale_nexuses.update(dict.fromkeys(unit.unit_attentions.nexuses)),
+    "stale LUN mapping": lambda unit: unit.stale_nexuses.update(unit.unit_attentions.nexuses),
 }
 
 

@@ -1,7 +1,8 @@
 """The command ``volume accept``, which serves an offline volume from the store that it has now. [IO]
 
 The array keeps a volume offline if its store is foreign, or if side files of its snapshots are unavailable, because
-only an operator knows whether the originals will return. This command records that they will not.
+only an operator knows whether the originals will return. This command records that they will not. It also ends the
+failing flushes of a local volume that has lost writes.
 """
 
 from collections.abc import Iterator, Sequence
@@ -9,16 +10,20 @@ from functools import partial
 from pathlib import Path
 
 from storage_model.errors import UnknownName, UserError, suggest_name
+from storage_model.options.sizes import format_bytes
 from storage_model.pair.record import with_rolled_back
 from storage_model.pair.request import needs_new_wwid_without
+from storage_model.pair.states import PairRole
 from storage_model.snapshot import SnapshotRecord
 from target.array.array import Array
 from target.array.backends import check_existing_key
-from target.array.store_identity import ForeignStore
+from target.array.served_volume import ServedVolume
+from target.array.store_identity import ChangedStore, ForeignStore
 from target.configuration.config import ArrayConfig
 from target.configuration.pair_parameters import check_backing_store
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
+from target.management.commands.newer_backups import present_with_backups
 from target.management.commands.snapshots import describe_wwid_loss
 from target.management.execution.context import Context, handles
 from target.model.management.plan import Loss, LossKind, Plan
@@ -27,7 +32,9 @@ from target.replication.control.store_change import has_own_writes
 from target.replication.replica.replica import Replica
 from target.snapshots.file_store import SnapshotsUnavailable
 from target.volumes.block_device import is_block_device
+from target.volumes.content_samples import ContentRecord
 from target.volumes.file_opening import probe_file
+from target.volumes.file_volume import FileVolume
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, access_store
 from target.volumes.volume_identity import generate_volume_id, write_volume_id
 
@@ -44,17 +51,39 @@ async def accept_volume(context: Context, request: AcceptRequest) -> AcceptResul
                 f"{context.site} has no volume {name[:80]!r}{suggest_name(name, context.array.volumes)}", name
             )
         doubt = _find_cause(array, name)
-        await context.present(Plan() if doubt is None else await _plan(context, volume, doubt, request.same_data))
-        if doubt is not None:
+        if doubt is None:
+            await _accept_lost_writes(context, array.volumes.get(name))
+        else:
+            plan = await _plan(context, volume, doubt, request.same_data)
+            if isinstance(doubt, ForeignStore) and not request.same_data:
+                source = "" if _find_pair(array, volume) is None else array.config.peer_site_name
+                await present_with_backups(context, name, source, plan)
+            else:
+                await context.present(plan)
             await context.reloader.reapply()  # the original may be back, or another disk may have taken the path
             if (current := _find_cause(array, name)) is not None and current.args == doubt.args:
                 await _resolve(array, volume, current, has_same_data=request.same_data)
                 await context.reloader.reapply()
+                if isinstance(current, ChangedStore) and name in array.volumes:
+                    array.volumes[name].has_foreign_writes = True
     problem = str(_find_cause(array, name) or "")
     served = array.volumes.get(name)
     if served is not None and served.control is not None and served.control.replica.is_rolled_back:
         problem = "its replica needs a resync; see pairvol health"
     return AcceptResult(name, context.site, array.units[volume.lun].identity.linux_wwid, problem)
+
+
+async def _accept_lost_writes(context: Context, served: ServedVolume | None) -> None:
+    """Present the plan for a volume that is online, and let its flushes succeed again if it is local."""
+    is_local = served is not None and (served.control is None or served.control.replica.role is PairRole.SMPL)
+    if served is None or not (is_local and isinstance(served.store, FileVolume) and served.store.has_lost_writes):
+        await context.present(Plan())
+        return
+    size = format_bytes(sum(length for _, length in served.store.unflushed.lost_ranges))
+    loss = Loss(LossKind.DATA, f"up to {size} of volume {served.name} may have old data, and hosts get no error")
+    await context.present(Plan((f"let the flushes of volume {served.name} succeed again",), (loss,)))
+    served.filter.clear_lost_writes()
+    await context.array.storage.lost_writes.wait_until_saved()
 
 
 def _find_cause(array: Array, name: str) -> UserError | None:
@@ -85,6 +114,10 @@ async def _plan(context: Context, volume: VolumeConfig, doubt: UserError, has_sa
                 f"--same-data: volume {name} has its own store, and lacks side files", fix="omit the option"
             )
         return Plan((action,), tuple(list_snapshot_losses(doubt.records, site)))
+    if has_same_data and isinstance(doubt, ChangedStore):
+        risk = Loss(LossKind.DATA, f"hosts and backups of volume {name} get its present data, although {doubt.problem}")
+        records = array.snapshots.list_records(volume=name) if doubt.is_certain else []
+        return Plan((f"{action}, with its WWID",), (risk, *list_snapshot_losses(records, site)))
     if has_same_data and (path is None or await access_store(path, partial(is_block_device, path))):
         raise UserError("--same-data works only for a regular file", fix="omit the option")
     if has_same_data and doubt.volume_id:
@@ -97,7 +130,7 @@ async def _plan(context: Context, volume: VolumeConfig, doubt: UserError, has_sa
         check_backing_store(context.reloader.config, volume, volume_id, size_bytes, array.metadata.load_known_pairs())
         await array.storage.served_files.check_not_copy(path, volume_id, name, context.reloader.config.volumes)
     if has_same_data:
-        risk = Loss(LossKind.DATA, f"the replicas of pair {pair} differ unnoticed if {path} is not an exact copy")
+        risk = Loss(LossKind.DATA, f"the replicas of pair {pair} differ until compared if {path} is not an exact copy")
         return Plan((f"{action}, with its WWID and its snapshots",), (risk,) if pair else ())
     if pair is None:
         losses = [Loss(LossKind.HOST_DISK, f"the hosts of volume {name} get other data, under a new WWID")]
@@ -142,6 +175,13 @@ async def _resolve(array: Array, volume: VolumeConfig, doubt: UserError, *, has_
     if not has_same_data:
         await adopt_store(array, volume, doubt.volume_id)
         return
+    if (pair := _find_pair(array, volume)) is not None:
+        await array.storage.verifications.doubt(pair)
+    if isinstance(doubt, ChangedStore):
+        if doubt.is_certain:
+            await array.snapshots.abandon(array.snapshots.list_records(volume=volume.name), doubt.problem)
+        await array.metadata.save_contents({doubt.volume_id: ContentRecord()})
+        return
     assert path is not None
     await array.storage.closed_volumes.clear({volume.name: doubt.recorded_id})  # a copy has another mtime
     await access_store(path, partial(write_volume_id, path, doubt.recorded_id), CHANGE_TIMEOUT_SECONDS)
@@ -162,8 +202,11 @@ async def adopt_store(array: Array, volume: VolumeConfig, volume_id: str) -> Non
         await renew_wwid(array, pair)
     records = array.snapshots.list_records(volume=volume.name)
     await array.snapshots.abandon(records, "the backing store of the volume was replaced")
-    if not array.storage.served_files.has_served(volume_id):  # it may be a copy of another volume
+    served = array.storage.served_files.find(volume)
+    has_other_data = served is not None and served.volume_id == volume_id
+    if has_other_data or not array.storage.served_files.has_served(volume_id):  # or it may be a copy of another volume
         await metadata.save_wwid(volume_id, generate_volume_id())
+    await metadata.save_contents({volume_id: ContentRecord()})
     await array.storage.served_files.confirm(volume, volume_id)
 
 

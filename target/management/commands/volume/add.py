@@ -22,7 +22,6 @@ from target.configuration.schema import Document, Origin, read_table
 from target.configuration.site_record import Store
 from target.configuration.volumes import (
     MAX_LUN,
-    RESTORING,
     Pending,
     VolumeConfig,
     check_name,
@@ -276,7 +275,7 @@ def _check_existing(site: InspectedSite, request: VolumeAddRequest, settings: Vo
     where = f"volume {request.name} exists at {site.facts.name}"
     if volume.is_offline:
         raise UserError(f"{where}, but is offline", fix="see pairvol health")
-    if volume.pending in RESTORING:
+    if volume.pending is Pending.RESTORE:
         raise UserError(f"{where}, and is being restored", fix="see pairvol job list")
     found = asdict(summarize_volume(name, volume)) | {"file": volume.location}
     wanted = asdict(summarize_volume(name, replace(volume, settings=settings))) | {"file": file}
@@ -426,9 +425,10 @@ async def _add_local(
         return describe_result(volume.name, [here], await inspect_sites([context], volume.name))
 
 
-async def choose_local_lun(context: Context, name: str) -> int:
-    """Return a LUN for a new local volume, which is free at a connected peer too."""
-    sites = list(await inspect_sites([context], name))
+async def choose_local_lun(context: Context, name: str, avoided: Sequence[int]) -> int:
+    """Return a LUN for a new local volume, which is not in ``avoided``, and is free at a connected peer too."""
+    (here,) = await inspect_sites([context], name)
+    sites = [replace(here, facts=replace(here.facts, avoided_luns=(*here.facts.avoided_luns, *avoided)))]
     with suppress(UserError):
         sites += await inspect_sites([context.peer], name)
     return _choose_lun(CatalogChange(context, None), sites, name, None)
@@ -567,7 +567,7 @@ def _plan_adoption(site: InspectedSite, volume: VolumeSurvey, name: str, setting
     if len({(each.block, each.is_thin, each.is_quorum) for each in (volume.settings, settings)}) > 1:
         problem = f"{where} has another block size, provisioning or quorum setting"
         raise UserError(problem, fix=f"if its data is not needed, first run pairvol volume remove {name} there")
-    if volume.pending in RESTORING:
+    if volume.pending is Pending.RESTORE:
         raise UserError(f"{where} is being restored", fix="see pairvol job list")
     _check_not_half_removed(site, volume, name)
     if volume.reserved_by and volume.has_pair:

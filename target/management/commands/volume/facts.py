@@ -8,6 +8,7 @@ from msgspec.structs import asdict
 from storage_model.errors import UserError
 from storage_model.formats import Message
 from storage_model.options.sizes import format_exact_size
+from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.replica_state import DataState
 from storage_model.pair.states import PairRole
 from target.array.portals import list_portals
@@ -171,7 +172,7 @@ async def inspect_site(context: Context, request: VolumeRequest) -> SiteSurvey:
         was_removed=any(record.name == volume.name for record in history),
         inventory=array.remote.inventory,
         avoided_luns=(*(record.lun for record in history), *array.volumes.exports.list_luns()),
-        known_luns=tuple(array.server.lun_identities.list_known_luns()),
+        known_luns=tuple(array.server.attachments.list_known_luns()),
         volumes_by_wwid={
             array.units[each.lun].identity.linux_wwid: each.name for each in config.volumes if each.lun in array.units
         },
@@ -184,14 +185,17 @@ async def probe_data(context: Context, request: VolumeRequest) -> bool:
     """Return whether the online volume has data, by the same test as ``pairvol cci paircreate``."""
     volume = context.array.volumes[request.name]
     await volume.check_responds()
-    return await has_data(volume.store)
+    return await has_data(volume.filter)
 
 
 @step("volume.measure-data", is_read_only=True)
 async def measure_data(context: Context, request: VolumeRequest) -> int:
     """Return the bytes that a thin copy of the volume or pair needs, or 0 if that is unknown."""
     name = next((pair.volume for pair in context.reloader.config.pairs if pair.name == request.name), request.name)
-    return await measure_allocation(open_volume(context, name).path)
+    served = context.array.volumes.get(name)
+    backed = None if served is None else served.backend.backed
+    missing_bytes = 0 if backed is None else REGION_BYTES * len(await backed.list_missing_data())
+    return missing_bytes + await measure_allocation(open_volume(context, name).path)
 
 
 async def inspect_sites(sites: Iterable[Site], name: str) -> list[InspectedSite]:
@@ -238,13 +242,12 @@ async def list_volumes(context: Context, request: Request) -> VolumeListResult:
             row = ListedVolume(
                 **asdict(summarize_volume(volume.name, facts)),
                 file=facts.location,
-                urls=() if volume.backup else facts.urls,
+                urls=facts.urls,
                 pending="" if facts.pending is None else facts.pending.value,
                 is_offline=facts.is_offline,
                 pair_state=facts.pair_state,
                 reserved_by=facts.reserved_by,
                 used_bytes=served.get_used_bytes(volume.name),
-                backup=volume.backup,
             )
             rows.append(row)
     return VolumeListResult(context.site, tuple(rows))

@@ -183,7 +183,7 @@ async def _wait_for_pair(context: Context, volume: SiteVolume, size_bytes: int) 
 def _require_volume(context: Context, request: _SizeRequest) -> SiteVolume:
     """Return the volume of ``request``. Raises UserError unless hosts can use it."""
     volume = open_volume(context, request.name)
-    volume.require().check_not_in_vault()
+    volume.require()
     context.array.volumes.require(volume.name)
     return volume
 

@@ -7,43 +7,39 @@ three.
 
 import asyncio
 import logging
-import os
 import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 
 from storage_model.errors import ErrorCode, UnknownName, UserError, suggest_name
 from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb
-from storage_model.volume import VolumeError
-from target.array.array import Array
-from target.array.backends import BackingStore, is_stalled
+from target.array.backends import is_stalled
+from target.array.snapshots.sources import find_unfinished
 from target.configuration.config import ArrayConfig
 from target.configuration.pairs import PairConfig
 from target.configuration.site_record import DefaultStore, Store
 from target.configuration.volumes import VolumeConfig
 from target.management.commands.snapshots import list_abort_losses
 from target.management.commands.volume.accept import (
-    adopt_store,
     list_replica_losses,
     list_snapshot_losses,
-    renew_wwid,
 )
 from target.management.commands.volume.facts import VolumeRequest, measure_data, open_volume
+from target.management.commands.volume.new_store import (
+    check_new_file,
+    choose_new_store,
+    create_store,
+    hosts_held,
+    is_store_intact,
+    switch_store,
+)
 from target.management.execution.context import Context, Site, Wait, handles, intent, require_trusted_link, step
 from target.management.execution.space import list_store_needs
-from target.management.reconcile.site_volume import SiteVolume, find_store
-from target.management.reconcile.stores import (
-    choose_unused_store,
-    make_absolute,
-    open_pool,
-    probe_file_data,
-    store_exists,
-)
+from target.management.reconcile.site_volume import find_store
 from target.model.health.group_advice import find_resync_tear
 from target.model.management.command import Request
 from target.model.management.plan import Loss, LossKind, Plan, SpaceNeed
@@ -60,12 +56,6 @@ from target.replication.control.store_change import (
 from target.replication.data_path.status_report import build_pair_status
 from target.replication.replica.replica import Replica
 from target.replication.resync.data_scan import has_data
-from target.volumes.block_device import is_block_device, is_missing_device
-from target.volumes.file_opening import probe_file
-from target.volumes.file_system import sync_parent_directory
-from target.volumes.file_volume import FileVolume
-from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, StoreUnresponsive, access_store
-from target.volumes.volume_identity import read_volume_id
 
 log = logging.getLogger("pairvol.management")
 
@@ -144,7 +134,7 @@ async def replace_store(context: Context, request: _Order) -> VolumeMoveResult:
             await start_rebuild(control, asyncio.sleep, force=move.discards_writes)
         return VolumeMoveResult(volume.name, context.site, location, None, False, "")
     old = find_store(move.volume, volume.base)
-    volume_id = await _create_store(move)
+    volume_id = await create_store(move.volume, move.store, move.size_bytes)
     async with context.intending(resume_move, request.pair, replace(request, store=move.store)):
         await _switch(context, move, volume_id)
     return VolumeMoveResult(volume.name, context.site, location, None if old is None else old.location, True, "")
@@ -204,7 +194,6 @@ def _find_replica(config: ArrayConfig, name: str) -> tuple[VolumeConfig, PairCon
     if name in pairs:
         return volumes[pairs[name].volume], pairs[name]
     if name in volumes:
-        volumes[name].check_not_in_vault()
         raise UserError(
             f"volume {name} is not replicated, so it has no second copy to rebuild from",
             fix=f"replicate it first with pairvol volume set {name} --active-passive",
@@ -248,7 +237,7 @@ async def _prepare_move(context: Context, order: _Order) -> _Move:
     old = find_store(volume, site_volume.base)
     store = order.store
     size_bytes = array.volumes[volume.name].size_bytes if control else max(status.size_bytes, volume.size_bytes or 0)
-    is_intact = control is not None and await _is_store_intact(array.volumes[volume.name].store)
+    is_intact = control is not None and await is_store_intact(array.volumes[volume.name].store)
     if not volume.is_managed:  # only its operator may give it another path
         if volume.file is None:
             volume.check_is_managed(f"name a new store there, restart, and run pairvol volume accept {volume.name}")
@@ -271,18 +260,16 @@ async def _prepare_move(context: Context, order: _Order) -> _Move:
         store = old
         has_own_data = await has_data(control.replica.volume)
     else:
-        store = store or await _choose_new_store(site_volume, place, size_bytes)
+        store = store or await choose_new_store(site_volume, place, size_bytes)
         has_own_data = False
         if store.file is not None:
             path = Path(store.file)
-            has_own_data = await _is_in_use(path, volume, size_bytes)
-            volume_id = await access_store(path, partial(read_volume_id, path)) or ""
-            await array.storage.served_files.check_not_copy(path, volume_id, volume.name, config.volumes)
+            has_own_data = await check_new_file(context, volume, path, size_bytes)
             data_bytes = await context.peer.run(measure_data, VolumeRequest(name)) if volume.thin else size_bytes
             space += await list_store_needs(array, path, data_bytes)
         losses += list_snapshot_losses(array.snapshots.list_records(volume=volume.name), site)
-    if control is not None and (record := array.snapshots.find_unfinished_restore(volume.name)) is not None:
-        losses += list_abort_losses(array, array.snapshots.list_records(number=record.number))
+    if control is not None and (restore := find_unfinished(array.volumes, volume.name)) is not None:
+        losses += list_abort_losses(array, restore.volumes)
     if control is not None and not status.is_active_active:  # an active/active group moves to the peer as a whole
         group = [build_pair_status(each) for each in control.group.replicas.values()]
         losses += filter(None, [find_resync_tear([status], group, status.peer_name)])
@@ -325,17 +312,6 @@ async def _list_lost_writes(context: Context, name: str, *, must_settle: bool) -
         await wait.pause(f"waiting for the resync of pair {name}")
 
 
-async def _is_store_intact(store: BackingStore) -> bool:
-    """Return True if ``store`` responds, and is still the one at its path."""
-    if is_stalled(store) or not isinstance(store, FileVolume):
-        return not is_stalled(store)
-    path = store.path
-    volume_id = store.volume_id
-    with suppress(OSError, UserError):
-        return await access_store(path, lambda: is_block_device(path) or read_volume_id(path) == volume_id)
-    return False
-
-
 async def _is_replaced(replica: Replica, current: Store | None, wanted: Store | None, is_generated: bool) -> bool:
     """Return True if the replica's intact store ``current`` is the one that the command would give it."""
     if current is None or wanted not in (None, current):
@@ -354,109 +330,7 @@ def _is_generated(store: Store, name: str, place: DefaultStore) -> bool:
     return is_in_place and re.fullmatch(rf"{re.escape(name)}\.[0-9]+(\.img)?", own_name) is not None
 
 
-async def _choose_new_store(volume: SiteVolume, place: DefaultStore, size_bytes: int) -> Store:
-    """Return an unused store in ``place``. Raises UserError.
-
-    Without a chosen default store, a missing file is replaced in its own directory. An empty file that an interrupted
-    command has left behind is used again.
-    """
-    assert volume.record is not None
-    with suppress(OSError, StoreUnresponsive):
-        old = volume.path
-        if place == DefaultStore() and old is not None and await access_store(old, partial(_is_missing_file, old)):
-            place = DefaultStore(str(old.parent))
-    config = volume.require()
-    original = make_absolute(place.make_store(volume.name, 1), volume.base)  # a number marks a store as a replacement
-    taken = {*volume.list_locations(), str(volume.path), config.remote_url or "", original.location}
-    is_in_use = partial(_is_unusable, volume=config, size_bytes=size_bytes)
-    return await choose_unused_store(place, volume.base, volume.name, volume.record.settings, taken, is_in_use)
-
-
-async def _is_unusable(store: Store, volume: VolumeConfig, size_bytes: int) -> bool:
-    if store.file is None:
-        return await store_exists(store)
-    with suppress(UserError):
-        return await _is_in_use(Path(store.file), volume, size_bytes)
-    return True
-
-
-def _is_missing_file(path: Path) -> bool:
-    """Return True if the file ``path`` is missing from a directory in which the array can create another."""
-    can_create = path.parent.is_dir() and os.access(path.parent, os.W_OK, effective_ids=True)
-    return can_create and not os.path.lexists(path) and not is_missing_device(path)
-
-
-async def _is_in_use(path: Path, volume: VolumeConfig, size_bytes: int) -> bool:
-    """Return True if ``path`` has data. Raises UserError if it cannot become the volume's store."""
-    probe = partial(probe_file, path, size_bytes, volume.block_length, thin=volume.thin)
-    try:
-        await access_store(path, partial(probe, read_only=False, is_served=False))
-        return await probe_file_data(path, volume.block_length)
-    except (OSError, VolumeError) as error:
-        raise UserError(f"--file {path} cannot be read: {error}", fix="choose another file") from None
-
-
 # Execution
-
-
-async def _create_store(move: _Move) -> str:
-    """Create the new store unless it exists, and return its volume ID, or "" if it has none yet. Raises UserError."""
-    if move.store.file is None:
-        return await asyncio.to_thread(open_pool(move.store).create_image, move.size_bytes)
-    path = Path(move.store.file)
-    probe = partial(probe_file, path, move.size_bytes, move.volume.block_length, thin=move.volume.thin)
-    try:
-        await access_store(path, partial(_create_if_empty, path, move.size_bytes), CHANGE_TIMEOUT_SECONDS)
-    except OSError as error:
-        raise UserError(f"{path}: {error.strerror}", fix="choose another --file") from None
-    volume_id, _ = await access_store(path, partial(probe, read_only=True, is_served=False))
-    return volume_id
-
-
-def _create_if_empty(path: Path, size_bytes: int) -> None:
-    if is_block_device(path) or (path.exists() and path.stat().st_size):
-        return
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | os.O_NONBLOCK, 0o600)
-    try:
-        os.ftruncate(descriptor, size_bytes)
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-    sync_parent_directory(path)
-
-
-@asynccontextmanager
-async def _hosts_held(array: Array, volume: VolumeConfig) -> AsyncIterator[None]:
-    """Make the hosts of a served volume retry during the block. Raises UserError if their commands do not end."""
-    if (served := array.volumes.get(volume.name)) is None:
-        yield
-        return
-    served.unit.tasks.close()
-    try:
-        if not (served.is_stalled or await served.try_drain() or served.is_stalled):
-            raise UserError(f"volume {volume.name}: timed out waiting for commands in flight", fix="repeat the command")
-        yield
-    finally:
-        served.unit.tasks.open()
-
-
-async def _swap_store(array: Array, control: PairControl, volume: VolumeConfig, *, force: bool) -> None:
-    """Continue the pair of ``control`` on the store of ``volume``, as a rolled-back replica. Raises UserError.
-
-    The caller holds off the hosts and reloads.
-    """
-
-    @asynccontextmanager
-    async def guard() -> AsyncIterator[None]:
-        await hand_over_p_vol(control)
-        async with locked_for_store_change(control, force=force):
-            await renew_wwid(array, control.replica.identity.name)
-            yield
-
-    assert array.peer is not None
-    await array.volumes.replace_store(volume, guard())
-    array.peer.link.advertise_pairs(())
-    control.group.send_status()
 
 
 async def _switch(context: Context, move: _Move, volume_id: str) -> None:
@@ -467,25 +341,17 @@ async def _switch(context: Context, move: _Move, volume_id: str) -> None:
     array = context.array
     control = _find_control(context, pair.name)
 
-    async def before_reload(config: ArrayConfig) -> None:
-        new = next(each for each in config.volumes if each.name == volume.name)
-        if _find_control(context, pair.name) is not control:
-            raise UserError(f"a reload has changed pair {pair.name}", fix="repeat the command")
-        if control is None:
-            await adopt_store(array, new, volume_id)
-        else:
-            await _swap_store(array, control, new, force=force)
+    @asynccontextmanager
+    async def guard(control: PairControl) -> AsyncIterator[None]:
+        await hand_over_p_vol(control)
+        async with locked_for_store_change(control, force=force):
+            yield
 
     if control is not None and control.replica.is_failover_ready and control.replica.role is PairRole.P_VOL:
-        with suppress(UserError):  # the handover in _swap_store remains, which may fail commands at the peer
+        with suppress(UserError):  # the handover in guard remains, which may fail commands at the peer
             await context.peer.run(take_p_vols, _PairRequest(pair.name))
-    async with _hosts_held(array, volume):
-        if volume.is_managed:
-            await open_volume(context, volume.name).set_store(move.store, move.size_bytes, before_reload)
-        else:
-            await context.reloader.reapply(before_reload)
-        old = volume.remote_url or volume.file
-        log.warning("volume %s: backing store %s -> %s", volume.name, old, move.store.location)
+    async with hosts_held(array, volume):
+        await switch_store(context, volume, move.store, move.size_bytes, volume_id, guard)
         if (successor := _find_control(context, pair.name)) is None:
             raise UserError(
                 f"volume {volume.name} has its new store, but stays offline",

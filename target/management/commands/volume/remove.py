@@ -173,8 +173,14 @@ async def check_removal(context: Context, request: _RemovalRequest) -> tuple[Los
     if request.erase:
         await _check_erasable(context, volume)
     losses = list(list_snapshot_losses(context.array.snapshots.list_records(volume=volume.name), context.site))
-    if request.erase and await has_data(context.array.volumes[volume.name].store):
+    config = volume.require()
+    point = config.source_point
+    is_backed = point is not None and point.is_backing and config.pending is None
+    if request.erase and (is_backed or await has_data(context.array.volumes[volume.name].store)):
         losses.append(Loss(LossKind.DATA, f"the data of volume {volume.name} at {context.site} is erased"))
+    elif is_backed:
+        text = f"the store of volume {volume.name} at {context.site} becomes unusable, because it is not flattened"
+        losses.append(Loss(LossKind.DATA, text))
     if find_imposed_removal(context, volume.name) is not None and volume.has_served_alone:
         text = f"volume {volume.name} loses any writes that {context.site} has acknowledged alone"
         losses.append(Loss(LossKind.DATA, text))

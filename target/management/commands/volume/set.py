@@ -55,8 +55,7 @@ from target.model.management.volumes import (
 async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResult:
     """Start or stop replicating a volume, or change its mode, group, fence level or read mode."""
     name = check_name(request.name, "volume name")
-    if (config := open_volume(context, name).config) is not None:
-        config.check_not_in_vault()
+    config = open_volume(context, name).config
     is_local = config is not None and not context.reloader.config.is_paired(config)
     stays_local = is_local and request.mode is None
     async with changing_catalog(context, needs_peer=request.mode is not Mode.LOCAL and not stays_local) as change:

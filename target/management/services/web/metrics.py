@@ -118,7 +118,7 @@ def _collect_schedules(schedules: Sequence[ScheduleSummary]) -> Iterator[Metric]
 
 
 def _label_kind(snapshot: SnapshotFacts) -> str:
-    return "resync" if snapshot.is_resync_image else "recovery_point" if snapshot.is_recovery_point else "user"
+    return "resync" if snapshot.is_resync_image else "user"
 
 
 def _collect_snapshots(snapshots: Sequence[SnapshotFacts]) -> Iterator[Metric]:

@@ -1,5 +1,5 @@
-# A LUN is remapped under a mounted file system. No write may reach the new volume, even after a rescan, until the SCSI
-# device is deleted and rediscovered.
+# A LUN is remapped under a mounted file system. No write may reach the new volume, even after a rescan, until the operator
+# has reattached the host.
 . "$PAIRVOL_GUEST/lib.sh"
 login plain
 disk=$(disk_of plain "$LUN")
@@ -16,9 +16,9 @@ iscsiadm -m session --rescan
 expect_equal 0 "$(cat "/sys/block/$(basename "$disk")/size")" "size of the disk that is gone"
 dd if=/dev/urandom of=/m/file2 bs=64k count=16 conv=fsync status=none || say "the file system has lost its disk"
 umount /m
+echo 1 >"/sys/block/$(basename "$disk")/device/delete"
 announce refused
 hear_order
-echo 1 >"/sys/block/$(basename "$disk")/device/delete"
 iscsiadm -m session --rescan
 disk=$(disk_of plain "$LUN")
 write

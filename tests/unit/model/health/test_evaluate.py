@@ -24,6 +24,7 @@ from target.model.health.facts import (
 )
 from target.model.health.headline import select_volumes
 from target.model.health.report import Health, Kind, Level
+from target.model.health.site_findings import check_witness
 from tests.support.health import P_VOL
 
 GIB = 1 << 30
@@ -93,7 +94,7 @@ def test_loss_of_peer_and_witness_is_no_service_with_a_conditional_takeover() ->
     health = evaluate(paris, None, replace(SUSPENDED, role=PairRole.S_VOL, host_service=HostService.NONE))
     assert health.level.number == 2
     assert [line.replace("2020-01-02 ", "") for line in format_health(health)] == [
-        "NO SERVICE at paris since 03:12:09: db",
+        "NO SERVICE at paris since 03:12:09: berlin: no answer; not served: db",
         "  berlin    no answer since 03:12:07; it may be down, or serving alone",
         "  witness   192.0.2.9:2379 has refused connections since 01:40:00",
         "  db        hosts are refused at paris since 03:12:09;"
@@ -101,6 +102,25 @@ def test_loss_of_peer_and_witness_is_no_service_with_a_conditional_takeover() ->
         "  If berlin is certainly off: pairvol pair takeover shop --force",
     ]
     assert Health.from_json(health.as_json()) == health
+
+
+@pytest.mark.parametrize(
+    ("flag", "cause"),
+    [
+        (StatusFlag.ROLLED_BACK, "rolled back: paris has an earlier state and rejects host I/O"),
+        (StatusFlag.DISK_FAILED, "disk failed: the replica at paris has lost writes"),
+    ],
+)
+def test_headline_names_the_damage_of_a_refused_volume_rather_than_the_link(flag: StatusFlag, cause: str) -> None:
+    paris = with_volume(CUT_OFF, replace(DB, service=Service.REFUSED, is_current=False))
+    health = evaluate(paris, None, replace(SUSPENDED, flags=SUSPENDED.flags | flag, host_service=HostService.NONE))
+    assert health.format_headline() == f"NO SERVICE at paris: {cause}; not served: db"
+
+
+def test_headline_does_not_blame_the_link_for_a_local_volume() -> None:
+    scratch = VolumeFacts("scratch", 1, GIB, service=Service.REFUSED, cause="the restore has not finished")
+    health = evaluate(replace(CUT_OFF, volumes=(DB, scratch)), None, SUSPENDED)
+    assert health.format_headline() == "NO SERVICE at paris: the restore has not finished; not served: scratch"
 
 
 def test_survivor_is_at_risk_and_has_the_only_current_replica() -> None:
@@ -162,7 +182,7 @@ def test_output_is_short_even_if_each_volume_has_another_cause() -> None:
 def test_offline_replica_is_no_service_at_its_site_and_a_risk_at_the_other() -> None:
     offline = replace(DB, service=Service.OFFLINE, cause="db.vol is missing", is_current=False)
     here = evaluate(with_volume(PARIS, offline), BERLIN, replace(SUSPENDED, host_service=HostService.OFFLINE))
-    assert here.format_headline() == "NO SERVICE at paris: db"
+    assert here.format_headline() == "NO SERVICE at paris: db.vol is missing; not served: db"
     assert commands(here) == ["pairvol config reload", "pairvol volume move db --site paris"]
     there = evaluate(
         replace(PARIS, link=replace(LINK, pairs_only_here=("db",))), with_volume(BERLIN, offline), SUSPENDED
@@ -225,7 +245,7 @@ def test_witness_is_replaced_after_the_lost_peer() -> None:
 
 def test_unpaired_volume_that_is_offline_at_the_peer_is_no_service() -> None:
     berlin = replace(BERLIN, volumes=(DB, VolumeFacts("scratch", 1, GIB, service=Service.OFFLINE)))
-    assert evaluate(peer=berlin).format_headline() == "NO SERVICE at berlin: scratch"
+    assert evaluate(peer=berlin).format_headline() == "NO SERVICE at berlin: not served: scratch"
 
 
 @pytest.mark.parametrize("service", [Service.HELD, Service.REFUSED, Service.OFFLINE])
@@ -272,7 +292,14 @@ def test_witness_problem_of_one_site_names_that_site_and_does_not_suggest_a_new_
 def test_failed_endpoint_is_a_risk_although_the_witness_is_usable() -> None:
     witness = replace(WITNESS, endpoints=(*WITNESS.endpoints, EndpointFacts("https://192.0.2.10:2379", "timeout")))
     assert kinds(evaluate(replace(PARIS, witness=witness))) == [Kind.WITNESS_ENDPOINT]
-    assert not kinds(evaluate(replace(PARIS, witness=replace(witness, is_needed=False))))
+
+
+def test_failed_witness_is_no_risk_without_active_active_volumes_unless_it_has_lied() -> None:
+    witness = replace(WITNESS, is_needed=False, is_usable=False, reason="timeout")
+    (finding,) = check_witness([replace(PARIS, witness=witness)])
+    assert (finding.kind, finding.level) == (Kind.WITNESS_UNUSABLE, Level.HEALTHY)
+    finding, _ = check_witness([replace(PARIS, witness=replace(witness, false_key="pairvol/mark/1"))])
+    assert (finding.kind, finding.level) == (Kind.WITNESS_FALSE_RECORD, Level.AT_RISK)
 
 
 @pytest.mark.parametrize(
@@ -302,7 +329,7 @@ def test_certificate_that_both_sites_use_is_reported_once(days: int, texts: list
 
 
 def test_slow_disk_and_stale_lun_sessions_of_the_peer_are_reported() -> None:
-    health = evaluate(peer=with_volume(BERLIN, replace(DB, disk=DiskState.SLOW, stale_lun_sessions=2)))
+    health = evaluate(peer=with_volume(BERLIN, replace(DB, disk=DiskState.SLOW, stale_hosts=("iqn.2026-11.org.a:a",))))
     assert [(each.kind, each.site) for each in health.findings] == [
         (Kind.STALE_LUN_MAPPING, "berlin"),
         (Kind.DISK_SLOW, "berlin"),

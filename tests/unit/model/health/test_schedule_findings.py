@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from target.model.health.evaluate import evaluate_health
-from target.model.health.facts import FileSystemFacts, SiteFacts, SnapshotFacts
+from target.model.health.facts import FileSystemFacts, SiteFacts, VaultFacts
 from target.model.health.report import Health, Kind
 from target.model.management.backup import ScheduleKind, ScheduleStatus
 
@@ -61,11 +61,16 @@ def test_vault_advises_to_stop_expecting_an_overdue_backup() -> None:
 
 
 def test_full_vault_threatens_transfers_and_not_its_points() -> None:
-    point = SnapshotFacts("shop", "2026", 1.0, 1 << 20, volumes=("vault.db",), is_recovery_point=True)
-    disk = FileSystemFacts("/srv", 100 << 30, 1 << 30, snapshot_volumes=point.volumes)
-    (finding,) = evaluate_health(SiteFacts("oslo", "3", file_systems=(disk,), snapshots=(point,)), None, {}, 0).findings
+    disk = FileSystemFacts("/srv", 100 << 30, 1 << 30, has_state_directory=True)
+    (finding,) = evaluate_health(SiteFacts("oslo", "3", file_systems=(disk,), vault=VaultFacts()), None, {}, 0).findings
     assert finding.detail == "free space there, or the vault will refuse transfers below 4.0 GiB"
-    assert "at the cost of a recovery point" in finding.fixes[0].condition
+    assert not finding.fixes
+
+
+def test_vault_reports_an_unreadable_policy() -> None:
+    facts = SiteFacts("oslo", "3", vault=VaultFacts(unreadable_policies=("shop",)))
+    (finding,) = evaluate_health(facts, None, {}, 0).findings
+    assert (finding.kind, finding.fixes[0].command) == (Kind.BACKUP_DAMAGED, "pairvol backup hold shop latest")
 
 
 def test_masked_initiator_sees_no_schedule() -> None:

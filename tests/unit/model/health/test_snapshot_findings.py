@@ -64,7 +64,7 @@ def test_deletion_that_would_serve_a_half_restored_volume_is_suggested_with_a_wa
 
 def test_low_space_is_reported_before_snapshots_become_invalid() -> None:
     disk = FileSystemFacts("/srv", 1000 * GIB, 7 * GIB, snapshot_volumes=("db",))
-    assert "snapshots will become invalid below 4.0 GiB" in describe(NIGHTLY, disk)
+    assert "the oldest snapshots will be lost below 4.0 GiB" in describe(NIGHTLY, disk)
     assert "To free up to 1.0 GiB: pairvol snapshot delete shop nightly --site paris --force" in describe(NIGHTLY, disk)
     for harmless in (replace(disk, free_bytes=9 * GIB), replace(disk, snapshot_volumes=())):
         assert describe(NIGHTLY, harmless).startswith("HEALTHY")
@@ -72,7 +72,7 @@ def test_low_space_is_reported_before_snapshots_become_invalid() -> None:
 
 def test_snapshot_in_another_file_system_is_not_suggested_for_deletion() -> None:
     text = describe(NIGHTLY, FileSystemFacts("/srv", 1000 * GIB, 7 * GIB, snapshot_volumes=("mail",)))
-    assert "snapshots will become invalid" in text and "snapshot delete" not in text
+    assert "the oldest snapshots will be lost" in text and "snapshot delete" not in text
 
 
 def test_file_system_with_side_files_is_marked(tmp_path: Path) -> None:

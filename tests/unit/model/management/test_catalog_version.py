@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 
 import pytest
 
+from target.model.backup.retention import Retention
 from target.model.management import catalog_version
 from target.model.management.catalog import (
     Account,
@@ -226,14 +227,23 @@ def test_overridden_witness_is_described_by_its_urls_without_secrets() -> None:
 @pytest.mark.parametrize("later_keep", [2, 5])
 def test_concurrent_changes_of_a_schedule_delete_no_snapshot_that_one_site_keeps(later_keep: int) -> None:
     def change(version: CatalogVersion, every_seconds: int, keep: int, now: float) -> CatalogVersion:
-        schedule = SnapshotSchedule("1", every_seconds, keep)
+        schedule = SnapshotSchedule("1", every_seconds, Retention(keep))
         return version.commit(version.catalog.with_schedule("db", schedule), str(now), now)
 
     base = change(CatalogVersion(), 60, 2, now=1)
     earlier = change(base, 60, 200, now=2)
     later = change(base, 3600, later_keep, now=3)
     for merged in earlier.merge(later), later.merge(earlier):
-        assert merged.catalog.schedules == {"db": SnapshotSchedule("1", 3600, 200)}
+        assert merged.catalog.schedules == {"db": SnapshotSchedule("1", 3600, Retention(200))}
+
+
+def test_concurrent_retentions_are_merged_rule_by_rule() -> None:
+    def change(version: CatalogVersion, keep: Retention, nonce: str) -> CatalogVersion:
+        return version.commit(version.catalog.with_schedule("db", SnapshotSchedule("1", 60, keep)), nonce)
+
+    base = change(CatalogVersion(), Retention(2), "a")
+    merged = change(base, Retention(24), "b").merge(change(base, Retention(days=7), "c"))
+    assert merged.catalog.schedules["db"].keep == Retention(24, days=7)
 
 
 def test_concurrent_growths_keep_the_larger_size_and_do_not_override_a_removal() -> None:

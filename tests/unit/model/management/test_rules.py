@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from storage_model.errors import UserError
+from target.model.backup.retention import Retention
 from target.model.health.facts import InstallationRule
 from target.model.management.catalog import (
     Account,
@@ -89,10 +90,12 @@ def test_overridden_backup_pauses_only_if_each_site_may_have_its_own_volume(name
 def test_same_schedule_at_both_sites_is_overridden_only_for_local_volumes(
     name: str, rules: list[InstallationRule]
 ) -> None:
-    first, second = (BASE.with_schedule(name, SnapshotSchedule(site, 60, 2)) for site in "21")
+    first, second = (BASE.with_schedule(name, SnapshotSchedule(site, 60, Retention(2))) for site in "21")
     assert list_rules(merge(BASE, first, second)) == rules
 
 
 def test_only_the_site_of_a_schedule_reports_that_its_volume_is_gone() -> None:
-    assert list_rules(BASE.with_schedule("gone", SnapshotSchedule("1", 60, 2))) == [InstallationRule.SCHEDULE_SUBJECT]
-    assert list_rules(BASE.with_schedule("gone", SnapshotSchedule("2", 60, 2))) == []
+    assert list_rules(BASE.with_schedule("gone", SnapshotSchedule("1", 60, Retention(2)))) == [
+        InstallationRule.SCHEDULE_SUBJECT
+    ]
+    assert list_rules(BASE.with_schedule("gone", SnapshotSchedule("2", 60, Retention(2)))) == []

@@ -97,7 +97,7 @@ async def test_takeover_at_stale_replica_requires_force_and_changes_wwid(crashed
         before = b.replica.wwid
         await b.do(PairVerb.TAKEOVER, force=True)
         assert b.replica.role is PairRole.P_VOL
-        assert b.replica.wwid not in ("", before), "hosts that used the old WWID must rescan"
+        assert b.replica.wwid not in ("", before), "hosts that used the old WWID must be reattached"
         await pair.connect()
         assert a.replica.wwid == b.replica.wwid
         assert a.control.status().flags & b.control.status().flags & StatusFlag.SPLIT_BRAIN

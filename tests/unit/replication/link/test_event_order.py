@@ -16,7 +16,7 @@ from target.array.shared_target import SharedTarget
 from target.cli.commands.serve import load_configuration
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.replication.link.rpc import reject_call
-from target.replication.witness.registers import NoWitness
+from target.replication.witness.store import NoWitness
 from target.scsi.unit.alua import TargetPortGroups
 from target.state.metadata_store import MetadataStore
 

@@ -407,7 +407,7 @@ async def test_cli_waits_for_the_restore_and_reports_its_result(
     exit_code = await steps.wait_for_restore(Mock(find=find_pairs), before[:1], Reporter("takeover", report))
     assert re.match(r"restoring the resync image of [\w, ]+: [1-9]\d%, ", lines[0])
     assert exit_code == (EX_VOLCUR if is_broken else OK)
-    assert ("cannot restore the resync image: EIO" if is_broken else "rescan the hosts") in lines[-1]
+    assert ("cannot restore the resync image: EIO" if is_broken else "reattach the hosts") in lines[-1]
 
 
 async def test_user_snapshot_is_refused_only_for_the_target_of_the_copy(interrupted: Sites) -> None:

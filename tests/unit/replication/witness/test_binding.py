@@ -6,9 +6,12 @@ from contextlib import suppress
 
 import pytest
 
+from storage_model.pair.timeouts import WITNESS_RETURN_POLLS
 from storage_model.site_names import SiteNames
-from target.replication.witness.registers import ReplaceableWitness, StoreUnreachable, WitnessRegisters
-from tests.support.witness_stores import GenerationStore, Store
+from target.replication.witness.registers import WitnessRegisters
+from target.replication.witness.signed_store import SignedStore
+from target.replication.witness.store import ReplaceableWitness, StoreUnreachable
+from tests.support.witness_stores import FakeArray, GenerationStore, PlainSigner, Store
 
 
 class _PollEnded(Exception):
@@ -19,10 +22,11 @@ async def _end_poll(seconds: float) -> None:
     raise _PollEnded
 
 
-class Site:
+class Site(FakeArray):
     """One array. Each poll increments its generation."""
 
     def __init__(self, world: "World", identities: tuple[str, str]) -> None:
+        super().__init__()
         self._world = world
         self._identities = identities
         self._records = GenerationStore()
@@ -31,9 +35,8 @@ class Site:
 
     def restart(self) -> None:
         self._client = ReplaceableWitness()
-        self.registers = WitnessRegisters(
-            self._client, self._records, self._identities, SiteNames(), str, _end_poll, self._confirm
-        )
+        witness = SignedStore(self._client, PlainSigner(self._identities[0]), self._identities[1])
+        self.registers = WitnessRegisters(witness, self._records, self, SiteNames(), str, _end_poll)
         self.use(self.url)
 
     def use(self, url: str) -> None:
@@ -41,7 +44,7 @@ class Site:
         self._client.replace(self._world.witnesses[url], frozenset([url]))
         self.registers.set_endpoints(frozenset([url]))
 
-    async def _confirm(self) -> bool:
+    async def confirm_mirroring(self) -> bool:
         return self._world.is_mirroring
 
     async def poll(self) -> None:
@@ -82,7 +85,8 @@ async def test_new_witness_is_used_once_both_arrays_have_it_although_the_old_one
     assert await world.settle()
     world.is_mirroring = False
     world.b.restart()
-    await world.b.poll()
+    for _ in range(WITNESS_RETURN_POLLS):
+        await world.b.poll()
     assert await world.b.wins("r") and not await world.a.wins("r")
 
 

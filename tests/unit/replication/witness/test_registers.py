@@ -4,41 +4,36 @@ import asyncio
 
 import pytest
 
+from storage_model.pair.timeouts import WITNESS_MAX_FAILED_POLLS, WITNESS_RETURN_POLLS
 from storage_model.site_names import SiteNames
-from target.replication.witness.registers import GuardedResult, StoreUnreachable, WitnessRegisters
-from tests.support.witness_stores import GenerationStore, Store
+from target.replication.witness.registers import WitnessRegisters
+from target.replication.witness.signed_store import SignedStore
+from target.replication.witness.store import GuardedResult, StoreUnreachable
+from tests.support.witness_stores import FORGED, FakeArray, GenerationStore, PlainSigner, Store
 
 ARRAYS = ("30095", "30096")
 PEER = ARRAYS[1]
 
 
-class Array:
+class Array(FakeArray):
     """One array's witness client. Time advances only in :meth:`poll`, and each poll increments the generation."""
 
     def __init__(self, store: Store, serial: str = ARRAYS[0], identities: tuple[str, str] = ARRAYS) -> None:
+        super().__init__()
         self.store = store
         self.generations = GenerationStore()
         self.serial = serial
         self.identities = identities
-        self.connected = True
         self.start()
 
     def start(self) -> None:
         other = next(each for each in self.identities if each != self.serial)
         self._turn = asyncio.Event()
         self._polled = asyncio.Event()
+        self.witness = SignedStore(self.store, PlainSigner(self.serial), other)
         self.registers = WitnessRegisters(
-            self.store,
-            self.generations,
-            (self.serial, other),
-            SiteNames(),
-            lambda: "register",
-            self._sleep,
-            self._is_connected,
+            self.witness, self.generations, self, SiteNames(), lambda: "register", self._sleep
         )
-
-    async def _is_connected(self) -> bool:
-        return self.connected
 
     async def _sleep(self, seconds: float) -> None:
         self._polled.set()
@@ -70,7 +65,7 @@ async def test_register_keeps_the_first_value() -> None:
 
 async def test_witness_is_unusable_until_the_arrays_have_connected() -> None:
     array = Array(Store(PEER))
-    array.connected = False
+    array.is_linked = False
     assert not await array.poll()
     assert await array.registers.set_if_absent("r", array.serial) is None
 
@@ -83,10 +78,10 @@ async def test_witness_that_lost_data_is_unusable_until_the_arrays_reconnect(how
     before = dict(store.data)
     assert await array.poll()
     store.data = before if how == "restored" else Store(PEER).data
-    array.connected = False
+    array.is_linked = False
     assert not await array.poll()
     assert await array.registers.set_if_absent("r", array.serial) is None
-    array.connected = True
+    array.is_linked = True
     assert await array.poll()  # enrolled again
     assert await array.registers.set_if_absent("r", array.serial) == array.serial
 
@@ -97,7 +92,7 @@ async def test_witness_is_unusable_for_an_array_with_rolled_back_state() -> None
     old = array.generations.generation
     await array.poll()
     array.generations.generation = old
-    array.connected = False
+    array.is_linked = False
     array.start()
     assert not await array.poll()
 
@@ -107,7 +102,7 @@ async def test_lost_response_to_a_generation_update_is_not_data_loss() -> None:
     assert await array.poll()
     array.store.drops_responses = True
     await array.poll()
-    array.store.drops_responses = array.connected = False
+    array.store.drops_responses = array.is_linked = False
     assert await array.poll()
 
 
@@ -115,7 +110,7 @@ async def test_response_older_than_the_last_generation_is_not_data_loss() -> Non
     """The response is in flight while the next poll increments the generation."""
     array = Array(Store(PEER))
     assert await array.poll()
-    array.connected = False
+    array.is_linked = False
     original = array.store.create_guarded
 
     async def create(key: str, value: str, guard: str, expected: str) -> GuardedResult:
@@ -140,7 +135,7 @@ async def test_full_witness_is_unusable_even_though_it_can_be_read(enrolled: boo
     assert array.registers.generation == 0 and "space exceeded" in array.registers.unusable_reason
     assert array.generations.generation == 1 + enrolled
     del array.store.compare_and_swap
-    array.connected = not enrolled
+    array.is_linked = not enrolled
     array.start()
     assert await array.poll() and not array.registers.unusable_reason
 
@@ -149,7 +144,7 @@ async def test_witness_that_returns_empty_is_logged_once(caplog: pytest.LogCaptu
     array = Array(Store(PEER))
     assert await array.poll() and await array.poll()
     array.store.drops_requests = True
-    array.connected = False
+    array.is_linked = False
     await array.poll(3)
     array.store.drops_requests = False
     array.store.data = {}
@@ -200,6 +195,75 @@ async def test_installations_that_share_a_witness_share_no_key() -> None:
     one = Array(store, "a", ("a", "b"))
     other = Array(store, "c", ("c", "d"))
     assert await one.poll() and await other.poll() and await other.poll()
-    one.connected = False
+    one.is_linked = False
     assert await one.poll()
     assert [await array.registers.set_if_absent("r", array.serial) for array in (one, other)] == ["a", "c"]
+
+
+async def enrol_both(store: Store) -> tuple[Array, Array]:
+    """Return two arrays that have enrolled, and have then lost their link."""
+    one = Array(store, ARRAYS[0])
+    other = Array(store, ARRAYS[1])
+    await one.poll()
+    assert await other.poll() and await one.poll()
+    one.is_linked = other.is_linked = False
+    return one, other
+
+
+@pytest.mark.parametrize("absence", ["restart", "outage"])
+async def test_winner_restores_its_claim_before_a_returning_peer_may_claim(absence: str) -> None:
+    store = Store()
+    winner, peer = await enrol_both(store)
+    backup = dict(store.data)
+    assert await winner.registers.set_if_absent("r", winner.serial) == winner.serial
+    winner.won = {"r": winner.serial}
+    if absence == "restart":
+        peer.start()
+    else:
+        store.drops_requests = True
+        await peer.poll(WITNESS_MAX_FAILED_POLLS)
+        store.drops_requests = False
+    store.data = backup
+    assert await peer.poll(WITNESS_RETURN_POLLS - 1)
+    assert await peer.registers.set_if_absent("r", peer.serial) is None
+    await winner.poll()
+    await peer.poll()
+    assert await peer.registers.set_if_absent("r", peer.serial) == winner.serial
+
+
+async def test_false_register_has_no_winner_and_is_reported() -> None:
+    store = Store()
+    array, _ = await enrol_both(store)
+    key = f"pairvol/{'-'.join(ARRAYS)}/r"
+    store.data[key] = FORGED + array.serial
+    assert await array.registers.set_if_absent("r", array.serial) is None
+    assert await array.registers.read("r") is None
+    assert array.witness.false_key == key
+
+
+@pytest.mark.parametrize(
+    ("prefix", "is_linked", "is_believed"), [("", False, True), ("", True, False), (FORGED, False, False)]
+)
+async def test_retirement_counts_only_if_it_is_signed_and_the_link_is_down(
+    prefix: str, is_linked: bool, is_believed: bool
+) -> None:
+    store = Store()
+    array, _ = await enrol_both(store)
+    array.is_linked = is_linked
+    store.data[f"pairvol/mark/{array.serial}"] = f"{prefix}retired by {PEER}"
+    assert await array.poll() is is_linked
+    assert array.is_retired is is_believed
+    assert bool(array.witness.false_key) is not is_believed
+
+
+@pytest.mark.parametrize(("prefix", "has_connected", "rollbacks"), [("", False, 1), ("", True, 0), (FORGED, False, 0)])
+async def test_later_generation_shows_a_rollback_unless_it_is_false_or_the_link_has_handled_that(
+    prefix: str, has_connected: bool, rollbacks: int
+) -> None:
+    store = Store()
+    array, _ = await enrol_both(store)
+    store.data[f"pairvol/mark/{array.serial}"] = f"{prefix}99"
+    if has_connected:
+        array.registers.on_connected()
+    assert not await array.poll()
+    assert array.rollbacks == rollbacks

@@ -1,0 +1,44 @@
+"""The opening of a promoted volume's store over its recovery point. [IO]"""
+
+from storage_model.errors import UserError
+from storage_model.volume import NotReady, VolumeError
+from target.array.backends import Backend
+from target.array.storage import Storage
+from target.backup.backed_volume import BackedVolume
+from target.backup.images import VaultImage
+from target.configuration.volumes import Pending, PointUse, VolumeConfig
+from target.snapshots.copy_on_write import measure_map
+
+
+async def open_backed_volume(storage: Storage, config: VolumeConfig, backend: Backend) -> BackedVolume | None:
+    """Return the store of ``backend`` over the volume's point. Raises UserError if its map is unusable.
+
+    A volume that hosts have not seen yet gets an empty map.
+    """
+    point = config.source_point
+    assert point is not None
+
+    def open_point() -> VaultImage:
+        if storage.vault is None:
+            raise NotReady(f"the vault with {point.describe()} has not started")
+        return VaultImage(storage.vault, point.backup, point.id, point.volume)
+
+    is_limited = point.use is PointUse.DRILL and backend.regular_file is not None
+    space = backend.side_files if is_limited else None
+    is_new = config.pending is Pending.RESTORE
+    try:
+        if (file := await storage.open_region_map(backend, measure_map(point.size_bytes), is_new=is_new)) is None:
+            return None
+        identity = f"{backend.volume_id} {point.id}"
+        backed = BackedVolume(backend.store, file, identity, point.size_bytes, open_point, space)
+        try:
+            await (backed.format() if is_new else backed.load())
+        except BaseException:
+            await backed.close_map()
+            raise
+    except (OSError, VolumeError) as error:
+        raise UserError(
+            f"volume {config.name}: the map of its changes since {point.describe()} is unusable: {error}",
+            fix="restore the volume's file together with its .regions file, or promote the point again with --as",
+        ) from None
+    return backed

@@ -1,0 +1,105 @@
+"""The facts from which a source derives the provenance of its transfers. [IO]"""
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from dataclasses import replace
+
+from msgspec import field
+
+from storage_model.errors import UserError
+from storage_model.formats import Stored
+from storage_model.pair.replica_state import DataState
+from storage_model.pair.states import PairRole, PairState, Side
+from target.array.array import Array
+from target.array.served_volume import ServedVolume
+from target.model.backup.lineage import Mark
+from target.model.backup.protocol import MAX_LACKING, Provenance, Sender
+from target.state.site_files import SiteFiles
+
+log = logging.getLogger("pairvol.backup")
+
+MAX_MARKS = 4096
+"""The marks of ended backups stay, because a backup can be added again."""
+DAMAGED_STATES = (DataState.ROLLED_BACK, DataState.RESTORING, DataState.FAILED, DataState.INCONSISTENT)
+_MARKS_FILE = "backups.json"
+
+
+class _StoredMarks(Stored, frozen=True):
+    marks: dict[str, Mark] = field(default_factory=dict)
+
+
+class Marks:
+    """The mark of each backup of this site, by name. A lost mark only starts a new line, so no error stops a backup."""
+
+    def __init__(self, files: SiteFiles) -> None:
+        self._files = files
+        self._writer: asyncio.Task[None] | None = None
+        try:
+            self._marks = dict(files.load(_StoredMarks, _MARKS_FILE, "see pairvol health").marks)
+        except UserError as error:
+            log.warning("backups: %s; the vault will treat the next points as a new history", error.problem)
+            self._marks = {}
+
+    def get(self, name: str) -> Mark:
+        return self._marks.get(name, Mark())
+
+    def set(self, name: str, mark: Mark) -> None:
+        """Change a mark, and start to store it."""
+        if mark != self.get(name):
+            self._marks.pop(name, None)
+            self._marks = dict([*self._marks.items(), (name, mark)][-MAX_MARKS:])
+            if self._writer is None or self._writer.done():
+                self._writer = asyncio.create_task(self._write())
+
+    async def flush(self) -> None:
+        """Wait until all marks are durable, or that has failed."""
+        if self._writer is not None:
+            await asyncio.shield(self._writer)
+
+    async def _write(self) -> None:
+        written = None
+        while written != self._marks:
+            written = dict(self._marks)
+            try:
+                await asyncio.to_thread(self._files.write_secret, _MARKS_FILE, _StoredMarks(written).encode().encode())
+            except UserError as error:
+                log.warning("backups: %s; after a restart, the vault may see a break in their history", error.problem)
+
+
+def describe_data(array: Array, name: str, members: Sequence[ServedVolume]) -> Provenance:
+    """Return the provenance of the backup ``name`` with the volumes ``members``, without its place in a line."""
+    wwids = {each.shared_name: each.wwid for each in members}
+    lacks = sorted({each.shared_name for each in array.volumes.groups.select(name)}.difference(wwids))
+    sender = Sender(array.metadata.identity)
+    if (peer := array.peer) is not None:
+        is_mirrored = {each.control.replica.record.state for each in members if each.control} == {PairState.PAIR}
+        sender = Sender(sender.identity, peer.generation.own, peer.identity or "", peer.generation.peer, is_mirrored)
+    return Provenance(wwids=wwids, sender=sender, lacks=tuple(lacks[:MAX_LACKING]))
+
+
+def list_source_epochs(members: Sequence[ServedVolume]) -> dict[str, list[int]]:
+    """Return the latest epochs that are known to have kept the data of the local replica, by volume."""
+    epochs = {}
+    for volume in members:
+        if volume.control is None or (replica := volume.control.replica).role is not PairRole.P_VOL:
+            continue
+        epoch = replica.record.committed
+        if epoch.source is Side.P_VOL and (replica.record.was_in_sync or not epoch.superseded):
+            # The selection of an arbiter follows a resync at once.
+            epochs[volume.shared_name] = [epoch.epoch, epoch.epoch - 1] if epoch.arbiter else [epoch.epoch]
+    return epochs
+
+
+def observe(mark: Mark, members: Sequence[ServedVolume]) -> Mark:
+    """Return ``mark`` with the present doubts about the data of ``members``, which a forced takeover would hide."""
+    doubted = set(mark.doubted)
+    for volume in members:
+        replica = None if volume.control is None else volume.control.replica
+        if replica is None or replica.role is PairRole.SMPL:
+            mark = replace(mark, line="", accepted="") if volume.has_foreign_writes else mark
+        elif replica.current.data in DAMAGED_STATES:
+            doubted.add(volume.wwid)
+        elif replica.record.state is PairState.PAIR:
+            doubted.discard(volume.wwid)
+    return replace(mark, doubted=frozenset(doubted))

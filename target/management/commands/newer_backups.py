@@ -1,0 +1,58 @@
+"""The part of a plan that names a vault with newer data than the command keeps. [IO]"""
+
+import asyncio
+from contextlib import suppress
+
+from storage_model.errors import UserError
+from target.management.backup.scheduler import BackupJob
+from target.management.execution.context import Context
+from target.model.backup.protocol import LIST, Inventory, ListRequest
+from target.model.management.backup import NewerPoint
+from target.model.management.plan import Loss, LossKind, Plan
+
+VAULT_TIMEOUT_SECONDS = 2.0
+"""How long a vault may delay a takeover. After that, its last reply is used."""
+
+
+async def present_with_backups(context: Context, name: str, source: str | None, plan: Plan) -> None:
+    """Present the ``plan`` to keep the data that the site ``source`` has for the volume or group ``name``.
+
+    ``source`` is "" if the volume gets other data, and None for its primary site.
+    """
+    if plan.losses:
+        for job in _list_jobs(context, name):
+            if newer := _find_newer(context, job, await _list_points(job), source):
+                text = (
+                    f"{newer.describe('this command keeps')} (to get that data afterwards, run {newer.restore_command})"
+                )
+                plan += Plan(losses=(Loss(LossKind.DATA, text),))
+                if context.is_forced and not context.is_dry_run:  # the operator does not see the plan
+                    context.note(text)
+    await context.present(plan)
+
+
+def _list_jobs(context: Context, name: str) -> list[BackupJob]:
+    if context.array.config.state_dir is None:
+        return []
+    groups = context.array.volumes.groups
+    names = {each for member in groups.select(name) for each in member.names}
+    jobs = context.scheduler.backups.values()
+    return [job for job in jobs if any(member.names & names for member in groups.select(job.name))]
+
+
+async def _list_points(job: BackupJob) -> Inventory | None:
+    with suppress(UserError, TimeoutError), job.connect() as vault:
+        async with asyncio.timeout(VAULT_TIMEOUT_SECONDS):
+            return await vault.call(LIST, ListRequest(job.name))
+    return job.inventory
+
+
+def _find_newer(context: Context, job: BackupJob, inventory: Inventory | None, source: str | None) -> NewerPoint | None:
+    if inventory is None or not inventory.points:
+        return None
+    config = context.array.config
+    if source in (context.site, config.serial) or (source is None and job.status.is_active):
+        return job.find_newer(inventory)
+    newest = inventory.points[-1]
+    is_discarded = source == "" or (newest.site == context.site and not newest.provenance.sender.is_mirrored)
+    return NewerPoint.of(newest, inventory.site) if is_discarded else None

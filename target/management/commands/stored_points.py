@@ -1,0 +1,83 @@
+"""The commands ``backup verify`` and ``backup delete``. [IO]
+
+A deletion has no step, so the peer of a vault cannot request one.
+"""
+
+from contextlib import ExitStack
+
+from storage_model.errors import UserError
+from target.backup.copier import Copier
+from target.backup.transfer import verify_points
+from target.backup.vault import Vault
+from target.management.commands.recovery_points import describe_point, select_point
+from target.management.commands.schedules import connect, explain_no_backup, require_vault
+from target.management.commands.snapshots import report_while
+from target.management.execution.context import Context, handles
+from target.model.backup.protocol import LIST, ListRequest, RecoveryPoint, VaultAccess
+from target.model.management.backup import (
+    BACKUP_DELETE,
+    BACKUP_VERIFY,
+    BackupListRequest,
+    DeleteRequest,
+    DeleteResult,
+    VerifyResult,
+)
+from target.model.management.plan import Loss, LossKind, Plan
+from target.model.management.progress import Progress
+
+
+@handles(BACKUP_VERIFY)
+async def verify_backups(context: Context, request: BackupListRequest) -> VerifyResult:
+    """Have the vault read all data of one backup or of all, and return their points with any damage."""
+    with ExitStack() as connections:
+        vaults = [connections.enter_context(each) for each in connect(context, request.name, request.token)]
+        backups = [(vault, points) for vault in vaults for points in await _list_backups(vault, request.name)]
+        if request.name is not None and not backups:
+            raise explain_no_backup(context, request.name, "recovery point", "see pairvol backup list")
+        actions = (f"read the data of all recovery points of {points[0].name}" for _, points in backups)
+        await context.present(Plan(tuple(actions)))
+        verified: list[RecoveryPoint] = []
+        for vault, points in backups:
+            verified += await _verify(context, vault, points)
+    context.scheduler.update()
+    return VerifyResult(tuple(verified))
+
+
+async def _list_backups(vault: VaultAccess, name: str | None) -> list[tuple[RecoveryPoint, ...]]:
+    names = [each.name for each in (await vault.call(LIST, ListRequest())).points] if name is None else [name]
+    return list(filter(None, [(await vault.call(LIST, ListRequest(each))).points for each in names]))
+
+
+async def _verify(context: Context, vault: VaultAccess, points: tuple[RecoveryPoint, ...]) -> list[RecoveryPoint]:
+    name = points[0].name
+    copier = Copier()
+    work = verify_points(vault, points, copier)
+    await report_while(context, work, lambda: Progress(f"verifying {name}", copier.done_bytes, copier.total_bytes))
+    ids = {each.id for each in points}
+    return [each for each in (await vault.call(LIST, ListRequest(name))).points if each.id in ids]
+
+
+@handles(BACKUP_DELETE)
+async def delete_points(context: Context, request: DeleteRequest) -> DeleteResult:
+    """Delete one recovery point of this vault or all of a backup, and free the space that only they use."""
+    vault = require_vault(context).vault
+    name = request.name
+    if request.all == (request.point is not None):
+        raise UserError("the command needs either POINT or --all", fix=f"see pairvol backup list {name[:80]}")
+    points = vault.list_points().get(name, [])
+    if not (points or request.all):
+        raise explain_no_backup(context, name, "recovery point", "see pairvol backup list")
+    doomed = points if request.point is None else [select_point(points, name, request.point)]
+    plan = _plan_deletion(vault, name, doomed, is_all=len(doomed) == len(points))
+    await context.present(plan if vault.has_data(name) else Plan())
+    await report_while(context, vault.delete(name, [each.id for each in doomed]), lambda: "freeing the space")
+    context.scheduler.update()
+    return DeleteResult(name, tuple(each.point for each in doomed), len(vault.list_points().get(name, [])))
+
+
+def _plan_deletion(vault: Vault, name: str, doomed: list[RecoveryPoint], *, is_all: bool) -> Plan:
+    vault.check_unpinned(doomed)
+    leased = [each for each in doomed if vault.is_leased(name, each.id)]
+    losses = [Loss(LossKind.DATA, f"any running restore of {describe_point(each)} fails") for each in leased]
+    subject = f"all backed-up data of {name}" if is_all else describe_point(doomed[0])
+    return Plan((f"delete {subject}",), (Loss(LossKind.SNAPSHOTS, f"{subject} is lost"), *losses[:1]))

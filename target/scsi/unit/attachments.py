@@ -1,0 +1,229 @@
+"""Attachments: the disk that each host may have cached at each LUN.
+
+An initiator identifies a disk once and then keeps using its LUN. Linux does not compare the identity after a unit
+attention, a reset or an automatic re-login. If another disk appears at the LUN, as after a restore, the host's cache
+would corrupt it.
+
+1. The first command of a session at a LUN *attaches* its host to the WWID there. The peer of a replica is notified.
+2. A logout ends that attachment, if the LUN still has the same disk. A connection loss or a restart does not.
+3. A host with an attachment to another WWID is *stale* at that LUN, in all of its present and future sessions.
+4. Only an operator's :meth:`Attachments.reattach` ends that state, unless the host's own disk returns to the LUN.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import replace
+
+from msgspec import field
+
+from storage_model.formats import Stored
+from storage_model.nexus import ITNexus
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name
+from target.scsi.unit.logical_unit import LogicalUnit
+
+MAX_HOSTS_PER_LUN = 4096
+"""Beyond this number, a host that is not logged in is forgotten: if possible one without a disk."""
+MAX_SESSIONS_PER_HOST = 32
+"""Beyond this number at one LUN, the oldest lost session moves to ``Attachment.of_lost_sessions``."""
+
+
+class Attachment(Stored, frozen=True):
+    """The WWIDs that one host may have cached at one LUN. A WWID is in hexadecimal, and "" if there is none."""
+
+    sessions: dict[str, str] = field(default_factory=dict)
+    """The WWID of each nexus that has not logged out, oldest first. The keys are from ``ITNexus.encode``."""
+    of_lost_sessions: str = ""
+    """The WWID of the lost sessions that are no longer listed."""
+    at_peer: str = ""
+    """The WWID that the peer has reported. It stays if the peer is lost, or misses the logout."""
+    admitted: str = ""
+    """The WWID for which this array has last admitted the host. A later report of the peer does not revoke that."""
+
+    def validate(self) -> None:
+        for key in self.sessions:
+            ITNexus.decode(key)
+
+    @property
+    def wwids_here(self) -> set[str]:
+        return {*self.sessions.values(), self.of_lost_sessions} - {""}
+
+    @property
+    def has_disk(self) -> bool:
+        return bool(self.wwids_here or self.at_peer)
+
+    def without(self, key: str) -> "Attachment":
+        """Return the attachment without the session ``key``."""
+        return replace(self, sessions={each: wwid for each, wwid in self.sessions.items() if each != key})
+
+    def find_other(self, wwid: str) -> str:
+        """Return the WWID that makes the host stale at the disk ``wwid``, or ""."""
+        others = self.wwids_here if self.admitted == wwid else {*self.wwids_here, self.at_peer}
+        return min(others - {wwid, ""}, default="")
+
+
+class Attachments:
+    """The attachments of all hosts. Shims and ``pairvol`` itself have none, because they cache no data.
+
+    ``on_change`` is called with the LUN and the host of each attachment that has changed.
+    """
+
+    def __init__(self) -> None:
+        self.on_change: Callable[[int, str], None] = lambda lun, host: None
+        self._luns: dict[int, dict[str, Attachment]] = {}
+        self._sessions: dict[ITNexus, set[int]] = {}
+        """The logged-in nexuses, each with the LUNs to which it has attached without reading their WWIDs."""
+
+    def restore(self, stored: Iterable[tuple[int, str, Attachment]]) -> None:
+        """Load the attachments that were persisted before the array restarted, each with its LUN and host."""
+        for lun, host, attachment in stored:
+            self._luns.setdefault(lun, {})[host] = attachment
+
+    def get(self, lun: int, host: str) -> Attachment | None:
+        return self._luns.get(lun, {}).get(host)
+
+    def is_attached(self, nexus: ITNexus, lun: int) -> bool:
+        """Return True if the nexus has used the LUN, and has not logged out since."""
+        attachment = self.get(lun, nexus.initiator_name)
+        return attachment is not None and nexus.encode() in attachment.sessions
+
+    def is_stale(self, host: str, unit: LogicalUnit) -> bool:
+        attachment = self.get(unit.lun, host)
+        return attachment is not None and bool(attachment.find_other(_get_wwid(unit)))
+
+    def list_hosts(self, lun: int | None = None) -> set[str]:
+        """Return the hosts that may have a disk at ``lun``, or at any LUN."""
+        tables = self._luns.values() if lun is None else [self._luns.get(lun, {})]
+        return {host for hosts in tables for host, attachment in hosts.items() if attachment.has_disk}
+
+    def list_stale_hosts(self, unit: LogicalUnit) -> list[str]:
+        return sorted(host for host in self._luns.get(unit.lun, ()) if self.is_stale(host, unit))
+
+    def list_known_luns(self, host: str | None = None) -> set[int]:
+        """Return the LUNs at which a host, or any, may still have a disk."""
+        return {
+            lun
+            for lun, hosts in self._luns.items()
+            if any(host in (None, name) and each.has_disk for name, each in hosts.items())
+        }
+
+    def list_users(self, unit: LogicalUnit) -> list[ITNexus]:
+        """Return the logged-in nexuses that are attached to the LU under its current WWID."""
+        return [nexus for nexus in self._list_nexuses(unit) if nexus in self._sessions]
+
+    def list_lost_users(self, unit: LogicalUnit) -> list[ITNexus]:
+        """Like :meth:`list_users`, but return the nexuses that were lost without a logout, and may reconnect."""
+        return [nexus for nexus in self._list_nexuses(unit) if nexus not in self._sessions]
+
+    def _list_nexuses(self, unit: LogicalUnit) -> Iterator[ITNexus]:
+        if hosts := self._luns.get(unit.lun):
+            wwid = _get_wwid(unit)
+            for attachment in hosts.values():
+                yield from (ITNexus.decode(key) for key, known in attachment.sessions.items() if known == wwid)
+
+    def on_nexus_established(self, nexus: ITNexus) -> None:
+        if nexus.initiator_name != ADMIN_INITIATOR_NAME and not is_shim_name(nexus.initiator_name):
+            self._sessions[nexus] = set()
+
+    def on_nexus_lost(self, nexus: ITNexus, units: Mapping[int, LogicalUnit], *, logged_out: bool) -> None:
+        """End the session. A logout also ends its attachments, except at the ``units`` at which the host is stale."""
+        host = nexus.initiator_name
+        if self._sessions.pop(nexus, None) is None or not logged_out:
+            return
+        key = nexus.encode()
+        for lun, hosts in self._luns.items():
+            unit = units.get(lun)
+            if host not in hosts or key not in hosts[host].sessions or (unit and self.is_stale(host, unit)):
+                continue
+            attachment = hosts[host].without(key)
+            self._store(lun, host, attachment)
+            if unit is not None and unit.pair is not None and not attachment.wwids_here:
+                unit.pair.share_attachments({host: ""})
+
+    def record_use(self, nexus: ITNexus, unit: LogicalUnit, *, reads_wwid: bool = False) -> None:
+        """Attach the nexus to the LU, unless its host is stale there."""
+        unread = self._sessions.get(nexus)
+        if unread is None or nexus in unit.stale_nexuses:
+            return
+        if not self.is_attached(nexus, unit.lun):
+            self._attach(nexus, unit)
+            unread.add(unit.lun)
+        if reads_wwid:
+            unread.discard(unit.lun)
+
+    def _attach(self, nexus: ITNexus, unit: LogicalUnit) -> None:
+        host = nexus.initiator_name
+        wwid = _get_wwid(unit)
+        attachment = self.get(unit.lun, host) or Attachment()
+        is_first = not attachment.wwids_here
+        if len(attachment.sessions) >= MAX_SESSIONS_PER_HOST:
+            lost = (key for key in attachment.sessions if ITNexus.decode(key) not in self._sessions)
+            if oldest := next(lost, None):
+                attachment = replace(attachment.without(oldest), of_lost_sessions=attachment.sessions[oldest])
+        sessions = attachment.sessions | {nexus.encode(): wwid}
+        self._store(unit.lun, host, replace(attachment, sessions=sessions, admitted=wwid))
+        if is_first and unit.pair is not None:
+            unit.pair.share_attachments({host: wwid})
+
+    def _store(self, lun: int, host: str, attachment: Attachment) -> None:
+        hosts = self._luns.setdefault(lun, {})
+        if host not in hosts and len(hosts) >= MAX_HOSTS_PER_LUN:
+            logged_in = {nexus.initiator_name for nexus in self._sessions}
+            if absent := [name for name in hosts if name not in logged_in]:
+                oldest = min(absent, key=lambda name: hosts[name].has_disk)
+                del hosts[oldest]
+                self.on_change(lun, oldest)
+        if hosts.get(host) != attachment:
+            hosts[host] = attachment
+            self.on_change(lun, host)
+
+    def presume_attached(self, host: str, unit: LogicalUnit) -> None:
+        """Attach a host to the LU until it is reattached, because the records of its sessions may have been lost."""
+        attachment = self.get(unit.lun, host) or Attachment()
+        wwid = attachment.of_lost_sessions or _get_wwid(unit)
+        self._store(unit.lun, host, replace(attachment, of_lost_sessions=wwid))
+
+    def reattach(self, host: str, unit: LogicalUnit) -> None:
+        """Admit a stale host to the LU, because an operator has confirmed that it has detached the earlier disk."""
+        if not self.is_stale(host, unit):
+            return
+        wwid = _get_wwid(unit)
+        has_disk_at_peer = self._luns[unit.lun][host].at_peer == wwid  # the peer has admitted it first
+        self._store(unit.lun, host, Attachment(at_peer=wwid if has_disk_at_peer else "", admitted=wwid))
+        if unit.pair is not None:
+            unit.pair.share_attachments({host: ""})
+
+    def rebind(self, unit: LogicalUnit) -> None:
+        """Move the sessions that never read the LU's old WWID to its new one, unless the peer reports another.
+
+        Call this when the LU of a rebuilt array regains its WWID. Those hosts know the disk from the lost array.
+        """
+        nexuses = [nexus for nexus, unread in self._sessions.items() if unit.lun in unread]
+        for nexus in nexuses:
+            host = nexus.initiator_name
+            self._store(unit.lun, host, self._luns[unit.lun][host].without(nexus.encode()))
+        for nexus in nexuses:
+            if not self.is_stale(nexus.initiator_name, unit):
+                self._attach(nexus, unit)
+
+    def list_for_peer(self, unit: LogicalUnit) -> dict[str, str]:
+        """Return the WWID of each host that is attached here or stale, by name.
+
+        A host that is stale by the peer's own report is included, because the peer may have lost its state since.
+        """
+        wwid = _get_wwid(unit)
+        hosts = self._luns.get(unit.lun, {})
+        known = {host: each.find_other(wwid) or min(each.wwids_here, default="") for host, each in hosts.items()}
+        return {host: each for host, each in known.items() if each}
+
+    def record_peer_report(self, unit: LogicalUnit, wwids: Mapping[str, str]) -> None:
+        """Store the WWIDs to which hosts are attached at the peer, by name. A host with "" has logged out there."""
+        for host, wwid in wwids.items():
+            attachment = self.get(unit.lun, host) or Attachment()
+            self._store(unit.lun, host, replace(attachment, at_peer=wwid))
+
+
+def _get_wwid(unit: LogicalUnit) -> str:
+    """Return the WWID of the logical unit: its first designator in VPD page 83h, in hexadecimal.
+
+    Hosts identify the disk by that designator. Any others are ignored, so that adding one does not change the WWID.
+    """
+    return unit.identity.unit_designators()[0].value.hex()

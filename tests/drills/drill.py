@@ -1,0 +1,149 @@
+"""One drill: a disaster in an installation that has been running, the recovery, and the comparison of the data."""
+
+import copy
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from functools import cache, partial
+from pathlib import Path
+from tempfile import mkdtemp
+from typing import NamedTuple
+
+from target.harness.processes import ProcessFailed
+from target.harness.waiting import WaitTimeout
+from tests.drills import checks
+from tests.drills.disasters import DISASTERS, Disaster
+from tests.drills.installation import HOUR_SECONDS, Administrator, Point, Shop
+from tests.drills.machines import ProcessShop, SimulatedShop, prepare_machines
+from tests.drills.stores import LargeBlocks, Rbd, Store
+from tests.matrix.advice import recover
+from tests.matrix.checks import check_logs
+from tests.matrix.installation import INTERVAL_SECONDS, PAIRED, Kind, Property, Violation
+from tests.simulation.event_loop import Process
+from tests.simulation.management.cell import CellFailed, Lab
+from tests.simulation.management.world import Backup, World
+
+_INSTALLATIONS = {Kind.LOCAL: "one-site", Kind.REPLICATED: "active-passive", Kind.ACTIVE_ACTIVE: "active-active"}
+_MAX_CALLBACKS = 2_000_000
+
+
+@dataclass(frozen=True)
+class Drill:
+    disaster: type[Disaster]
+    kind: Kind
+    store: type[Store]
+    administrator: Administrator
+
+    def __str__(self) -> str:
+        return f"{self.disaster.name}/{_INSTALLATIONS[self.kind]}/{self.store.name}/{self.administrator}"
+
+    @property
+    def needs_processes(self) -> bool:
+        return self.disaster.needs_processes or self.store.needs_processes
+
+    @property
+    def is_redundant(self) -> bool:
+        """True if its store cannot interact with its other values in a way that no other drill has."""
+        if self.store is Rbd and self.kind is Kind.REPLICATED:
+            return True
+        if self.needs_processes:
+            return self.administrator is not Administrator.LATE
+        return self.store is LargeBlocks and self.administrator is not Administrator.AT_ONCE
+
+
+class Result(NamedTuple):
+    """The violations of a drill. ``error`` is set if it is *broken*, which means that it has not reached its checks."""
+
+    violations: list[tuple[Property, str]]
+    error: str = ""
+
+
+def list_drills() -> Iterator[Drill]:
+    for disaster in DISASTERS:
+        for kind in disaster.kinds:
+            for store in disaster.stores:
+                drills = (Drill(disaster, kind, store, each) for each in disaster.list_administrators(kind))
+                yield from (each for each in drills if not each.is_redundant)
+
+
+async def _run_before_disaster(shop: Shop, disaster: Disaster) -> None:
+    """Set up the installation, and let it work for an hour."""
+    await disaster.provide_disks()
+    await shop.set_up(disaster.primary)
+    await disaster.save()
+    await shop.work()
+    data = (await shop.back_up(HOUR_SECONDS)).data
+    disaster.snapshot = Point(await checks.find_newest_snapshot(shop, shop.sites[disaster.primary]), data)
+    await shop.work()
+    await shop.back_up()
+    await shop.work(range(3, 5))  # no recovery point has these writes
+
+
+async def _recover_and_check(shop: Shop, disaster: Disaster) -> None:
+    await disaster.respond()
+    await recover(shop, "")
+    if shop.is_host_overlooked:
+        await checks.check_overlooked_host(shop)
+        await shop.overlooked_host.log_out()
+    await checks.attach_host(shop, copy.deepcopy(disaster.best or shop.copy_data()))
+    await checks.check_data_at_every_site(shop)
+
+    await shop.work(range(1))
+    if shop.replacement is None:
+        if not await shop.pass_time(INTERVAL_SECONDS):
+            raise Violation(Property.BACKED_UP, "the backups do not continue after the recovery")
+        await checks.check_point(shop, shop.newest_point, "next")
+    if disaster.best_point is not None:
+        await checks.check_point(shop, disaster.best_point, "best")
+    if disaster.spares_snapshots:
+        await checks.check_snapshot(shop, shop.sites[disaster.primary], disaster.snapshot)
+
+
+async def _run(drill: Drill, make_shop: Callable[..., Shop], directory: Path) -> Result:
+    async with AsyncExitStack() as cleanup:
+        shop = make_shop(directory, drill.kind, drill.store, drill.administrator, cleanup)
+        disaster = drill.disaster(shop)
+        try:
+            await _run_before_disaster(shop, disaster)
+            shop.log(f"the disaster is {disaster.name}")
+            try:
+                await disaster.strike()
+                shop.log("the administrator responds")
+                await _recover_and_check(shop, disaster)
+            except (ProcessFailed, WaitTimeout) as error:
+                raise Violation(Property.RECOVERS, str(error)) from None
+        except Violation as violation:
+            shop.check(False, violation.violated, str(violation))
+        except Exception as error:
+            (directory / "traceback").write_text(traceback.format_exc())
+            return Result(shop.violations, repr(error))
+    check_logs(shop)
+    return Result(shop.violations)
+
+
+async def run_with_processes(drill: Drill, directory: Path) -> Result:
+    """Run ``drill`` in the empty ``directory``."""
+    return await _run(drill, ProcessShop, directory)
+
+
+@cache
+def _get_lab(directory: Path) -> tuple[Lab, dict[bool, Backup]]:
+    """Return the simulator of this process, and its machines."""
+    lab = Lab(Path(mkdtemp(dir=directory)))
+    return lab, prepare_machines(Path(mkdtemp(dir=directory)), lab.empty)
+
+
+def simulate(drill: Drill, directory: Path, labs: Path, *, verbose: bool = False) -> Result:
+    """Run ``drill`` in the simulator, with its log in ``directory``. ``labs`` is a directory for all drills."""
+
+    async def run(world: World) -> Result:
+        world.loop.max_callbacks = _MAX_CALLBACKS
+        administrator = Process("administrator", world.network.machine("administrator"), world.loop)
+        return await administrator.start(_run(drill, partial(SimulatedShop, world), directory))
+
+    lab, machines = _get_lab(labs)
+    try:
+        return lab.run_scenario(run, backup=machines[drill.kind in PAIRED], verbose=verbose)
+    except CellFailed as error:
+        return Result([(Property.ENDS, str(error))])

@@ -1,0 +1,132 @@
+"""The machines of a drill: either in the simulator, or as processes with a clock that can be advanced."""
+
+import time
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from pathlib import Path
+from typing import Self
+
+from scripts.harness.managed_sites import ManagedSite
+from target.harness.arrays import NamedTarget
+from target.harness.processes import ProcessResult, free_port
+from target.management.setup import commands
+from target.management.setup.site_directory import SiteDirectory
+from tests.drills.installation import Administrator, Shop
+from tests.drills.stores import Store
+from tests.matrix.installation import PAIRED, Kind
+from tests.simulation.management.state_disk import Image, read_image
+from tests.simulation.management.world import MACHINES, Backup, Site, World
+
+
+class SimulatedMachine(ManagedSite):
+    """A machine of the simulator, with the interface of a process. :meth:`kill` cuts its power."""
+
+    def __init__(self, directory: Path, simulated: Site) -> None:
+        super().__init__(directory, simulated.name)
+        self.simulated = simulated
+        self.state = simulated.disk.root
+        setup = SiteDirectory(self.state).load_record().setup
+        assert setup is not None
+        self._portal = NamedTarget(setup.portals[0], setup.iqn)
+
+    @property
+    def portal(self) -> NamedTarget:
+        return self._portal
+
+    @property
+    def running(self) -> bool:
+        return self.simulated.is_running
+
+    async def start(self) -> Self:
+        await self.simulated.start_and_wait()
+        return self
+
+    async def stop(self) -> None:
+        await self.simulated.stop()
+
+    async def kill(self) -> None:
+        self.simulated.freeze(loses_power=True)()
+
+
+def prepare_machines(root: Path, joined: Backup) -> dict[bool, Backup]:
+    """Return the machines for an installation with two sites (True) and with one, given those of two joined sites."""
+    images: dict[str, Image] = {}
+    for name in ("berlin", "rome"):
+        (root / name).mkdir()
+        commands.init(root / name, commands.SiteOptions(name, MACHINES[name]))
+        images[name] = read_image(root / name)
+    return {
+        True: replace(joined, images=joined.images | {"rome": images["rome"]}),
+        False: replace(joined, images=images | {"oslo": joined.images["oslo"]}),
+    }
+
+
+class SimulatedShop(Shop):
+    """An installation on the machines of ``world``, whose sites are running."""
+
+    def __init__(
+        self,
+        world: World,
+        directory: Path,
+        kind: Kind,
+        store: type[Store],
+        administrator: Administrator,
+        cleanup: AsyncExitStack,
+    ) -> None:
+        super().__init__(directory, kind, store, administrator, cleanup)
+        self.world = world
+        machines = {name: SimulatedMachine(directory, each) for name, each in world.machines.items()}
+        self.sites.berlin = machines["berlin"]
+        self.sites.paris = machines.get("paris", self.sites.paris)
+        self.oslo = machines["oslo"]
+        self.rome = machines.get("rome", self.rome)
+        self.disk = self.berlin.state
+        cleanup.enter_context(self.instruments.following_bad_block())
+
+    async def start_machines(self) -> None:
+        self.token = await self.world.start_vault()
+
+    def read_clock(self) -> float:
+        return time.time()
+
+    def skip_time(self, seconds: float) -> None:
+        self.world.skip_time(seconds)
+
+    def set_link(self, *, is_up: bool) -> None:
+        self.log(f"the link is {'restored' if is_up else 'cut'}")
+        self.world.set_connected("berlin", "paris", is_connected=is_up)
+
+    async def _run_cli(self, site: ManagedSite, line: str) -> ProcessResult:
+        reply = await self.world.pairvol(line, site.site)
+        return ProcessResult(reply.status, reply.output, reply.error)
+
+
+class ProcessShop(Shop):
+    """An installation of processes, in ``directory``."""
+
+    async def start_machines(self) -> None:
+        self.disk.mkdir(exist_ok=True)
+        self.cleanup.push_async_callback(self.sites.witness.stop)
+        for site in (self.berlin, self.paris, self.oslo):
+            self.cleanup.push_async_callback(self._end, site)
+        oslo = self.oslo
+        oslo.settings = commands.init_vault(oslo.state, oslo.options, free_port(), None)
+        self.token = oslo.settings["vault_token"]
+        await oslo.start()
+        if self.kind in PAIRED:
+            await self.sites.start()
+        else:
+            self.berlin.init()
+            await self.berlin.start()
+
+    async def _end(self, site: ManagedSite) -> None:
+        for host in (self.db.host, self.backup_host, self.new_host, self.overlooked_host):
+            host.disconnect([site])
+        if site.running:
+            await site.kill()
+
+    def read_clock(self) -> float:
+        return self.instruments.read_clock()
+
+    def skip_time(self, seconds: float) -> None:
+        self.instruments.skip_time(seconds)

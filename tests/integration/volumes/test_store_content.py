@@ -1,0 +1,260 @@
+"""A store that returns under its ID with other data is not served, and a replica that was missing is compared.
+
+The files here keep their ID, mtime and stamp, so that only their content shows a change, as with a block device.
+"""
+
+import os
+import sqlite3
+from collections.abc import AsyncIterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from scripts.harness.managed_sites import ManagedSite, ManagedSites
+from storage_model.errors import UserError
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.states import PairState
+from storage_model.volume import MediumFailure
+from target.array.array import Array
+from target.array.snapshots.operations import create_snapshot
+from target.harness.processes import running as running_site
+from target.harness.waiting import wait_until
+from target.model.health.report import Kind, Level
+from target.model.health.verification import Outcome
+from target.volumes.file_volume import FileVolume
+from tests.support.backups import find_volume, read_all, scribble
+from tests.support.snapshot_array import NEW, OLD, SIZE_BYTES, list_states, running
+
+MIB = 1 << 20
+SECONDS = 60.0
+UNSAMPLED_OFFSET = MIB // 2 + 4096
+
+
+def overwrite_unseen(file: Path, data: bytes, offset_bytes: int = 0) -> None:
+    before = file.stat()
+    with file.open("r+b") as opened:
+        os.pwrite(opened.fileno(), data, offset_bytes)
+    os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+
+def describe_offline(array: Array) -> str:
+    return " ".join(array.volumes.offline.list_problems())
+
+
+async def write_until_sampled(array: Array) -> None:
+    await array.units[0].volume.write(0, OLD)
+    volume_id = array.volumes["v"].backend.volume_id
+    await wait_until(lambda: array.metadata.load_content(volume_id).has_data, what="the first sample")
+
+
+async def test_store_that_lacks_only_the_last_write_stays_offline_until_the_original_is_back(tmp_path: Path) -> None:
+    file = tmp_path / "v.img"
+    async with running(tmp_path) as array:
+        await array.units[0].volume.write(0, OLD * (SIZE_BYTES // len(OLD)))
+        await array.snapshots.create(["v"], "v", "s")
+        await array.units[0].volume.write(UNSAMPLED_OFFSET, NEW)
+    overwrite_unseen(file, OLD, UNSAMPLED_OFFSET)
+    async with running(tmp_path) as array:
+        assert "has older or other data" in describe_offline(array)
+    overwrite_unseen(file, NEW, UNSAMPLED_OFFSET)
+    async with running(tmp_path) as array:
+        assert (describe_offline(array), list_states(array)) == ("", ["valid"])
+
+
+async def test_store_that_is_empty_after_a_crash_stays_offline(tmp_path: Path) -> None:
+    async with running(tmp_path) as array:
+        await write_until_sampled(array)
+        await array.crash()
+    overwrite_unseen(tmp_path / "v.img", bytes(SIZE_BYTES))
+    async with running(tmp_path) as array:
+        assert "is empty" in describe_offline(array)
+
+
+async def fill_and_sample(array: Array) -> None:
+    await array.units[0].volume.write(0, OLD * (SIZE_BYTES // len(OLD)))
+    await array.volumes["v"].flush_and_stamp(should_flush=True)
+
+
+async def test_label_does_not_hide_a_store_that_was_recreated_after_a_crash(tmp_path: Path) -> None:
+    async with running(tmp_path) as array:
+        await fill_and_sample(array)
+        await array.crash()
+    overwrite_unseen(tmp_path / "v.img", bytes(SIZE_BYTES))
+    overwrite_unseen(tmp_path / "v.img", b"LABELONE", UNSAMPLED_OFFSET)
+    async with running(tmp_path) as array:
+        assert "has older or other data" in describe_offline(array)
+
+
+@pytest.mark.parametrize("has_snapshot", [False, True])
+async def test_store_that_was_emptied_under_an_idle_array_stays_offline(tmp_path: Path, has_snapshot: bool) -> None:
+    async with running(tmp_path) as array:
+        await fill_and_sample(array)
+        overwrite_unseen(tmp_path / "v.img", bytes(SIZE_BYTES))
+        if has_snapshot:
+            await create_snapshot(array, "v", "s")
+    async with running(tmp_path) as array:
+        assert "is empty" in describe_offline(array)
+
+
+async def test_write_after_the_last_samples_raises_no_alarm_after_a_clean_stop(tmp_path: Path) -> None:
+    async with running(tmp_path) as array:
+        await fill_and_sample(array)
+        await array.units[0].volume.write(0, NEW)
+    async with running(tmp_path) as array:
+        assert not describe_offline(array)
+
+
+@pytest.mark.parametrize("change", ["overwrite", "zero the samples", "unmap", "restore"])
+async def test_crash_after_a_change_of_all_samples_raises_no_alarm(tmp_path: Path, change: str) -> None:
+    async with running(tmp_path) as array:
+        volume = array.units[0].volume
+        number = await array.snapshots.create(["v"], "v", "empty")
+        await write_until_sampled(array)
+        if change == "overwrite":
+            await volume.write(0, NEW)
+        elif change == "zero the samples":
+            await volume.write(0, bytes(len(OLD)) + NEW)
+        elif change == "unmap":
+            await volume.unmap(0, SIZE_BYTES)
+        else:
+            await array.snapshots.restore(number)
+        await array.crash()
+    async with running(tmp_path) as array:
+        assert (describe_offline(array), list_states(array)) == ("", ["valid"])
+
+
+async def test_older_data_after_a_crash_invalidates_the_snapshots_that_it_contradicts(tmp_path: Path) -> None:
+    async with running(tmp_path) as array:
+        await array.units[0].volume.write(0, NEW)
+        await create_snapshot(array, "v", "s")
+        await array.units[0].volume.write(REGION_BYTES, NEW)
+        wwid = array.units[0].identity
+        await array.crash()
+    overwrite_unseen(tmp_path / "v.img", OLD)
+    async with running(tmp_path) as array:
+        assert list_states(array)[0].startswith("invalid")
+        assert array.units[0].identity != wwid
+
+
+async def test_write_error_of_a_local_volume_outlasts_restarts_until_the_blocks_are_rewritten(tmp_path: Path) -> None:
+    def has_lost_writes(array: Array) -> bool:
+        return Kind.DISK_FAILED in [each.kind for each in array.health().findings]
+
+    async with running(tmp_path) as array:
+        store = array.volumes["v"].store
+        assert isinstance(store, FileVolume)
+        store.unflushed.record_write(4096, 4096)
+        store.unflushed.mark_all_lost(SIZE_BYTES)
+        await wait_until(array.metadata.load_lost_writes, what="the record of the loss")
+        await array.crash()
+    async with running(tmp_path) as array:
+        assert has_lost_writes(array)
+        with pytest.raises(MediumFailure, match="writeback error"):
+            await array.units[0].volume.flush()
+    async with running(tmp_path) as array:
+        await array.units[0].volume.write(4096, NEW)
+        await array.units[0].volume.flush()
+    async with running(tmp_path) as array:
+        assert not has_lost_writes(array)
+
+
+@pytest.mark.slow
+async def test_emptied_local_volume_is_served_only_after_a_confirmation_and_with_a_new_wwid(tmp_path: Path) -> None:
+    site = ManagedSite(tmp_path, "berlin")
+    site.init()
+    async with running_site(site):
+        await site.manage("volume add", name="db", size="1M")
+        await scribble(site, "db")
+        wwid = (await find_volume(site, "db"))["wwid"]
+        await site.stop()
+        overwrite_unseen(site.state / "db.img", bytes(MIB))
+        await site.start()
+        assert (await site.fetch_health()).level is Level.NO_SERVICE
+        with pytest.raises(UserError, match="new WWID"):
+            await site.manage("volume accept", name="db")
+        assert (await site.manage("volume accept", name="db", force=True))["wwid"] != wwid
+        assert await read_all(site, "db") == [bytes(MIB)]
+
+
+@pytest.mark.slow
+async def test_removed_volume_leaves_no_samples(tmp_path: Path) -> None:
+    site = ManagedSite(tmp_path, "berlin")
+    site.init()
+    async with running_site(site):
+        await site.manage("volume add", name="db", size="1M")
+        await scribble(site, "db")
+        await site.manage("volume remove", name="db", force=True)
+    with closing(sqlite3.connect(site.state / "metadata.sqlite")) as database:
+        assert not database.execute("SELECT * FROM content").fetchall()
+
+
+@pytest.fixture
+async def sites(tmp_path: Path) -> AsyncIterator[ManagedSites]:
+    """Two sites with the active/passive volume db, which is full of data. berlin is the primary."""
+    async with ManagedSites(tmp_path, has_witness=False) as sites:
+        await sites.berlin.manage("volume add", name="db", size="1M", mode="active/passive")
+        await scribble(sites.berlin, "db", 0, MIB)
+        yield sites
+
+
+async def return_late_with_a_difference(site: ManagedSite) -> None:
+    file = site.state / "db.img"
+    await site.stop()
+    overwrite_unseen(hidden := file.rename(file.with_name("hidden")), OLD, UNSAMPLED_OFFSET)
+    await site.start()
+    hidden.rename(file)
+
+
+async def wait_for_outcome(site: ManagedSite, outcome: Outcome) -> None:
+    async def is_reported() -> bool:
+        last = (await site.fetch_health()).volumes[0].last_verify
+        return last is not None and last.outcome is outcome
+
+    await wait_until(is_reported, within=SECONDS, what=f"a verify that has ended as {outcome}")
+
+
+@pytest.mark.slow
+async def test_secondary_that_was_missing_is_compared_in_full_by_its_resync(sites: ManagedSites) -> None:
+    async def is_in_sync() -> bool:
+        return (await sites.paris.status(0)).state is PairState.PAIR
+
+    await sites.berlin.stop()  # so that no region stays dirty
+    await sites.berlin.start()
+    await wait_until(is_in_sync, within=SECONDS, what="the first resync")
+    await return_late_with_a_difference(sites.paris)
+    await wait_until(is_in_sync, within=SECONDS, what="the resync")
+    assert await read_all(sites.paris, "db") == await read_all(sites.berlin, "db")
+
+
+@pytest.mark.slow
+async def test_primary_that_was_missing_is_verified_and_overwrites_nothing(sites: ManagedSites) -> None:
+    before = await read_all(sites.paris, "db")
+    await return_late_with_a_difference(sites.berlin)
+    await wait_for_outcome(sites.paris, Outcome.DIFFERENT)
+    assert await read_all(sites.paris, "db") == before
+
+
+@pytest.mark.slow
+async def test_primary_that_matches_no_sample_after_a_crash_is_verified(sites: ManagedSites) -> None:
+    await sites.berlin.stop()  # so that all data is sampled
+    await sites.berlin.start()
+    await wait_for_outcome(sites.berlin, Outcome.COPIED)
+    await sites.berlin.kill()
+    overwrite_unseen(sites.berlin.state / "db.img", b"x" * MIB)
+    await sites.berlin.start()
+    await wait_for_outcome(sites.paris, Outcome.DIFFERENT)
+
+
+@pytest.mark.slow
+async def test_scheduled_verify_reports_a_difference_at_both_sites_and_chooses_no_side(sites: ManagedSites) -> None:
+    await wait_for_outcome(sites.berlin, Outcome.COPIED)
+    sites.berlin.use_file('[array]\nverify_every = "1s"\n')
+    await sites.berlin.stop()
+    await sites.berlin.start()
+    await wait_for_outcome(sites.berlin, Outcome.EQUAL)
+    assert "Last verify of db at " in (await sites.berlin.cli("health")).output
+    overwrite_unseen(sites.paris.state / "db.img", OLD, UNSAMPLED_OFFSET)
+    await wait_for_outcome(sites.paris, Outcome.DIFFERENT)
+    assert Kind.MISMATCH in [each.kind for each in (await sites.paris.fetch_health()).findings]
+    assert await read_all(sites.paris, "db") != await read_all(sites.berlin, "db")

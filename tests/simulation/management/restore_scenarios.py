@@ -1,0 +1,506 @@
+"""``backup restore`` in place, on volumes that are offline, stale, unreadable or short of space, and its interruptions.
+
+Each scenario starts with the volumes of ``invocations.SETUP``, and asserts its expectations.
+"""
+
+import asyncio
+import json
+import os
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
+from contextvars import Context
+from itertools import count
+from typing import Any
+from unittest.mock import patch
+
+from initiator_shim.initiator.command_executor import execute_with_ua_retry
+from initiator_shim.initiator.transport import IscsiSession
+from storage_model.errors import UserError
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.restored_wwid import is_restored_wwid
+from storage_model.process.locations import ISCSI_SOCKET
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
+from storage_model.standards.scsi_task import ScsiStatus
+from storage_model.volume import Buffer, MediumFailure, SpaceExhausted
+from target.array.snapshots import point_source
+from target.management.commands import backup_in_place, restored_volumes
+from target.management.commands.damaged_volumes import take_over
+from target.management.execution import space
+from target.volumes.file_volume import FileVolume
+from tests.simulation.event_loop import Process
+from tests.simulation.management.state_disk import read_image
+from tests.simulation.management.world import START_SECONDS, VAULT, World
+from tests.support.pair_of_arrays import BLOCK, read_cdb, write_cdb
+
+Scenario = Callable[[World], Coroutine[Any, Any, None]]
+SCENARIOS: list[Scenario] = []
+_SIZE_BYTES = 1 << 20
+_STEP_BYTES = 4 * REGION_BYTES
+_SETTLE_SECONDS = 20.0
+_TIMEOUT_SECONDS = 5.0
+_GOOD = b"g" * _SIZE_BYTES
+_BAD = b"b" * _SIZE_BYTES
+
+
+def scenario(function: Scenario) -> Scenario:
+    SCENARIOS.append(function)
+    return function
+
+
+async def _query(world: World, command: str, site: str = "berlin") -> Any:
+    return json.loads((await world.pairvol(f"{command} --json", site)).output)
+
+
+async def _transfer(world: World, name: str, site: str, data: bytes | None) -> bytes | None:
+    """Write ``data`` to a volume, or read it. Return None if the array refuses that."""
+
+    async def run() -> bytes | None:
+        path = str(world.machines[site].disk.root / ISCSI_SOCKET)
+        session = await IscsiSession.connect(
+            path, 0, None, ADMIN_INITIATOR_NAME, b"\x80" + os.urandom(5), _TIMEOUT_SECONDS
+        )
+        found = b""
+        try:
+            for start in range(0, _SIZE_BYTES, _STEP_BYTES):
+                cdb = (read_cdb if data is None else write_cdb)(start // BLOCK, _STEP_BYTES // BLOCK)
+                piece = b"" if data is None else data[start : start + _STEP_BYTES]
+                outcome = await execute_with_ua_retry(
+                    session, lun, cdb, piece, _STEP_BYTES - len(piece), _TIMEOUT_SECONDS
+                )
+                if outcome.status != ScsiStatus.GOOD:
+                    return None
+                found += bytes(outcome.data_in)
+        finally:
+            await session.logout()
+        return found
+
+    lun = world.machines[site].array.volumes.groups.members[name].lun
+    return await Process("host", world.network.machine("host"), world.loop).start(run())
+
+
+async def _fill(world: World, name: str, data: bytes, site: str = "berlin") -> None:
+    assert await _transfer(world, name, site, data) is not None
+
+
+async def _has(world: World, name: str, data: bytes | None, site: str = "berlin") -> bool:
+    """Return True if hosts read ``data``, or are refused if that is None."""
+    return await _transfer(world, name, site, None) == data
+
+
+async def _back_up(world: World, name: str, *volumes: str) -> None:
+    """Give the volumes of ``name`` a recovery point with the good data, and then the bad data."""
+    token = await world.start_vault()
+    await world.must("pair swap db")
+    for volume in volumes or (name,):
+        await _fill(world, volume, _GOOD)
+    await world.must(f"backup add {name} {token} --every 52w")
+    await asyncio.sleep(START_SECONDS)
+    for volume in volumes or (name,):
+        await _fill(world, volume, _BAD)
+
+
+async def _lose_file(world: World, site: str, *names: str) -> None:
+    await world.sites[site].stop()
+    for name in names:
+        (world.sites[site].disk.root / f"{name}.img").unlink()
+    world.sites[site].start()
+    await asyncio.sleep(_SETTLE_SECONDS)
+
+
+async def _kill(world: World, site: str) -> None:
+    world.machines[site].freeze(loses_power=False)()
+    await asyncio.sleep(_SETTLE_SECONDS)
+
+
+async def _list_snapshots(world: World, site: str = "berlin") -> list[str]:
+    listed = (await _query(world, "snapshot list", site))["snapshots"]
+    return [each["snapshot"] for each in listed if each["state"] == "valid"]
+
+
+async def _list_advice(world: World, site: str = "berlin") -> list[str]:
+    return [fix["command"] for each in (await _query(world, "health", site))["findings"] for fix in each["fixes"]]
+
+
+async def _expect_refusal(world: World, line: str, text: str, site: str = "berlin") -> None:
+    for option in (" --dry-run", ""):
+        reply = await world.pairvol(line + option, site)
+        assert reply.status and text in reply.error, reply
+
+
+def _limit_space(free_bytes: int) -> Any:
+    return patch.object(space, "_measure", lambda path: (0, free_bytes))
+
+
+def _filling_side_files(world: World, name: str) -> Any:
+    files = world.sites["berlin"].array.volumes[name].side_files
+    return patch.object(files, "check_space", side_effect=SpaceExhausted("the disk is full"))
+
+
+@contextmanager
+def _losing_vault_midway(world: World) -> Iterator[None]:
+    """Kill the vault when a restore has written its markers, and starts to copy."""
+    download = vars(point_source)["download"]
+
+    async def kill_and_download(*arguments: Any, **options: Any) -> Any:
+        world.loop.call_soon(world.machines[VAULT].freeze(loses_power=False), context=Context())
+        return await download(*arguments, **options)
+
+    with patch.object(point_source, "download", kill_and_download):
+        yield
+
+
+async def _interrupt(world: World, name: str) -> None:
+    with _losing_vault_midway(world):
+        reply = await world.pairvol(f"backup restore {name} latest --force")
+    assert reply.status and "the volumes stay not ready" in reply.error, reply
+
+
+@scenario
+async def overwritten_data_is_kept_as_a_snapshot_and_both_sites_change(world: World) -> None:
+    await _back_up(world, "db")
+    assert "as the snapshot before-restore" in await world.must("backup restore db latest --dry-run", "paris")
+    await world.must("backup restore db latest --force", "paris")
+    assert [(each.disk.root / "db.img").read_bytes() == _GOOD for each in world.sites.values()] == [True, True]
+    await world.must("snapshot restore db before-restore --force", "paris")
+    assert await _has(world, "db", _BAD)
+
+
+@scenario
+async def one_volume_of_a_group_is_restored_alone(world: World) -> None:
+    await world.must("volume add wal 1M --active-active --group db")
+    await _back_up(world, "db", "db", "wal")
+    assert "group db is no longer consistent" in (await world.pairvol("backup restore wal latest")).error
+    await world.must("backup restore wal latest --force")
+    assert await _has(world, "wal", _GOOD, "paris") and await _has(world, "db", _BAD, "paris")
+
+
+@scenario
+async def restore_needs_no_space_and_gives_up_only_scheduled_snapshots(world: World) -> None:
+    await _back_up(world, "solo")
+    await world.must("snapshot schedule solo --every 52w --keep 1")
+    await asyncio.sleep(START_SECONDS)
+    await world.must("snapshot create solo mine")
+    with _limit_space(0):
+        await _expect_refusal(world, "backup restore solo latest --force", "not enough space")
+        await world.must("snapshot delete solo mine --force")
+        plan = await world.must("backup restore solo latest --dry-run")
+        assert (
+            "no snapshot keeps the present data of solo" in plan and "scheduled snapshots of solo are deleted" in plan
+        )
+        with _filling_side_files(world, "solo"):
+            await world.must("backup restore solo latest --force")
+    assert await _has(world, "solo", _GOOD)
+    assert await _list_snapshots(world) == []
+
+
+@scenario
+async def offline_volume_gets_a_new_store_as_health_advises(world: World) -> None:
+    await _back_up(world, "solo")
+    await _lose_file(world, "berlin", "solo")
+    assert "pairvol backup restore solo latest --force" in await _list_advice(world)
+    with _limit_space(_SIZE_BYTES // 2):
+        await _expect_refusal(world, "backup restore solo latest --force", "not enough space")
+    await world.must("backup restore solo latest --force")
+    assert await _has(world, "solo", _GOOD)
+
+
+@scenario
+async def foreign_store_is_overwritten_only_if_it_is_named(world: World) -> None:
+    await _back_up(world, "solo")
+    await world.sites["berlin"].stop()
+    (path := world.sites["berlin"].disk.root / "solo.img").unlink()
+    path.write_bytes(foreign := b"f" * _SIZE_BYTES)
+    world.sites["berlin"].start()
+    await asyncio.sleep(START_SECONDS)
+    await world.must("backup restore solo latest --force")
+    assert await _has(world, "solo", _GOOD) and path.read_bytes() == foreign
+    assert f"the data in {path} is overwritten" in await world.must(
+        f"backup restore solo latest --file {path} --dry-run"
+    )
+    await world.must(f"backup restore solo latest --file {path} --force")
+    assert await _has(world, "solo", _GOOD) and path.read_bytes() == _GOOD
+
+
+@scenario
+async def store_that_has_become_empty_is_filled_again(world: World) -> None:
+    await _back_up(world, "solo")
+    await world.sites["berlin"].stop()
+    for size_bytes in (0, _SIZE_BYTES):
+        os.truncate(path := world.sites["berlin"].disk.root / "solo.img", size_bytes)
+    world.sites["berlin"].start()
+    await asyncio.sleep(START_SECONDS)
+    assert await _has(world, "solo", None)
+    await world.must("backup restore solo latest --force")
+    assert await _has(world, "solo", _GOOD) and path.read_bytes() == _GOOD
+
+
+@scenario
+async def disk_that_has_lost_writes_is_rewritten_in_full(world: World) -> None:
+    await _back_up(world, "solo")
+    await _fill(world, "solo", _GOOD)
+    store = world.sites["berlin"].array.volumes["solo"].store
+    assert isinstance(store, FileVolume)
+
+    async def lose_write() -> None:
+        store.unflushed.set_lost([(0, BLOCK)])
+
+    await world.sites["berlin"].process.start(lose_write())
+    assert (await _query(world, "backup restore solo latest --force"))["restored"]["restored_bytes"] == _SIZE_BYTES
+    assert await _has(world, "solo", _GOOD) and not store.has_lost_writes
+
+
+@scenario
+async def wwid_is_kept_on_request_also_on_a_new_store(world: World) -> None:
+    await _back_up(world, "solo")
+    for _ in range(2):
+        restored = (await _query(world, "backup restore solo latest --keep-wwid --force"))["restored"]
+        assert restored["wwids"] == restored["old_wwids"]
+        assert await _has(world, "solo", _GOOD)
+        if (world.sites["berlin"].disk.root / "solo.img").exists():
+            await _lose_file(world, "berlin", "solo")
+
+
+@scenario
+async def unreadable_blocks_are_overwritten(world: World) -> None:
+    await _back_up(world, "solo")
+    await _fill(world, "solo", _GOOD)
+    snapshot_filter = world.sites["berlin"].array.volumes["solo"].filter
+    read = snapshot_filter.read
+
+    async def read_with_bad_block(offset_bytes: int, length_bytes: int) -> Buffer:
+        if offset_bytes <= REGION_BYTES < offset_bytes + length_bytes:
+            raise MediumFailure("unrecovered read error")
+        return await read(offset_bytes, length_bytes)
+
+    with patch.object(snapshot_filter, "read", read_with_bad_block):
+        for name in ("read_now", "readv_now", "submit_reads"):
+            setattr(snapshot_filter, name, lambda *arguments: None)
+        restored = (await _query(world, "backup restore solo latest --force"))["restored"]
+    assert restored["restored_bytes"] == 2 * REGION_BYTES, "the bad region, and that of the marker"
+
+
+@scenario
+async def lost_replica_is_not_restored_while_the_peer_has_one(world: World) -> None:
+    await _back_up(world, "log")
+    await _lose_file(world, "berlin", "log")
+    await _expect_refusal(world, "backup restore log latest --force", "run pairvol volume move log --site berlin")
+    await world.must("backup restore log latest --force", "paris")
+    await world.must("volume move log --site berlin --force")
+    assert await _has(world, "log", _GOOD, "paris")
+    assert (world.sites["berlin"].disk.root / "log.2.img").read_bytes() == _GOOD
+
+
+@scenario
+async def group_is_restored_after_the_loss_of_all_its_disks(world: World) -> None:
+    await world.must("volume add wal 1M --active-active --group db")
+    await _back_up(world, "db", "db", "wal")
+    for site in world.sites:
+        await _lose_file(world, site, "db", "wal")
+    assert "berlin takes over db, wal" in (await world.pairvol("backup restore db latest")).error
+    await world.must("backup restore db latest --force")
+    assert await _has(world, "db", _GOOD) and await _has(world, "wal", _GOOD)
+
+
+@scenario
+async def disk_that_fails_while_the_peer_is_lost_is_replaced(world: World) -> None:
+    await _back_up(world, "db")
+    await _kill(world, "paris")
+    (world.sites["berlin"].disk.root / "db.img").unlink()
+    await world.must("backup restore db latest --force")
+    assert await _has(world, "db", _GOOD)
+
+
+@scenario
+async def fenced_replica_takes_over_and_the_returning_peer_does_not_undo_that(world: World) -> None:
+    await _back_up(world, "db")
+    world.set_connected("berlin", "paris", is_connected=False)
+    await asyncio.sleep(_SETTLE_SECONDS)
+    await _fill(world, "db", b"n" * _SIZE_BYTES)
+    await _kill(world, "berlin")
+    assert "both sites accept writes" in (await world.pairvol("backup restore db latest", "paris")).error
+    assert "paris has taken over" in await world.must("backup restore db latest --force", "paris")
+    world.set_connected("berlin", "paris", is_connected=True)
+    world.sites["berlin"].start()
+    await asyncio.sleep(_SETTLE_SECONDS)
+    assert await _has(world, "db", _GOOD, "paris")
+    await world.must("pair resync db --from paris --force --wait", "paris")
+    assert await _has(world, "db", _GOOD)
+
+
+@scenario
+async def half_restored_volume_is_not_used_and_continues_when_the_vault_is_back(world: World) -> None:
+    await _back_up(world, "log")
+    await _interrupt(world, "log")
+    world.sites["berlin"].freeze(loses_power=True)()
+    world.sites["berlin"].start()
+    await asyncio.sleep(_SETTLE_SECONDS)
+    assert await _has(world, "log", None)
+    assert any(each.startswith("pairvol backup restore log 20") for each in await _list_advice(world))
+    assert (await world.pairvol("pair resync log --force")).status
+    assert (await world.pairvol("snapshot create log now")).status
+    assert (world.sites["paris"].disk.root / "log.img").read_bytes() == _BAD
+    world.machines[VAULT].start()
+    await asyncio.sleep(_SETTLE_SECONDS)
+    assert await _has(world, "log", _GOOD)
+    assert (world.sites["paris"].disk.root / "log.img").read_bytes() == _GOOD
+
+
+@scenario
+async def restore_without_its_vault_is_aborted_or_replaced_by_its_snapshot(world: World) -> None:
+    await _back_up(world, "log")
+    for way_out in ("backup restore log latest --abort --force", "snapshot restore log before-restore --force"):
+        await _interrupt(world, "log")
+        await world.must(way_out)
+        world.machines[VAULT].start()
+        await asyncio.sleep(_SETTLE_SECONDS)
+        assert await _has(world, "log", _BAD)
+        await world.must("pair wait log in-sync")
+
+
+@scenario
+async def resumed_restore_waits_for_space_instead_of_losing_snapshots(world: World) -> None:
+    await _back_up(world, "solo")
+    await world.must("snapshot create solo mine")
+    await _interrupt(world, "solo")
+    with _filling_side_files(world, "solo") as check_space:
+        world.machines[VAULT].start()
+        await asyncio.sleep(_SETTLE_SECONDS)
+        assert check_space.called and await _has(world, "solo", None)
+    await asyncio.sleep(_SETTLE_SECONDS)
+    assert await _has(world, "solo", _GOOD)
+    assert sorted(await _list_snapshots(world)) == ["before-restore", "mine"]
+
+
+@scenario
+async def half_restored_data_never_keeps_the_wwid(world: World) -> None:
+    await _back_up(world, "solo")
+    old_wwid = (volume := world.sites["berlin"].array.volumes["solo"]).wwid
+    with _losing_vault_midway(world):
+        assert (await world.pairvol("backup restore solo latest --force --keep-wwid")).status
+    await world.must("backup restore solo latest --abort --force")
+    assert volume.wwid != old_wwid and not is_restored_wwid(volume.wwid)
+
+
+@scenario
+async def crash_between_two_takeovers_leaves_no_volume_held(world: World) -> None:
+    async def take_over_one(context: Any, names: Any) -> None:
+        await take_over(context, ["log"])
+        world.loop.call_soon(world.sites["berlin"].freeze(loses_power=True), context=Context())
+        await asyncio.sleep(START_SECONDS)
+
+    await world.must("volume add wal 1M --active-passive --group log")
+    await _back_up(world, "log", "log", "wal")
+    await _kill(world, "paris")
+    await _lose_file(world, "berlin", "log", "wal")
+    with patch.object(backup_in_place, "take_over", take_over_one):
+        await world.pairvol("backup restore log latest --force")
+    world.sites["berlin"].start()
+    await asyncio.sleep(_SETTLE_SECONDS)
+    assert await _has(world, "log", _GOOD) and await _has(world, "wal", None)
+    await world.must("backup restore log latest --force")
+    assert await _has(world, "wal", _GOOD)
+
+
+@scenario
+async def repeated_restore_of_a_group_covers_its_missing_and_its_existing_volumes(world: World) -> None:
+    download = vars(restored_volumes)["download_point"]
+
+    async def download_late(*arguments: Any, **options: Any) -> Any:
+        await asyncio.sleep(_SETTLE_SECONDS)
+        return await download(*arguments, **options)
+
+    await world.must("volume add wal 1M --active-active --group db")
+    await _back_up(world, "db", "db", "wal")
+    await world.must("volume remove wal --erase --force")
+    with patch.object(restored_volumes, "download_point", download_late):
+        with patch.object(backup_in_place, "_prepare", side_effect=UserError("the vault is lost")):
+            assert (await world.pairvol("backup restore db latest --force")).status
+        assert "all writes to db since" in (await world.pairvol("backup restore db latest")).error
+        assert "complete the restore" in await world.must("backup restore db latest --dry-run")
+        await world.must("backup restore db latest --force")
+    assert await _has(world, "db", _GOOD) and await _has(world, "wal", _GOOD)
+
+
+@scenario
+async def refusal_names_a_first_step_if_both_replicas_are_rolled_back(world: World) -> None:
+    await _back_up(world, "log")
+    for site in world.sites.values():
+        replica = site.array.volumes.list_controls(["log"])[0].replica
+        await site.process.start(replica.save_rolled_back({replica.identity.serial}))
+    for site in world.sites.values():
+        await site.stop()
+    for site in world.sites.values():
+        site.start()
+    await asyncio.sleep(_SETTLE_SECONDS)
+    await _expect_refusal(world, "backup restore log latest --force", "pairvol pair resync log --from berlin")
+    refusal = (await world.pairvol("backup restore log latest --force", "paris")).error
+    await world.must(refusal.rpartition("pairvol ")[2].strip() + " --force", "paris")
+    await world.must("backup restore log latest --force", "paris")
+    assert [(each.disk.root / "log.img").read_bytes() == _GOOD for each in world.sites.values()] == [True, True]
+
+
+@scenario
+async def restored_state_directory_does_not_repeat_a_restore_over_later_writes(world: World) -> None:
+    berlin = world.sites["berlin"]
+    await _back_up(world, "solo")
+    await _interrupt(world, "solo")
+    during = read_image(berlin.disk.root)
+    world.machines[VAULT].start()
+    await asyncio.sleep(_SETTLE_SECONDS)
+    await _fill(world, "solo", later := b"l" * _SIZE_BYTES)
+    await berlin.stop()
+    berlin.disk.replace_contents(during | {"solo.img": read_image(berlin.disk.root)["solo.img"]})
+    berlin.start()
+    await asyncio.sleep(_SETTLE_SECONDS)
+    assert (berlin.disk.root / "solo.img").read_bytes() == later
+
+
+@scenario
+async def interrupted_restore_never_serves_the_new_store_of_a_local_volume(world: World) -> None:
+    await _back_up(world, "solo")
+    await _interrupt_each_step(world, "solo")
+
+
+@scenario
+async def interrupted_restore_never_serves_the_new_store_of_the_last_replica(world: World) -> None:
+    await _back_up(world, "log")
+    await _kill(world, "paris")
+    await _interrupt_each_step(world, "log")
+
+
+async def _interrupt_each_step(world: World, name: str) -> None:
+    """Lose the file of a volume, and cut the power after ever more durable steps of its restore."""
+    berlin = world.sites["berlin"]
+    await berlin.stop()
+    damaged = read_image(berlin.disk.root)
+    del damaged[f"{name}.img"]
+    for step in count(1):
+        berlin.disk.replace_contents(damaged)
+        berlin.start()
+        await asyncio.sleep(START_SECONDS)
+        if await _restore_until(world, name, step):
+            break
+        berlin.start()
+        await asyncio.sleep(START_SECONDS)
+        if await _has(world, name, None):  # the restore had not begun, or its takeover had not happened
+            assert not berlin.array.volumes.point_restores.by_volume, f"step {step}"
+            await world.must(f"backup restore {name} latest --force")
+        assert await _has(world, name, _GOOD), f"step {step}"
+        await berlin.stop()
+    assert step > 1 and await _has(world, name, _GOOD)
+
+
+async def _restore_until(world: World, name: str, step: int) -> bool:
+    """Return True if the restore completes before berlin loses power, after the durable step number ``step``."""
+    steps = iter(range(step - 1))
+
+    def on_step() -> None:
+        if next(steps, None) is None:
+            world.on_step = lambda: None
+            world.loop.call_soon(world.sites["berlin"].freeze(loses_power=True), context=Context())
+
+    world.on_step = on_step
+    await world.pairvol(f"backup restore {name} latest --force")
+    world.on_step = lambda: None
+    await asyncio.sleep(START_SECONDS)
+    return world.sites["berlin"].is_running

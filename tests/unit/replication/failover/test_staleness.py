@@ -1,0 +1,60 @@
+"""Staleness notices of active/passive pairs. The model checker covers the epochs of written volumes."""
+
+import asyncio
+from dataclasses import dataclass
+
+import pytest
+
+from storage_model.pair.generation import Generation
+from storage_model.pair.states import FenceLevel, PairState
+from target.harness.waiting import wait_until
+from target.replication.failover.staleness import StalenessEntry, StalenessExchange, StalenessNotice
+from target.replication.replica.replica import Replica
+from target.replication.witness.signed_store import SignedStore
+from tests.support.two_sites.hosts import write
+from tests.support.two_sites.pairs import Pair
+from tests.support.witness_stores import PlainSigner, Store
+
+
+@dataclass
+class Source:
+    replicas: list[Replica]
+    generation: Generation
+    is_linked: bool = False
+
+
+async def exchange(store: Store, replica: Replica, generation: Generation, *, is_linked: bool = False) -> None:
+    witness = SignedStore(store, PlainSigner(replica.identity.serial), replica.identity.peer_serial)
+    await StalenessExchange(Source([replica], generation, is_linked), witness, asyncio.sleep).exchange()
+
+
+@pytest.mark.parametrize("situation", ["current", "from before the last connection", "withdrawn", "quorum disk"])
+async def test_s_vol_is_stale_only_by_a_current_notice_of_a_data_volume(situation: str) -> None:
+    store = Store()
+    async with Pair(quorum=situation == "quorum disk", fence=FenceLevel.NEVER) as pair:
+        await pair.mirror()
+        await pair.disconnect()
+        await wait_until(lambda: pair.a.replica.state is pair.b.replica.state is PairState.PSUE, what="the suspension")
+        assert await write(pair.a, 1, "a")
+        await exchange(store, pair.a.replica, Generation(own=5))
+        if situation == "withdrawn":
+            await exchange(store, pair.a.replica, Generation(own=5), is_linked=True)
+        await exchange(
+            store, pair.b.replica, Generation(peer=6 if situation == "from before the last connection" else 5)
+        )
+        assert pair.b.replica.record.is_known_stale(pair.b.serial) is (situation == "current")
+
+
+@pytest.mark.parametrize(("later", "suffix", "is_fenced"), [(1, "", True), (0, "", False), (1, "new", False)])
+async def test_p_vol_is_fenced_only_by_a_later_takeover_of_its_wwid(later: int, suffix: str, is_fenced: bool) -> None:
+    store = Store()
+    async with Pair(quorum=False) as pair:
+        await pair.mirror()
+        await pair.disconnect()
+        replica = pair.a.replica
+        await wait_until(lambda: replica.state is PairState.PSUE, what="the suspension")
+        epoch = replica.record.committed.epoch + later
+        entry = StalenessEntry(replica.identity.name, epoch, taken_wwid=replica.wwid + suffix)
+        store.data[f"pairvol/stale/{pair.b.serial}"] = StalenessNotice(1, (entry,)).encode().decode()
+        await exchange(store, replica, Generation())
+        assert replica.is_fenced is is_fenced
