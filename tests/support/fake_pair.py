@@ -51,6 +51,10 @@ class FakePair:
     def is_releasing_reserve(self) -> bool:
         return False
 
+    @property
+    def is_paired(self) -> bool:
+        return True
+
     def share_attachments(self, wwids: dict[str, str]) -> None:
         pass
 

@@ -349,6 +349,10 @@ class PairControl:
         """Withdraw the claim of ``nexus`` to own the quorum volume, because its RESERVE failed or timed out."""
         await self.quorum_owner.withdraw(nexus)
 
+    @property
+    def is_paired(self) -> bool:
+        return self.replica.role is not PairRole.SMPL
+
     def share_attachments(self, wwids: dict[str, str]) -> None:
         self.pair.handshake.send_attachments(wwids)
 

@@ -124,7 +124,10 @@ class Attachments:
             self._sessions[nexus] = set()
 
     def on_nexus_lost(self, nexus: ITNexus, units: Mapping[int, LogicalUnit], *, logged_out: bool) -> None:
-        """End the session. A logout also ends its attachments, except at the ``units`` at which the host is stale."""
+        """End the session. A logout also ends its attachments, except at the ``units`` at which the host is stale.
+
+        The last logout from a volume that is no longer paired counts for its former peer too, which cannot report one.
+        """
         host = nexus.initiator_name
         if self._sessions.pop(nexus, None) is None or not logged_out:
             return
@@ -134,9 +137,12 @@ class Attachments:
             if host not in hosts or key not in hosts[host].sessions or (unit and self.is_stale(host, unit)):
                 continue
             attachment = hosts[host].without(key)
+            if unit is not None and not attachment.wwids_here:
+                if unit.pair is not None and unit.pair.is_paired:
+                    unit.pair.share_attachments({host: ""})
+                elif attachment.at_peer == _get_wwid(unit):
+                    attachment = replace(attachment, at_peer="")
             self._store(lun, host, attachment)
-            if unit is not None and unit.pair is not None and not attachment.wwids_here:
-                unit.pair.share_attachments({host: ""})
 
     def record_use(self, nexus: ITNexus, unit: LogicalUnit, *, reads_wwid: bool = False) -> None:
         """Attach the nexus to the LU, unless its host is stale there."""

@@ -158,6 +158,11 @@ class PairCoordinator(UnitCoordinator, Protocol):
         """True for a quorum volume."""
         ...
 
+    @property
+    def is_paired(self) -> bool:
+        """False in SMPL."""
+        ...
+
     def share_attachments(self, wwids: dict[str, str]) -> None:
         """Notify the peer, if it is connected, of the WWIDs to which hosts are attached. "" ends an attachment."""
         ...

@@ -12,6 +12,7 @@ from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from target.harness.waiting import wait_until
 from tests.support.array_process import identity
+from tests.support.management import manage
 from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, pair_of_arrays, sense_of, write_cdb
 
 HOST = "iqn.2026-11.org.example:host"
@@ -92,6 +93,21 @@ async def test_host_of_the_lost_array_is_rejected_after_a_stale_takeover(arrays:
     assert await write(at_b) == (None if logs_out else NOT_SUPPORTED)
     await arrays.b.reattach(HOST)
     assert await write(at_b) is None
+
+
+async def test_logout_ends_the_attachment_at_the_former_peer_too(arrays: PairOfArrays) -> None:
+    """Array B cannot report its own logout, because the pair no longer exists."""
+    await arrays.create()
+    at_b = await arrays.b.connect(HOST)
+    await identity(at_b, 0)
+    at_a = await arrays.a.connect(HOST)
+    assert await write(at_a) is None
+    await arrays.a.control(0, PairOut.DELETE)
+    await at_b.logout()
+    await at_a.logout()
+    await manage(arrays.a.state, "snapshot create", name="data", snapshot="good")
+    await manage(arrays.a.state, "snapshot restore", name="data", snapshot="good", force=True)
+    assert await write(await arrays.a.connect(HOST)) is None
 
 
 @pytest.mark.slow
