@@ -98,6 +98,8 @@ class Array:
                 self.remote.set_witness(witness, config.witness)
         attachments = self.server.attachments
         self._attachment_store = AttachmentStore(storage.metadata, attachments) if storage.is_durable else None
+        if self._attachment_store is not None:
+            self.server.flush_attachments = self._attachment_store.flush
         access = AccessControl(random_bytes=os.urandom)
         access.rules = secrets.access_rules
         access.discovery = secrets.discovery_rule

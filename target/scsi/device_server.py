@@ -126,6 +126,8 @@ class DeviceServer:
         self._admission = Admission(self.port_groups, self._masks)
         self._nexuses: set[ITNexus] = set()
         self.attachments = Attachments()
+        self.flush_attachments: Callable[[], Awaitable[None]] | None = None
+        """Waits until the latest changes of ``attachments`` are durable. None if the array stores no state."""
         self.faults = faults or FaultInjector()
         self.audit_pair_control = audit_pair_control
         self.build_report = build_report
@@ -673,6 +675,8 @@ class DeviceServer:
             if lu.write_through_nexuses:
                 lu.write_through_nexuses = frozenset(filter(partial(self._may_continue, lu), lu.write_through_nexuses))
                 lu.apply_mode_pages()
+        if logged_out and self.flush_attachments is not None:
+            await self.flush_attachments()  # a crash must not turn a confirmed logout into a lost session
 
     def _may_continue(self, lu: LogicalUnit, nexus: ITNexus) -> bool:
         """Return True if the nexus is logged in, or may reconnect and continue with the LU."""

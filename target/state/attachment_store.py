@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from contextlib import suppress
 
 from storage_model.volume import VolumeError
 from target.scsi.unit.attachments import Attachments
@@ -9,17 +10,19 @@ from target.state.metadata_store import MetadataStore
 
 log = logging.getLogger("pairvol.array")
 
-SAVE_INTERVAL_SECONDS = 0.1
-"""The pause after a transaction, which batches the changes from one host's LUN scan."""
+FLUSH_TIMEOUT_SECONDS = 1.0
+"""How long a stalled state directory can delay a logout."""
 
 
 class AttachmentStore:
-    """A write-behind store for ``Attachments``. A crash loses at most the changes of the last SAVE_INTERVAL_SECONDS."""
+    """A write-behind store for ``Attachments``. The changes during one transaction are batched into the next."""
 
     def __init__(self, store: MetadataStore, attachments: Attachments) -> None:
         self._store = store
         self._attachments = attachments
         self._changed: set[tuple[int, str]] = set()
+        self._saved = asyncio.Event()
+        """Set when the transaction for the present ``_changed`` has ended."""
         self._save_task: asyncio.Task[None] | None = None
         self._has_failed = False
         attachments.restore(store.load_attachments())
@@ -34,7 +37,9 @@ class AttachmentStore:
         unsaved: set[tuple[int, str]] = set()
         while self._changed:
             changed = self._changed
+            saved = self._saved
             self._changed = set()
+            self._saved = asyncio.Event()
             try:
                 await self._store.save_attachments({key: self._attachments.get(*key) for key in sorted(changed)})
                 self._has_failed = False
@@ -43,9 +48,15 @@ class AttachmentStore:
                     log.warning("%s; stale LUN mappings may go undetected after a restart", error)
                 self._has_failed = True
                 unsaved |= changed
-            await asyncio.sleep(SAVE_INTERVAL_SECONDS)
+            saved.set()
         self._changed = unsaved  # retried with the next change
         self._save_task = None
+
+    async def flush(self) -> None:
+        """Wait until the changes that no transaction has taken yet are saved, for at most FLUSH_TIMEOUT_SECONDS."""
+        if self._changed and self._save_task is not None:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._saved.wait(), FLUSH_TIMEOUT_SECONDS)
 
     async def stop(self) -> None:
         """Wait until all pending changes are saved."""

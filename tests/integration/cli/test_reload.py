@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from target.harness.waiting import wait_until
 from tests.support.array_process import HOST, running_array
 from tests.support.array_reload import ARRAY, VOLUME, Served
@@ -127,6 +128,24 @@ async def test_lun_reassigned_across_a_restart_rejects_io(tmp_path: Path, number
         for _ in range(8):
             assert (await session.execute(1, WRITE, b"a" * 512)).sense[12:14] == b"\x25\0"
         assert (await session.execute(0, WRITE, b"a" * 512)).status == 0
+        await session.logout()
+
+
+async def test_host_that_has_logged_out_just_before_a_crash_is_admitted_to_another_disk(tmp_path: Path) -> None:
+    config = tmp_path / "array.toml"
+    config.write_text(ARRAY + VOLUME.format(0, 1) + VOLUME.format(1, 1))
+    arguments = "--config", str(config), "--state-dir", str(tmp_path)
+    async with running_array(tmp_path, *arguments) as array:
+        session = await array.connect()
+        assert await session.execute(1, bytes(6))
+        await wait_until(lambda: _disks_known(tmp_path) == 2, what="the persisted LUN mapping", interval=0.001)
+        await session.logout()
+        os.kill(array.process.pid, signal.SIGKILL)
+        await wait_until(lambda: not array.process.running, what="the array's end")
+    config.write_text(ARRAY + VOLUME.format(0, 1) + OTHER)
+    async with running_array(tmp_path, *arguments) as array:
+        session = await array.connect()
+        assert (await execute_with_ua_retry(session, 1, WRITE, b"a" * 512, 0, 10.0)).status == 0
         await session.logout()
 
 
