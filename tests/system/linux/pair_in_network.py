@@ -11,6 +11,7 @@ from scripts.harness.sites import SiteArray
 from target.harness.arrays import NamedTarget
 from target.harness.processes import READY_SECONDS
 from target.harness.waiting import wait_until
+from tests.support.management import reattach
 from tests.system.linux.network import HOST_ADDRESS, Network
 
 PAIR = "quorum0"
@@ -61,6 +62,10 @@ class PairInNetwork:
     async def restart(self, site: int) -> None:
         """Start the site's array after :meth:`kill`."""
         await self._arrays[site].start()
+
+    async def reattach(self, site: int, host: str) -> None:
+        """Run ``host reattach`` at a site. Raises UserError."""
+        await reattach(self._arrays[site].state, host)
 
     async def cli(self, site: int, *arguments: str, status: int = 0) -> str:
         """Run pairvol against a site's array, assert its exit status, and return its output."""

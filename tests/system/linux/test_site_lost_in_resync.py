@@ -12,6 +12,7 @@ from tests.system.linux.pair_in_network import DATA_PAIR, TARGETS, PairInNetwork
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
+_HOST = "iqn.2026-11.org.example:host"
 _SITES = {"TARGET": TARGETS[0], "PORTAL": portal(0), "TARGET_B": TARGETS[1], "PORTAL_B": portal(1), "LUN": "1"}
 
 
@@ -43,6 +44,7 @@ async def test_takeover_during_a_resync_gives_a_clean_ext4(
         await pair.kill(0)
         await pair.cli(1, "pair", "wait", DATA_PAIR, "suspended", "-t", "60")
         await pair.cli(1, "pair", "takeover", DATA_PAIR, "--force")
+        await pair.reattach(1, _HOST)  # site B has missed its logout
         await step.tell("taken")
         await step.ended()
     finally:
