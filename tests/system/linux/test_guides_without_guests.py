@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from target.harness.processes import ChildProcess
 from target.harness.waiting import wait_until
 from tests.system.linux.guide_machines import PLACEHOLDERS, ArrayMachine, Command, list_commands, start_witness
 from tests.system.linux.network import Network
@@ -18,10 +19,11 @@ _URL = re.compile(r"iscsi://(?P<PORTAL>[\d.:]+)/(?P<TARGET>[^/\s]+)/(?P<LUN>\d+)
 
 
 class Sites:
-    """The machines berlin, paris and oslo, and the values of the placeholders in the commands."""
+    """The machines berlin, paris and oslo, the witness, and the values of the placeholders in the commands."""
 
-    def __init__(self, machines: dict[str, ArrayMachine], directory: Path) -> None:
+    def __init__(self, machines: dict[str, ArrayMachine], witness: ChildProcess, directory: Path) -> None:
         self.machines = machines
+        self.witness = witness
         self.directory = directory
         self.values: dict[str, str] = {}
 
@@ -69,7 +71,7 @@ async def sites(tmp_path: Path, require_root: None, require_tool: Callable[[str]
         for site, number in (("berlin", 1), ("paris", 2), ("oslo", 7)):
             machines[site] = await ArrayMachine.plug_in(site, f"192.0.2.{number}", network, tmp_path)
             cleanup.push_async_callback(machines[site].stop)
-        sites = Sites(machines, tmp_path)
+        sites = Sites(machines, witness, tmp_path)
         sites.values["WITNESS_TOKEN"] = token
         yield sites
 
@@ -151,6 +153,7 @@ async def test_takeover_split_brain_and_failback(sites: Sites) -> None:
     await sites.run(Command("berlin", "pairvol volume set db --active-passive --force"))
     await sites.until_health("berlin", "HEALTHY")
     await sites.run_io("berlin", 0, "write -P 4 0 1M")
+    await sites.witness.kill()  # so that paris cannot learn that it is stale
     await paris.kill()
     await sites.run_io("berlin", 0, "write -P 5 0 1M")
     await berlin.kill()
