@@ -1,6 +1,7 @@
 """A host of active/active pairs, which handles paths and retries like Linux with dm-multipath."""
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -95,6 +96,8 @@ class HostPath:
     reattach: Callable[[int], None]
     """Asks the operator to admit the host to the new disk at a LUN."""
     wwids: dict[str, str] = field(default_factory=dict)
+    in_flight: Counter[str] = field(default_factory=Counter)
+    """The number of commands without a response, by pair."""
     failed_until: float = 0.0
     _session: IscsiSession | None = None
 
@@ -114,9 +117,10 @@ class HostPath:
         return session, wwids[pair]
 
     def replace_disk(self, pair: str) -> None:
-        """Drop the pair's disk, whose WWID has changed, and have the host reattached."""
+        """Drop the pair's disk, whose WWID has changed, and have the host reattached once no command uses that disk."""
         self.wwids.pop(pair, None)
-        self.reattach(LUNS[pair])
+        if not self.in_flight[pair]:
+            self.reattach(LUNS[pair])
 
 
 @dataclass
@@ -138,7 +142,6 @@ class MultipathHost(HostMachine):
         self.paths: dict[str, HostPath] = {}
         self.think = 1.0
         self.may_be_registered = False
-        self.in_flight = 0
         self.contested = {pair: list(range(BLOCKS)) for pair in sites.features.pairs}
         """The LBAs for which hosts compete, by pair. After a growth, they include the first and the last added one."""
         self._arrays = arrays
@@ -159,6 +162,11 @@ class MultipathHost(HostMachine):
     async def _run_cluster(self) -> None:
         resizing = [self._resize()] if self._features.change is Change.GROWTH else []
         await asyncio.gather(self._work(), self._work(), *resizing)
+
+    @property
+    def in_flight(self) -> int:
+        """The number of commands without a response."""
+        return sum(path.in_flight.total() for path in self.paths.values())
 
     @property
     def has_resized(self) -> bool:
@@ -292,13 +300,13 @@ class MultipathHost(HostMachine):
         unknown = Operation(f"{self.name} via {path.array}", command.kind, value, expected, began, inf)
         outcome = None
         mirrored = self._durability.begin_write(command.pair, value)
-        self.in_flight += 1
+        path.in_flight[command.pair] += 1
         try:
             outcome = await session.execute(*_encode(command, unknown), HOST_COMMAND_TIMEOUT_SECONDS)
         except SessionError:
             session.close()
         finally:  # also if the host loses power
-            self.in_flight -= 1
+            path.in_flight[command.pair] -= 1
             verdict = self._record(command, unknown, outcome)
         if verdict is Verdict.GOOD and command.kind is Kind.WRITE:
             self._durability.on_write_acknowledged(mirrored, fua=_has_fua(value))
