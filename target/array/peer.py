@@ -587,7 +587,6 @@ class Peer:
     def _start_handshakes(self, hello: Hello) -> None:
         self.greeting = None
         self.first_contact.on_contact()
-        self._registers.on_connected()
         self.rpc = RpcConnection(self.link.send, self._rpc_handler)
         self._on_rpc_opened()
         self._peer_pairs = {pair.name: pair for pair in hello.pairs}

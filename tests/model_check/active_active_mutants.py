@@ -203,7 +203,7 @@ def _last_mark_may_be_missing() -> Patches:
     async def named(self: WitnessRegisters, register: str, value: str) -> str | None:
         if name := await original(self, register, value):
             return name
-        expected = str(self._max_generation - 1)
+        expected = f"{self._max_generation - 1}/0"
         return (await self._store.create_guarded(self._key(register), value, self._generation_key, expected))[1].text
 
     return [(WitnessRegisters, "set_if_absent", named)]

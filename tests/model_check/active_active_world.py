@@ -240,7 +240,7 @@ class ActiveActiveWorld(World):
             yield from (("replay", site) for site in (0, 1))
         if state.budget[BUDGET_INDEX["forgeries"]]:
             for site, serial in enumerate(SERIALS):
-                yield from (("forge", _mark_key(site), text) for text in ("99", _retirement(site)))
+                yield from (("forge", _mark_key(site), text) for text in ("99/9", _retirement(site)))
                 yield from (("forge", key, serial) for key, _ in state.beyond.names if MARK not in key)
 
     def _of_host(self, state: State, number: int) -> Iterator[Event]:

@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
+from storage_model.pair.generation import Generation
 from storage_model.protocol.link_frames import Frame
 from storage_model.site_names import SiteNames
 from target.replication.failover.tiebreak import list_won_registers
@@ -71,7 +72,6 @@ class MarkedArray(ActiveActiveArray):
     def link_opened(self, rolled_back: str = "") -> None:
         """Open the link and schedule a poll, because the array may now enroll at the witness again."""
         super().link_opened(rolled_back)
-        self.registers.on_connected()
         self.looks = True
 
     def hear(self, frame: Frame) -> None:
@@ -88,6 +88,11 @@ class MarkedArray(ActiveActiveArray):
     @property
     def is_linked(self) -> bool:
         return self.link.is_up
+
+    @property
+    def generation(self) -> Generation:
+        """The generation numbers, of which the model has only the increase at the first connection after a restore."""
+        return Generation(own=int(self.noticed))
 
     def list_won_registers(self) -> dict[str, str]:
         return list_won_registers([self.replica])

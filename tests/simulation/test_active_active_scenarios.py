@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from storage_model.pair.states import PairRole
+from storage_model.pair.states import PairRole, PairState
 from target.replication.control.auto_resync import ResyncBackoff
 from target.replication.data_path.read_batch import ReadBatches
 from tests.chaos.active_active.history import Kind
@@ -261,6 +261,44 @@ def test_array_with_slow_state_directory_resumes_if_its_peer_has_not_taken_over(
         peer.kill(power=False)
         await cluster._within(60.0, "no array serves hosts", [cluster._write_all(slow.name, [DATA])])
         slow.state.device.write_seconds = 0.0
+        peer.start()
+
+    assert violations(script, 0) == []
+
+
+@pytest.mark.parametrize("witness", ["was unreachable", "is restored"])
+def test_generation_from_before_a_resync_does_not_mark_the_survivor_as_rolled_back(witness: str) -> None:
+    """An array is restored and resynced, and its peer stops. The witness then shows its generation from before."""
+
+    async def script(cluster: ActiveActiveCluster) -> None:
+        sites = cluster.sites
+        peer, restored = sorted(sites.arrays, key=lambda array: array.controls[DATA].replica.role)
+        cluster.set_think_time(1.0)
+        image = restored.image()
+        await asyncio.sleep(120.0)
+        sites.kill(restored, power=True)
+        restored.restore(image)
+        sites.images.on_disk_replaced(restored)
+        backup = dict(sites.etcd.data)
+        if witness == "was unreachable":
+            sites.network.block(restored.name, WITNESS)
+        else:
+            sites.etcd.data = {}
+            await asyncio.sleep(8.0)
+        restored.start()
+        await asyncio.sleep(8.0)
+        assert restored.controls[DATA].replica.is_rolled_back
+        assert (await cluster.operator.run(peer, f"pair resync {DATA} --from {peer.serial} --force")).status == 0
+        await asyncio.sleep(8.0)
+        assert restored.controls[DATA].replica.state is PairState.PAIR
+        sites.kill(peer, power=False)
+        await asyncio.sleep(8.0)
+        sites.kill(restored, power=False)
+        sites.etcd.data = backup
+        sites.network.unblock(restored.name, WITNESS)
+        restored.start()
+        await asyncio.sleep(15.0)
+        assert not restored.controls[DATA].replica.is_rolled_back
         peer.start()
 
     assert violations(script, 0) == []

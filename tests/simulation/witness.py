@@ -16,14 +16,15 @@ T = TypeVar("T")
 WITNESS = "witness"
 _MARK = "/mark/"
 _ANSWER_SECONDS = 1.0
-_FORGED_GENERATION = "999999"
+_FORGED_GENERATION = "999999/999999"
 _Data = dict[str, str]
 
 
 def _parse_generation(value: str) -> int:
     """Return the witness generation in ``value``, or 0 if it has none or a forged one."""
     text = value.partition(" ")[0]
-    return int(text) if text.isdecimal() and text != _FORGED_GENERATION else 0
+    number = text.partition("/")[0]
+    return int(number) if number.isdecimal() and text != _FORGED_GENERATION else 0
 
 
 class SimulatedEtcd:

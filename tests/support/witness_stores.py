@@ -3,6 +3,7 @@
 from collections.abc import Collection
 from dataclasses import dataclass
 
+from storage_model.pair.generation import Generation
 from target.replication.witness.store import GuardedResult, NoWitness, StoreUnreachable
 
 
@@ -11,7 +12,7 @@ class Store(NoWitness):
 
     def __init__(self, *enrolled: str) -> None:
         super().__init__()
-        self.data = {f"pairvol/mark/{identity}": "1" for identity in enrolled}
+        self.data = {f"pairvol/mark/{identity}": "1/0" for identity in enrolled}
         self.drops_requests = self.drops_responses = False
 
     def _answer(self) -> None:
@@ -82,6 +83,7 @@ class FakeArray:
 
     def __init__(self) -> None:
         self.is_linked = True
+        self.generation = Generation()
         self.retired_peers: tuple[str, ...] = ()
         self.won: dict[str, str] = {}
         self.is_retired = False

@@ -6,6 +6,10 @@ back; a higher one means that the array was. In both cases the witness is not us
 not taken over any of the mirroring pairs, and the array has written a new generation. An array that was rolled back,
 and cannot connect, marks its replicas as rolled back instead.
 
+A connection handles every earlier rollback, but the witness may keep or repeat a higher generation from before it. The
+record therefore also has the array's generation number (``storage_model.pair.generation``), which each connection
+raises above all that the peer has received. A record with a lower one marks no replica.
+
 The arrays exchange their generations in heartbeats. An array uses a witness only if it finds the peer's generation
 there too, because the peer could otherwise win the same tiebreak at another witness. A change of the
 configured endpoints needs a stronger check (see below).
@@ -37,8 +41,9 @@ import logging
 from asyncio import gather
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from enum import Enum
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
+from storage_model.pair.generation import Generation
 from storage_model.pair.timeouts import (
     WITNESS_FAST_POLL_INTERVAL_SECONDS,
     WITNESS_FAST_POLLS,
@@ -139,6 +144,11 @@ class LocalArray(Protocol):
         ...
 
     @property
+    def generation(self) -> Generation:
+        """The stored generation numbers. This array's increases with every connection."""
+        ...
+
+    @property
     def retired_peers(self) -> Sequence[str]:
         """The identities of this array's former peers."""
         ...
@@ -162,6 +172,22 @@ class LocalArray(Protocol):
     async def on_rolled_back(self) -> bool:
         """Durably mark all replicas as rolled back, or return False to leave that to the link. Raises VolumeError."""
         ...
+
+
+class _GenerationRecord(NamedTuple):
+    """The text of an array's generation key: its witness generation, and its generation number at that time."""
+
+    witness: int = 0
+    link: int = 0
+
+    @classmethod
+    def parse(cls, found: Record) -> "_GenerationRecord":
+        """Return the numbers of ``found``, or zeros if it is absent, false or a retirement."""
+        witness, _, link = (found.text or "").partition("/")
+        return cls(int(witness), int(link)) if witness.isdecimal() and link.isdecimal() else cls()
+
+    def format(self) -> str:
+        return f"{self.witness}/{self.link}"
 
 
 class WitnessTrust(Enum):
@@ -210,8 +236,6 @@ class WitnessRegisters:
         self._last_read = Record()
         self._polls_until_claim = WITNESS_RETURN_POLLS
         """The successful polls for which this array still waits, in case the peer has won while it was away."""
-        self._is_checked_by_peer = False
-        """True if the arrays have connected since the witness was last trusted. That has handled any rollback here."""
         self._failed_polls = 0
         self._last_error = ""  # of the most recent failed poll
         self._trust = WitnessTrust.UNKNOWN
@@ -264,10 +288,6 @@ class WitnessRegisters:
             self._is_healthy = False
             self._has_logged_distrust = True
 
-    def on_connected(self) -> None:
-        """Note that the arrays have connected, and have compared their generation numbers."""
-        self._is_checked_by_peer = True
-
     def on_peer_heartbeat(self, generation: int, *, there: bool) -> None:
         """Record the witness state from the peer's heartbeat: its generation, and whether it can use the witness."""
         if generation and not self._peer_generation:
@@ -303,7 +323,7 @@ class WitnessRegisters:
         """Set the register unless it is set, and return the winning value. None means that the outcome is unknown."""
         if not self._can_use_registers or self._must_wait_for_winner:
             return None
-        expected = str(self._min_generation)  # copy: the generation may advance during the request
+        expected = self._last_read.text or ""  # copy: the generation may advance during the request
         try:
             guard, found = await self._store.create_guarded(self._key(register), value, self._generation_key, expected)
         except StoreUnreachable as error:
@@ -363,7 +383,7 @@ class WitnessRegisters:
             await self._restore_claims(found)
             await self._publish_retirements(is_full=advance)
             enroll = self._trust is not WitnessTrust.TRUSTED and await self._confirm_with_peer()
-            if self._trust is WitnessTrust.ARRAY_ROLLED_BACK and not (enroll or self._is_checked_by_peer):
+            if not enroll and self._shows_own_rollback(found):
                 await self._record_own_rollback(found)
             if enroll or (advance and self._trust is WitnessTrust.TRUSTED):
                 await self._advance_generation(enroll=enroll)
@@ -391,7 +411,12 @@ class WitnessRegisters:
         found = await self._store.read(self._generation_key)
         if not await self._detect_retirement(found):
             await self._publish_retirements(is_full=True)
-        return _parse_generation(found) > self._max_generation
+        return self._shows_own_rollback(found)
+
+    def _shows_own_rollback(self, found: Record) -> bool:
+        """Return True if ``found`` is from a later state of this array, and no connection has handled that yet."""
+        record = _GenerationRecord.parse(found)
+        return record.witness > self._max_generation and record.link >= self._array.generation.own
 
     async def _detect_retirement(self, found: Record) -> bool:
         """Stop serving hosts, and return True, if the record of this array's generation key shows its retirement."""
@@ -464,7 +489,8 @@ class WitnessRegisters:
         self._max_generation = generation
         self._is_enrolling = enroll
         await self._binding.prepare_write()
-        self._update_trust(await self._store.replace(self._generation_key, self._last_read, str(generation)))
+        text = _GenerationRecord(generation, self._array.generation.own).format()
+        self._update_trust(await self._store.replace(self._generation_key, self._last_read, text))
         if enroll and self._trust is WitnessTrust.TRUSTED and self._binding.is_verified:
             log.info("witness: enrolled; it can now decide tiebreaks")
 
@@ -481,7 +507,6 @@ class WitnessRegisters:
             self._min_generation = max(self._min_generation, number)
             self._has_logged_distrust = False
             self._is_enrolling = False
-            self._is_checked_by_peer = False
         elif self._trust is not WitnessTrust.UNKNOWN and not self._has_logged_distrust:
             self._has_logged_distrust = True
             log.warning(f"witness: {_UNTRUSTED_MESSAGE}", self._trust.value)
@@ -496,4 +521,4 @@ def _retirement(*, by: str) -> str:
 
 
 def _parse_generation(found: Record) -> int:
-    return int(found.text) if found.text is not None and found.text.isdecimal() else 0
+    return _GenerationRecord.parse(found).witness

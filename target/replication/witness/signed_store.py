@@ -5,7 +5,7 @@ The witness can still withhold a record, or return an earlier one of the same ke
 =======================  ===============================================================================
 record                   an earlier one is harmless because
 =======================  ===============================================================================
-witness generation       a lower number shows a rollback of the witness, which is then not used
+witness generation       it makes the witness untrusted, and marks no replica after the next connection
 tiebreak register        it is written once, and its name is never used again
 log of forced takeovers  an array disregards a log that lacks its own entry
 retirement               it is final, and is ignored while the link is up

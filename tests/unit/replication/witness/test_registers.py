@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from storage_model.pair.generation import Generation
 from storage_model.pair.timeouts import WITNESS_MAX_FAILED_POLLS, WITNESS_RETURN_POLLS
 from storage_model.site_names import SiteNames
 from target.replication.witness.registers import WitnessRegisters
@@ -262,8 +263,9 @@ async def test_later_generation_shows_a_rollback_unless_it_is_false_or_the_link_
 ) -> None:
     store = Store()
     array, _ = await enrol_both(store)
-    store.data[f"pairvol/mark/{array.serial}"] = f"{prefix}99"
-    if has_connected:
-        array.registers.on_connected()
+    store.data[f"pairvol/mark/{array.serial}"] = f"{prefix}99/7"
+    array.generation = Generation(own=8 if has_connected else 7)
+    array.start()
+    assert await array.registers.check_own_state() is bool(rollbacks)
     assert not await array.poll()
     assert array.rollbacks == rollbacks
