@@ -123,6 +123,13 @@ def test_alerts_use_only_documented_metrics_and_existing_states() -> None:
     assert set(re.findall(r'state="(.*?)"', rules)) <= {state.label for state in PairState} <= set(_CODE.findall(text))
 
 
+def test_alert_rules_name_existing_kinds_of_finding_including_a_false_record() -> None:
+    rules = (ROOT / "target/management/services/web/alerts.yml").read_text()
+    patterns = re.findall(r'pairvol_health_findings\{kind=~?"(.*?)"', rules)
+    kinds = {Kind(name) for pattern in patterns for name in pattern.split("|")}
+    assert Kind.WITNESS_FALSE_RECORD in kinds
+
+
 def test_health_page_lists_every_kind_of_finding() -> None:
     rows = page("target/docs/health.md").table("kind", "meaning")
     assert sorted(code for kinds, _ in rows for code in _CODE.findall(kinds)) == sorted(Kind)

@@ -74,6 +74,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Array {{ $labels.instance }} cannot use the witness endpoint {{ $labels.endpoint }}"
+      - alert: PairvolWitnessFalseRecord
+        expr: pairvol_health_findings{kind="witness_false_record"} > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "The witness has returned a false record to array {{ $labels.instance }} or its peer"
+          description: "The witness is faulty, or somebody else has its token. pairvol health shows the commands."
       - alert: PairvolDiskSlow
         expr: pairvol_health_findings{kind=~"disk_slow|disk_stalled"} > 0
         for: 1m
