@@ -238,7 +238,7 @@ class ActiveActiveWorld(World):
             yield from (("rewind", site) for site in (0, 1) if views[1 - site].alone)
         if state.budget[BUDGET_INDEX["replays"]] and all(state.ends):
             yield from (("replay", site) for site in (0, 1))
-        if state.budget[BUDGET_INDEX["forgeries"]]:
+        if state.budget[BUDGET_INDEX["forgeries"]] and not (self.scope.budget.cuts and all(state.ends)):
             for site, serial in enumerate(SERIALS):
                 yield from (("forge", _mark_key(site), text) for text in ("99/9", _retirement(site)))
                 yield from (("forge", key, serial) for key, _ in state.beyond.names if MARK not in key)
