@@ -90,7 +90,7 @@ def plan_takeover(status: PairStatus, *, force: bool, owner: ITNexus | None = No
         raise _refusal_error(EX_VOLCUR, Refusal.OFFLINE, status)
     if status.role is PairRole.SMPL:
         raise _refusal_error(EX_INVSTP, Refusal.NOT_PAIRED, status)
-    if status.is_isolated and not force:
+    if status.is_isolated:  # the peer is taking over, and the status here cannot show that
         raise _refusal_error(EX_CMDRJE, Refusal.ISOLATED, status)
     if status.image is not None and status.image.state is ImageState.RESTORING:
         return TakeoverPlan(TakeoverMethod.NONE, TakeoverResult.NOP)  # an earlier takeover has started that restore

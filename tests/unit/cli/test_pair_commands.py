@@ -313,6 +313,13 @@ def test_command_line_builds_the_pair_control_command(arguments: str, command: P
     assert build_pair_command(parse_arguments(["cci", *arguments.split()])) == command
 
 
+@pytest.mark.parametrize("role", [PairRole.P_VOL, PairRole.S_VOL])
+def test_isolated_array_refuses_even_a_forced_takeover(role: PairRole) -> None:
+    status = replace(P_VOL, role=role, state=PairState.PSUE, flags=StatusFlag.NONE, is_isolated=True)
+    with pytest.raises(TakeoverImpossible, match="cannot write to its state directory; free space"):
+        plan_takeover(status, force=True)
+
+
 @pytest.mark.parametrize(
     ("arguments", "array", "timeout"),
     [
