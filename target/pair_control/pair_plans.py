@@ -1,7 +1,8 @@
 """The plans of the commands on pairs.
 
 The suspension or end of replication that an operator asks for by name is an action, not a loss, so that CCI's scripts
-run unchanged. A loss is a side effect: a host's disk, reservations, or writes that only one replica has.
+run unchanged. A loss is a side effect: a host's disk, reservations, a resync image, or writes that only one replica
+has.
 """
 
 from collections.abc import Iterator
@@ -52,10 +53,12 @@ def plan_change(command: PairControlOut, status: PairStatus, usage: PairUsage) -
             hosts = (f"host {host} loses {status.volume_name} at {s_vol.site}" for host in s_vol.usage.hosts)
             return Plan((action,), (data, *(Loss(LossKind.HOST_DISK, text) for text in hosts)))
         case PairOut.SPLIT:
-            return Plan((f"suspend the replication of {name}, so that only {p_vol.site} gets new writes",))
+            action = f"suspend the replication of {name}, so that only {p_vol.site} gets new writes"
+            is_writable = PairOption.S_VOL_WRITABLE in command.options
+            return Plan((action,), tuple(_list_lost_images(name, s_vol)) if is_writable else ())
         case PairOut.DELETE:
             action = f"end the replication of {name}; both sites keep their data, {s_vol.site} under another WWID"
-            return Plan((action,), tuple(_list_lost_hosts(status, s_vol, p_vol)))
+            return Plan((action,), (*_list_lost_hosts(status, s_vol, p_vol), *_list_lost_images(name, p_vol, s_vol)))
     is_swap = command.service_action is PairOut.SWAP_RESYNC
     is_s_vol_kept = is_swap and command.good_side is Side.NONE and s_vol.usage.has_own_writes
     source, target = (s_vol, p_vol) if command.good_side is Side.S_VOL or is_s_vol_kept else (p_vol, s_vol)
@@ -115,6 +118,13 @@ def _plan_swap(status: PairStatus, new_p_vol: _Replica, old_p_vol: _Replica) -> 
 
 def _list_exclusive_hosts(replica: _Replica, other: _Replica) -> list[str]:
     return [host for host in replica.usage.hosts if host not in other.usage.hosts]
+
+
+def _list_lost_images(name: str, *replicas: _Replica) -> Iterator[Loss]:
+    for replica in replicas:
+        if replica.usage.needs_resync_image:
+            text = f"the resync image of {name} is discarded, which leaves {replica.site} only inconsistent data"
+            yield Loss(LossKind.SNAPSHOTS, text)
 
 
 def _list_lost_hosts(status: PairStatus, lost: _Replica, kept: _Replica) -> Iterator[Loss]:

@@ -203,7 +203,8 @@ async def read_usage(context: Context, request: UsageRequest) -> dict[str, Repli
     usage = {}
     for volume in context.array.volumes.values():
         if (control := volume.control) is not None and (name := control.replica.identity.name) in request.pairs:
-            is_served = control.status().host_service is not HostService.NONE
+            status = control.status()
+            is_served = status.host_service is not HostService.NONE
             hosts = set(context.array.list_initiators(volume.unit.lun) if is_served else ())
             sources = tuple(filter(control.replica.needs_new_wwid, (Side.P_VOL, Side.S_VOL)))
             is_won_by_claim = control.replica.identity.is_won_by_claim
@@ -213,5 +214,6 @@ async def read_usage(context: Context, request: UsageRequest) -> dict[str, Repli
                 sources,
                 quorum_hosts=list_quorum_hosts(context.array.portal, volume.unit.lun) if is_won_by_claim else (),
                 has_registrations=bool(volume.unit.reservation.persistent.registrations),
+                needs_resync_image=status.image is not None and status.image.state.is_restore_due,
             )
     return usage

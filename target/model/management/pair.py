@@ -27,6 +27,8 @@ class ReplicaUsage(Message, frozen=True):
     """The resync sources with which the pair would get a new WWID."""
     quorum_hosts: tuple[QuorumHost, ...] = ()
     has_registrations: bool = False
+    needs_resync_image: bool = False
+    """True if only its resync image makes the replica consistent."""
 
 
 class PairUsage(Message, frozen=True):

@@ -229,6 +229,21 @@ async def test_swap_does_not_discard_writes(sites: Sites) -> None:
     assert "both replicas were written" in await sites.refuse("berlin", "swap db --to paris")
 
 
+async def test_resync_image_is_discarded_only_with_force(sites: Sites) -> None:
+    await sites.succeed("berlin", "split db")
+    for lba in range(0, 4096, 128):
+        assert (await sites.a.write(DB, lba, b"b" * BLOCK)).status == 0
+    await sites.succeed("berlin", "throttle db 64KiB")
+    await sites.succeed("berlin", "resync db")
+    loss = "the resync image of db is discarded, which leaves paris only inconsistent data"
+    for line in ("pair split db --writable", "cci pairsplit -g db -rw", "cci pairsplit -g db -S"):
+        status, _, error = await local_cli(sites.a.state, *line.split())
+        assert status and loss in error, error
+    assert (await sites.b.status(DB)).image is not None
+    await sites.succeed("berlin", "split db --writable --force")
+    assert (await sites.b.status(DB)).image is None
+
+
 async def test_takeover_needs_force_only_without_the_peer(sites: Sites) -> None:
     await sites.succeed("paris", "takeover db")
     assert await sites.succeed("berlin", "wait db") == both("in sync", "paris")

@@ -194,6 +194,22 @@ def test_resync_is_a_loss_if_its_target_has_not_reported_its_writes() -> None:
     assert loss.text.startswith("any writes")
 
 
+@pytest.mark.parametrize(
+    ("command", "is_lost"),
+    [
+        (PairControlOut(PairOut.SPLIT), False),
+        (PairControlOut(PairOut.SPLIT, PairOption.S_VOL_WRITABLE), True),
+        (PairControlOut(PairOut.DELETE), True),
+    ],
+)
+def test_discarding_a_needed_resync_image_is_a_loss(command: PairControlOut, is_lost: bool) -> None:
+    without_image = {P_VOL.pair_name: ReplicaUsage()}
+    with_image = {P_VOL.pair_name: ReplicaUsage(needs_resync_image=True)}
+    assert not plan_change(command, P_VOL, PairUsage(without_image, without_image)).losses
+    losses = plan_change(command, P_VOL, PairUsage(without_image, with_image)).losses
+    assert ["resync image" in each.text for each in losses] == [True] * is_lost
+
+
 def make_group(*members: PairStatus) -> list[PairUnit]:
     return [PairUnit(lun, replace(each, pair_name=f"v{lun}", group_name="shop")) for lun, each in enumerate(members)]
 

@@ -592,7 +592,7 @@ def test_help_of_a_cci_change_lists_its_exit_statuses(verb: str, capsys: pytest.
         (["cci", "pairsplit", "p", "-g", "g"], "split: select the pairs with either NAME, or -g GROUP"),
         (["cci", "pairresync", "p", "-swapp"], "--peer must name the S-VOL's array"),
         (["cci", "pairsplit", "p", "--force"], "split: --force requires -S"),
-        (["cci", "pairsplit", "-g", "g", "-rw", "--force"], "split: --force requires -S"),
+        (["cci", "pairsplit", "-g", "g", "-r", "--force"], "split: --force requires -S"),
         (["cci", "pairresync", "p", "-swaps", "--force"], "resync: with a swap, --force requires --good"),
         (
             ["cci", "horctakeover", "p", "--force", "--owner", "iqn.x,i,0x800000000001,t,0x10000"],

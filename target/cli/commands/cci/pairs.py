@@ -143,7 +143,8 @@ def _add_split_arguments(parser: argparse.ArgumentParser) -> None:
     mode.add_argument("-rw", dest="writable", action="store_true", help="make the S-VOL writable")
     mode.add_argument("-S", dest="simplex", action="store_true", help="delete the pair")
     parser.set_defaults(writable=False)
-    parser.add_argument("--force", action="store_true", help=f"with -S: {_FORCE_DELETE_HELP}")
+    text = f"with -rw or -S: discard a resync image; with -S: {_FORCE_DELETE_HELP}"
+    parser.add_argument("--force", action="store_true", help=text)
     add_json(parser)
 
 
@@ -175,8 +176,8 @@ def _add_wait(parser: argparse.ArgumentParser) -> None:
 
 def _check_split(args: argparse.Namespace) -> None:
     selected_name(args)
-    if args.force and not args.simplex:
-        raise UserError("split: --force requires -S", fix="add -S to delete the pair, or omit --force")
+    if args.force and not (args.simplex or args.writable):
+        raise UserError("split: --force requires -S or -rw", fix="add -S to delete the pair, or omit --force")
 
 
 def _check_resync(args: argparse.Namespace) -> None:
@@ -257,7 +258,8 @@ async def _check_losses(
     pairs: PairAccess, units: list[PairUnit], command: PairControlOut, args: argparse.Namespace
 ) -> int:
     """Refuse unconfirmed losses that the array would accept, as it does from CCI. Return the exit status."""
-    if command.service_action not in (PairOut.DELETE, PairOut.RESYNC) or _is_confirmed(args):
+    is_writable_split = PairOption.S_VOL_WRITABLE in command.options
+    if not (is_writable_split or command.service_action in (PairOut.DELETE, PairOut.RESYNC)) or _is_confirmed(args):
         return OK
     is_refused = check_change(
         select_changed(units, command), command, Reporter(_operation(args), lambda progress: None)
