@@ -198,6 +198,7 @@ def list_snapshot_facts(snapshots: ArraySnapshots, exports: SnapshotExports) -> 
             lost=describe_lost_regions(records),
             exported_to=next((each.export.host for each in records if each.export), ""),
             export_problem=_find_export_problem(snapshots, exports, records),
+            has_export_writes=any(map(snapshots.get_overlay_bytes, records)),
             is_restore_failed=any(each.is_restore_failed for each in records),
             volumes=tuple(each.volume for each in records),
         )

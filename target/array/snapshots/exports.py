@@ -151,12 +151,6 @@ class SnapshotExports:
     def is_served(self, record: SnapshotRecord) -> bool:
         return any(source.export == record.export for source in self._served)
 
-    def is_in_use(self, record: SnapshotRecord) -> bool:
-        """Return True if the host of a snapshot's export is logged in, and has found the LU."""
-        if record.export is None or not self.is_served(record):
-            return False
-        return bool(self._server.attachments.list_users(self._units[record.export.lun]))
-
     def choose_luns(self, count: int, host: str, avoided: Collection[int]) -> list[int]:
         """Return ``count`` low, ascending LUNs that are free. Raises UserError.
 

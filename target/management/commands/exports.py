@@ -173,11 +173,7 @@ def _find_live_volumes(context: Context, host: str, records: Sequence[SnapshotRe
 
 @step("snapshot.plan-unexport", is_read_only=True)
 async def _plan_unexport(context: Context, request: SnapshotRequest) -> Plan:
-    """Return the plan of an unexport.
-
-    The array cannot see whether a host that stays logged in has deleted the disk. It takes the export to be in use only
-    if that host has also written to it, as a mount does.
-    """
+    """Return the plan of an unexport. Writes are a loss, also those of a mount, which the array cannot tell apart."""
     array = context.array
     plan = Plan()
     for record in find_snapshot(context.array, request.name, request.snapshot):
@@ -185,12 +181,8 @@ async def _plan_unexport(context: Context, request: SnapshotRequest) -> Plan:
             continue
         written_bytes = array.snapshots.get_overlay_bytes(record)
         disk = f"the export of {record.volume} at LUN {current.lun} of {context.site}"
-        writes = f", with {format_bytes(written_bytes)} of writes" if written_bytes else ""
-        plan += Plan((f"remove {disk}{writes}",))
-        if written_bytes and array.volumes.exports.is_in_use(record):
-            plan += Plan(
-                losses=(Loss(LossKind.HOST_DISK, f"{current.host}, which is logged in, loses {disk}{writes}"),)
-            )
+        loss = Loss(LossKind.DATA, f"{current.host} loses {disk}, with {format_bytes(written_bytes)} of writes")
+        plan += Plan((f"remove {disk}",), (loss,) if written_bytes else ())
     return plan
 
 

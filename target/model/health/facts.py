@@ -274,6 +274,7 @@ class SnapshotFacts(Message, frozen=True):
     exported_to: str = ""
     export_problem: str = ""
     """The reason why its export is not served."""
+    has_export_writes: bool = False
     is_restore_failed: bool = False
     """True if it became invalid during its restore. Its volumes are not ready until it is deleted."""
     volumes: tuple[str, ...] = ()

@@ -26,7 +26,7 @@ def check_snapshots(site: SiteFacts) -> Iterator[Finding]:
             yield Finding(Kind.SNAPSHOT_DAMAGED, each.scope, text, detail, site=site.name, fixes=(fix,))
         elif each.export_problem:
             text = f"the export of snapshot {each.name} at {site.name} is not served"
-            fix = Fix("Before exporting it again", _format_command("unexport", site, each))
+            fix = Fix("Before exporting it again", _format_unexport(site, each))
             yield Finding(Kind.EXPORT_FAILED, each.scope, text, each.export_problem, site=site.name, fixes=(fix,))
 
 
@@ -43,8 +43,12 @@ def _suggest_deletion(site: SiteFacts, snapshot: SnapshotFacts, purpose: str) ->
     has_loss = snapshot.is_restore_failed or not snapshot.problem
     command = _format_command("delete", site, snapshot) + (" --force" if has_loss else "")
     if snapshot.exported_to:
-        command = f"{_format_command('unexport', site, snapshot)} && {command}"
+        command = f"{_format_unexport(site, snapshot)} && {command}"
     return Fix(purpose, command)
+
+
+def _format_unexport(site: SiteFacts, snapshot: SnapshotFacts) -> str:
+    return _format_command("unexport", site, snapshot) + (" --force" if snapshot.has_export_writes else "")
 
 
 def _format_command(verb: str, site: SiteFacts, snapshot: SnapshotFacts) -> str:

@@ -124,14 +124,14 @@ async def test_writable_export_survives_a_crash_and_is_discarded_by_the_unexport
     (overlay,) = site.state.glob("db.vol.snapshots/*.overlay")
     assert b"w" * 32 not in overlay.read_bytes() and b"a" * 32 not in overlay.read_bytes()
     await site.start()
+    with pytest.raises(UserError, match=r"backup loses the export .* 64.0 KiB of writes"):  # it is not logged in
+        await site.snapshot("unexport")
     export = site.disk(BACKUP, 1)
     assert (read_letters(export, 0, 2), read_identity(export)[:40]) == (b"aw", identity[:40])
     assert read_letters(site.disk(APP, 0), 0, 2) == b"bb"
     async with aiohttp.ClientSession() as http, http.get(f"http://{site.http}/metrics") as response:
         assert 'pairvol_snapshot_used_bytes{kind="user",scope="db",snapshot="one"} 131072.0' in await response.text()
 
-    with pytest.raises(UserError, match=r"backup, which is logged in, loses the export .* 64.0 KiB of writes"):
-        await site.snapshot("unexport")
     await site.snapshot("unexport", force=True)
     assert not overlay.exists()
     (disk,) = (await site.snapshot("export", host=BACKUP))["luns"]

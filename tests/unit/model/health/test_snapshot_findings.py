@@ -34,6 +34,11 @@ def test_valid_snapshot_is_healthy_and_its_space_is_shown() -> None:
         ({"problem": "damaged"}, "snapshot nightly at paris is invalid", "snapshot delete shop nightly"),
         ({"problem": "damaged", "exported_to": "a"}, "is invalid", "snapshot unexport shop nightly --site paris &&"),
         ({"export_problem": "damaged"}, "is not served", "snapshot unexport shop nightly"),
+        (
+            {"export_problem": "LUN 1 is taken", "has_export_writes": True},
+            "is not served",
+            "snapshot unexport shop nightly --site paris --force",
+        ),
     ],
 )
 def test_problem_is_a_finding_with_a_command(changes: dict, finding: str, command: str) -> None:
