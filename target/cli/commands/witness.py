@@ -18,6 +18,7 @@ from target.cli.command import LocalCommand
 from target.cli.commands.setup import parse_port
 from target.cli.systemd import WITNESS_SERVICE
 from target.management.setup.options import WITNESS_PORT
+from target.model.management.plan import Loss, LossKind, Plan
 from target.model.management.witness import WITNESS_REMOVE, WITNESS_SET, WitnessResult, WitnessSettings
 
 _MAX_FILE_BYTES = 16 << 10
@@ -87,6 +88,7 @@ def _add_token_arguments(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="replace the token; there is no automatic failover until pairvol witness set gives it to the sites",
     )
+    parser.add_argument("--force", action="store_true", help="with --rotate: accept the loss of the failover")
     _add_state_dir(parser)
 
 
@@ -94,7 +96,11 @@ def _print_token(args: argparse.Namespace) -> int:
     from target.management.setup.witness_service import WitnessDirectory
 
     directory = WitnessDirectory(_find_state_dir(args))
-    token = directory.rotate() if args.rotate else directory.read_token()
+    token = directory.read_token()
+    if args.rotate:
+        text = "the sites have no automatic failover until you run pairvol witness set with the new token"
+        Plan(losses=(Loss(LossKind.REDUNDANCY, text),)).require_confirmation(is_forced=args.force)
+        token = directory.rotate()
     news = "rejects the old token. There is no automatic failover until the sites have the new one"
     print(f"The witness at {token.address} {news}." if args.rotate else f"The witness is at {token.address}.")
     print(_format_token(token))

@@ -188,7 +188,10 @@ async def test_sites_follow_a_rotation_and_a_lost_state_directory_and_then_fail_
         await until_protected(paris)
 
         old = witness.token
-        new = token_in((await pairvol(f"witness token --rotate --state-dir {witness.state}")).output)
+        command = f"witness token --state-dir {witness.state}"
+        assert "no automatic failover" in await refusal(f"{command} --rotate")
+        assert token_in((await pairvol(command)).output) == old
+        new = token_in((await pairvol(f"{command} --rotate --force")).output)
         await until_protected(paris, False)
         assert "the token was rotated" in await refusal(f"witness set {old}")
         assert "protected: db" in (await pairvol(f"witness set {new}")).output
