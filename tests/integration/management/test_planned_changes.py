@@ -59,7 +59,8 @@ async def failing_no_command(arrays: Sequence[ArrayUnderTest], luns: Sequence[in
 async def test_active_active_volume_changes_its_settings_without_a_copy(arrays: PairOfArrays) -> None:
     a = arrays.a
     b = arrays.b
-    await run(a, "volume add db 4M --active-active --reads lease")
+    assert "can read stale data" in await run(a, "volume add db 4M --active-active --reads lease", status=2)
+    await run(a, "volume add db 4M --active-active --reads lease --force")
     await run(b, "volume add log 4M --active-active --group shop")
     assert (await b.execute(0, *_REGISTER_KEY_7)).status == ScsiStatus.GOOD
     registrations = await equal_tables(arrays)

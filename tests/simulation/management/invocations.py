@@ -87,7 +87,7 @@ INVOCATIONS = (
     Invocation("set-group", "volume set db --group other"),
     Invocation("join-group", "volume set db --group new", prepare=(_ADD_NEW, "pair swap new --to paris")),
     Invocation("set-passive-group", "volume set log --group other", site="paris"),
-    Invocation("set-reads", "volume set db --reads lease"),
+    Invocation("set-reads", "volume set db --reads lease --force"),
     Invocation("set-fence", "volume set log --fence data", prepare=("pair swap log --to paris",)),
     Invocation("move", "volume move db --site berlin --force"),
     Invocation("move-secondary", "volume move log --site paris --force"),

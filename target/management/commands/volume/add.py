@@ -173,6 +173,12 @@ def check_reads(reads: str | None, mode: Mode) -> None:
         )
 
 
+def list_read_losses(name: str, settings: VolumeSettings, before: str = "confirmed") -> tuple[Loss, ...]:
+    """Return the loss by a change from the read mode ``before`` to that of ``settings``."""
+    text = f"hosts can read stale data from {name} after a site's machine was paused, as a VM can be"
+    return (Loss(LossKind.DATA, text),) if settings.reads == "lease" and before != "lease" else ()
+
+
 def choose_default_fence(config: ArrayConfig, settings: VolumeSettings) -> str:
     """Return the fence level of a volume that becomes replicated without --fence.
 
@@ -507,7 +513,8 @@ async def plan_addition(
     )
     adopted_at = (*(site.facts.serial for site, _ in replicas), *([sites[0].facts.serial] if own_store else []))
     entry = VolumeEntry(settings, creation, adopted_at)
-    plan += Plan((f"replicate volume {name} from {source.facts.name}, in group {settings.group}",))
+    action = f"replicate volume {name} from {source.facts.name}, in group {settings.group}"
+    plan += Plan((action,), list_read_losses(name, settings))
     if known is None:
         plan += plan_inherited_hosts(change, name, sites, source)
         plan += plan_inherited_backups(context, name, sites, settings.group)

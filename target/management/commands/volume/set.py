@@ -254,7 +254,8 @@ async def _change_settings(
         )
     await check_disks(replicas, name)
     action = f"give volume {name} group {settings.group}, fence level {settings.fence} and {settings.reads} reads"
-    await context.present(Plan((action,), _plan_group(change, sites, name, settings)))
+    losses = _plan_group(change, sites, name, settings) + add.list_read_losses(name, settings, in_force.reads)
+    await context.present(Plan((action,), losses))
     entry = replace(before, settings=before.settings.with_pair_settings(settings))
     try:
         await change.commit(lambda catalog: catalog.with_volume(name, entry), name_volume(name))
@@ -282,6 +283,7 @@ async def _replicate_again(
     losses = (
         Loss(LossKind.REDUNDANCY, f"{copy} is overwritten, and is unusable until the copy has completed"),
         *group_losses,
+        *add.list_read_losses(name, settings),
         *(Loss(LossKind.HOST_DISK, f"{host} loses its paths to {copy} {duration}") for host in s_vol.used_by),
         *(describe_lost_registration(name, host) for host in dead_hosts),
     )
