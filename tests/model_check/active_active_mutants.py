@@ -408,8 +408,6 @@ ACTIVE_ACTIVE = (
             SCOPES["active-active-witness-rewound"], lambda: [(WitnessRegisters, "_must_wait_for_winner", False)]),
     Mutant("forgery-counts", "a record at the witness needs no signature", SCOPES["active-active-witness-forges"],
             _signatures_are_ignored),
-    Mutant("forgery-counts-linked", "connected arrays accept a record without a signature",
-            SCOPES["active-active-witness-forges-linked"], _signatures_are_ignored),
     Mutant("retired-while-connected", "an array believes its retirement although the link is up",
             SCOPES["active-active-witness-replays"], lambda: [(MarkedArray, "is_linked", False)]),
     Mutant("promise-broken", "the tiebreak ignores a granted lease", SCOPES["active-active-lease"],

@@ -238,7 +238,8 @@ class ActiveActiveWorld(World):
             yield from (("rewind", site) for site in (0, 1) if views[1 - site].alone)
         if state.budget[BUDGET_INDEX["replays"]] and all(state.ends):
             yield from (("replay", site) for site in (0, 1))
-        if state.budget[BUDGET_INDEX["forgeries"]] and not (self.scope.budget.cuts and all(state.ends)):
+        has_reconnected = all(state.ends) and not state.budget[BUDGET_INDEX["cuts"]]
+        if state.budget[BUDGET_INDEX["forgeries"]] and not has_reconnected:
             for site, serial in enumerate(SERIALS):
                 yield from (("forge", _mark_key(site), text) for text in ("99/9", _retirement(site)))
                 yield from (("forge", key, serial) for key, _ in state.beyond.names if MARK not in key)
@@ -335,6 +336,8 @@ class ActiveActiveWorld(World):
         return self._look(self._beyond(state, unaware=-1), site)
 
     def _forge(self, state: State, key: str, text: str) -> State:
+        if state.budget[BUDGET_INDEX["cuts"]]:  # a link loss at each point of the new enrolment is too many states
+            state = World._spend(self, state, "cuts")
         state = self._put(self._spend(state, "forgeries"), key, FORGED + text)
         return self._look(self._look(state, 0), 1)
 

@@ -84,7 +84,7 @@ class Budget:
     rewinds: int = 0
     """The witness loses its registers, but not the generations, while the peer of a standalone array restarts."""
     forgeries: int = 0
-    """The witness stores a record that no array has signed, and the arrays poll it. With ``cuts``, the link is down."""
+    """The witness stores a record that no array has signed, and the arrays poll it. The link does not break afterwards."""
     replays: int = 0
     """The witness returns an authentic but obsolete record: a retirement while the link is up, or a notice."""
     relays: int = 0
@@ -387,10 +387,8 @@ _ACTIVE_ACTIVE = (
                Budget(cuts=1, forgets=1)),
     _active_active("active-active-witness-rewound", "the witness forgets a tiebreak, and the loser returns",
                Budget(crashes=1, rewinds=1)),
-    _active_active("active-active-witness-forges", "the link breaks, and the witness forges a record before it is back",
+    _active_active("active-active-witness-forges", "the witness forges a record, during a link loss or without one",
                Budget(cuts=1, forgeries=1), outlooks=4),
-    _active_active("active-active-witness-forges-linked", "the witness forges a record while the arrays are connected",
-               Budget(forgeries=1)),
     _active_active("active-active-witness-replays", "the witness shows connected arrays a retirement",
                Budget(replays=2)),
     _active_active("active-active-restored", "a host at A writes, and an array is restored from an earlier backup",
