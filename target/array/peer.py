@@ -385,6 +385,13 @@ class Peer:
             task.cancel()
         self._witness_tasks = ()
 
+    async def read_peer_witness_generation(self) -> int:
+        """Return the number that the peer increments at the witness while it has pairs, or 0 if that is unknown."""
+        with suppress(StoreUnreachable):
+            if self._has_witness and not self.witness_unusable_reason:
+                return await self._registers.read_peer_generation()
+        return 0
+
     async def check_witness(self) -> None:
         """Learn at the witness whether this array is outdated, and publish its retired peers. Raises VolumeError.
 

@@ -15,7 +15,7 @@ from target.harness.processes import ProcessResult
 from tests.matrix.installation import Installation, Property, Violation
 
 _TAKEOVER_SUCCESSES = (0, 1, 2, 4)
-_CONFIRMATIONS = ("--force", "--overwrite", "--incomplete")
+_CONFIRMATIONS = ("--force", "--overwrite", "--incomplete", "--takeover")
 _SELF_HEALING_SECONDS = 2.0
 """Time for which the findings must stay the same before the operator follows their advice."""
 _STUCK_SECONDS = 25.0

@@ -114,6 +114,8 @@ def _add_restore_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--file", type=find_stable_path, metavar="PATH", help=text)
     text = "keep the WWIDs; only if no host has the disks attached"
     parser.add_argument("--keep-wwid", action="store_true", help=text)
+    text = "confirm that the other site serves no host, if no witness shows that it is lost"
+    parser.add_argument("--takeover", action="store_true", help=text)
     parser.add_argument("--abort", action="store_true", help="stop the restore, and return to the other site's data")
     _add_vault_option(parser)
 

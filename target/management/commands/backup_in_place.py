@@ -96,7 +96,12 @@ def find_volume(context: Context, shape: VolumeShape) -> str | None:
 
 def check_options(context: Context, request: BackupRestoreRequest) -> None:
     """Raise UserError if the options that apply only in place contradict the others, or the caller may not use them."""
-    given = {"--file": request.file is not None, "--keep-wwid": request.keep_wwid, "--abort": request.abort}
+    given = {
+        "--file": request.file is not None,
+        "--keep-wwid": request.keep_wwid,
+        "--takeover": request.takeover,
+        "--abort": request.abort,
+    }
     if request.new_name is not None and (option := next((key for key in given if given[key]), None)):
         raise UserError(f"{option} applies only to a restore in place", fix="omit it, or omit --as")
     if request.file is not None:

@@ -1,6 +1,9 @@
 """The steps that make damaged volumes writable for a restore from a vault: new stores, and a takeover. [IO]
 
 The restore is stored before the first of them, so no host and no backup sees an empty store or stale data.
+
+``--force`` accepts the loss of the writes since the point, and not a split brain. The takeover therefore also needs
+evidence that the peer serves no host: from the peer itself, from the witness, or else from ``--takeover``.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -13,9 +16,11 @@ from storage_model.errors import UserError
 from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairVerb
+from storage_model.pair.timeouts import WITNESS_POLL_INTERVAL_SECONDS, WITNESS_POLLS_PER_GENERATION
 from storage_model.volume import MediumFailure
 from target.array.array import Array
 from target.array.offline_volumes import OfflineCause
+from target.array.peer import Peer
 from target.array.served_volume import ServedVolume
 from target.array.store_identity import ChangedStore, ForeignStore
 from target.configuration.site_record import DefaultStore, Store
@@ -30,7 +35,7 @@ from target.management.commands.volume.new_store import (
     is_store_intact,
     switch_store,
 )
-from target.management.execution.context import Context, step
+from target.management.execution.context import Context, Wait, step
 from target.management.reconcile.site_volume import find_store
 from target.model.health.facts import CauseKind
 from target.model.health.report import list_names
@@ -41,6 +46,9 @@ from target.model.management.groups import Member
 from target.model.management.plan import Loss, LossKind, Plan
 from target.replication.control.store_change import locked_for_store_change
 from target.snapshots.file_store import SnapshotsUnavailable
+
+PEER_SILENCE_SECONDS = 1.5 * WITNESS_POLLS_PER_GENERATION * WITNESS_POLL_INTERVAL_SECONDS
+"""The time within which a running peer increments its witness generation."""
 
 
 class _PairsRequest(Request, frozen=True):
@@ -252,15 +260,24 @@ async def _check_peer_is_lost(
     *,
     is_writable: bool,
 ) -> None:
-    """Raise UserError if the peer is connected and has the pairs, because its replicas may be the better data.
+    """Raise UserError if the peer has the pairs or may have them, because its replicas may be the better data.
 
     ``is_writable`` is True if the stores of ``replicas`` are online and intact.
     """
     peer = context.array.peer
     request_at_peer = _PairsRequest(tuple(each.pair for each in replicas))
-    if peer is None or not peer.link.is_up or not await context.peer.run(_has_replicas, request_at_peer):
-        return
     site = context.array.config.peer_site_name
+    if peer is None:
+        return
+    if not peer.link.is_up:
+        if not request.takeover and (doubt := await _watch_peer(context, peer)):
+            raise UserError(
+                f"the restore needs a takeover, after which both sites could accept writes, because {doubt}",
+                fix=f"restore the link, or make sure that {site} serves no host and add --takeover",
+            )
+        return
+    if not await context.peer.run(_has_replicas, request_at_peer):
+        return
     if is_writable and not await context.peer.run(_can_restore, request_at_peer):
         groups = context.array.volumes.groups
         scope = replicas[0].group if replicas[0].group in groups.by_name else replicas[0].pair
@@ -274,6 +291,19 @@ async def _check_peer_is_lost(
         f"{problem.problem}, and {site} has the other replica",
         fix=f"{problem.fix}. To return to the recovery point instead, run at {site}: {command}",
     )
+
+
+async def _watch_peer(context: Context, peer: Peer) -> str:
+    """Return the reason why the disconnected ``peer`` may be running, or "" if the witness has lost it too."""
+    site = context.array.config.peer_site_name
+    wait = Wait(context)
+    first = latest = await peer.read_peer_witness_generation()
+    while first and latest == first and wait.idle_seconds < PEER_SILENCE_SECONDS:
+        await wait.pause(f"checking at the witness whether {site} is running")
+        latest = await peer.read_peer_witness_generation()
+    if not latest:
+        return f"no witness shows whether {site} is running"
+    return "" if latest == first else f"the witness shows that {site} is running"
 
 
 @step("backup.can-restore", is_read_only=True)

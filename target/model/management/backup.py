@@ -159,12 +159,14 @@ class PromoteRequest(BackupRequest, frozen=True):
 class BackupRestoreRequest(PromoteRequest, frozen=True):
     """A restore, which is in place if the volumes exist and there is no ``new_name``.
 
-    ``file``, ``keep_wwid`` and ``abort`` apply only then. ``file`` is the absolute path of a new store for one volume.
+    ``file``, ``keep_wwid``, ``takeover`` and ``abort`` apply only then. ``file`` is the absolute path of a new store
+    for one volume. ``takeover`` confirms that the disconnected other site serves no host.
     """
 
     token: str | None = None
     file: str | None = None
     keep_wwid: bool = False
+    takeover: bool = False
     abort: bool = False
 
 

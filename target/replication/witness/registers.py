@@ -418,6 +418,10 @@ class WitnessRegisters:
         record = _GenerationRecord.parse(found)
         return record.witness > self._max_generation and record.link >= self._array.generation.own
 
+    async def read_peer_generation(self) -> int:
+        """Return the peer's witness generation, or 0 if it has none. Raises StoreUnreachable."""
+        return _parse_generation(await self._store.read(_generation_key(self._store.peer_identity)))
+
     async def _detect_retirement(self, found: Record) -> bool:
         """Stop serving hosts, and return True, if the record of this array's generation key shows its retirement."""
         if found.text != _retirement(by=self._store.peer_identity):

@@ -29,7 +29,7 @@ from target.management.execution import space
 from target.volumes.file_volume import FileVolume
 from tests.simulation.event_loop import Process
 from tests.simulation.management.state_disk import read_image
-from tests.simulation.management.world import START_SECONDS, VAULT, World
+from tests.simulation.management.world import MACHINES, START_SECONDS, VAULT, World
 from tests.support.pair_of_arrays import BLOCK, read_cdb, write_cdb
 
 Scenario = Callable[[World], Coroutine[Any, Any, None]]
@@ -325,6 +325,22 @@ async def fenced_replica_takes_over_and_the_returning_peer_does_not_undo_that(wo
     assert await _has(world, "db", _GOOD, "paris")
     await world.must("pair resync db --from paris --force --wait", "paris")
     assert await _has(world, "db", _GOOD)
+
+
+@scenario
+async def force_does_not_take_over_from_a_peer_that_may_be_running(world: World) -> None:
+    await _back_up(world, "log")
+    world.set_connected("berlin", "paris", is_connected=False)
+    await asyncio.sleep(_SETTLE_SECONDS)
+    restore = "backup restore log latest --force"
+    await _expect_refusal(world, restore, "the witness shows that berlin is running", "paris")
+    world.network.block(MACHINES["paris"], world.etcd.machine.name)
+    await _expect_refusal(world, restore, "no witness shows whether berlin is running", "paris")
+    assert await _has(world, "log", _BAD)
+    assert (world.sites["paris"].disk.root / "log.img").read_bytes() == _BAD
+    await _kill(world, "berlin")
+    await world.must(f"{restore} --takeover", "paris")
+    assert await _has(world, "log", _GOOD, "paris")
 
 
 @scenario
