@@ -26,16 +26,18 @@ from target.backup.stored_point import StoredPoint
 from target.backup.stored_volume import StoredVolume
 from target.model.backup import protocol
 from target.model.backup.lineage import check_continues
-from target.model.backup.policy import MAX_KEPT_POINTS, Policy, Rules
+from target.model.backup.policy import MAX_KEPT_POINTS, Policy, RestoreHold, Rules
 from target.model.backup.protocol import (
     BeginRequest,
     Begun,
     Done,
+    HoldRequest,
     Inventory,
     ListRequest,
     PointRequest,
     RecoveryPoint,
     RegionsRequest,
+    ReleaseRequest,
     ScanRequest,
     VerifyRequest,
     WriteRequest,
@@ -50,7 +52,7 @@ MAX_POINTS = MAX_KEPT_POINTS + 1024
 RIVAL_SECONDS = 30.0
 """How long after its last request a transfer has precedence over one of another site with another history."""
 READ_LEASE_SECONDS = 300.0
-"""How long a read keeps its recovery point from expiring, so that a restore can finish."""
+"""How long a read keeps its recovery point from expiring, so that a restore can be planned."""
 _SHORTAGE_PAUSE_FACTOR = 10
 """A transfer that did not fit is refused for this many times its duration, unless more space is free."""
 
@@ -118,7 +120,8 @@ class Vault:
     """The ``VaultAccess`` at ``site``. ``clock`` returns the Unix time, and ``new_id`` random hex digits.
 
     ``list_pins`` returns the name of a local volume that depends on a point, by the ID of that point. Such a point is
-    never deleted. The coroutines raise UserError or VolumeError.
+    never deleted. ``list_promoted`` returns the local volumes that were promoted from a backup. The coroutines raise
+    UserError or VolumeError.
     """
 
     def __init__(
@@ -129,6 +132,7 @@ class Vault:
         clock: Callable[[], float],
         new_id: Callable[[], str],
         list_pins: Callable[[], Mapping[str, str]] = dict,
+        list_promoted: Callable[[str], tuple[str, ...]] = lambda name: (),
     ) -> None:
         self._site = site
         self._files = files
@@ -136,6 +140,7 @@ class Vault:
         self._clock = clock
         self._new_id = new_id
         self.list_pins = list_pins
+        self._list_promoted = list_promoted
         self._backups: dict[str, _Backup] = {}
         self._cache = NodeCache()
         self._loading = Lock()
@@ -152,6 +157,8 @@ class Vault:
             protocol.COMMIT: self._commit,
             protocol.VERIFY: self._verify,
             protocol.LEASE: self._describe,
+            protocol.HOLD: self._hold,
+            protocol.RELEASE: self._release,
         }
 
     async def call(self, spec: CommandSpec[RequestT, ResultT], request: RequestT) -> ResultT:
@@ -213,7 +220,8 @@ class Vault:
         transfer = self._backups[name].transfer if name in self._backups else None
         sending_site = transfer.request.site if transfer else None
         points = tuple(self._list_points_of(name))
-        return Inventory(self._site, self._clock(), points, self.find_interval(name), sending_site)
+        promoted = self._list_promoted(name)
+        return Inventory(self._site, self._clock(), points, self.find_interval(name), sending_site, promoted=promoted)
 
     def find_interval(self, name: str) -> int:
         """Return the seconds after which a successor to the newest point of ``name`` is expected, or 0."""
@@ -250,6 +258,28 @@ class Vault:
 
     async def _describe(self, request: PointRequest) -> RecoveryPoint:
         return self.describe(request.name, self._lease(request).id)
+
+    async def _hold(self, request: HoldRequest) -> RecoveryPoint:
+        hold = RestoreHold(self._lease(request).label, request.site, self._clock(), request.is_copy)
+        await self._note_restore(request.name, lambda policy: policy.with_restore(request.restore_id, hold, self.rules))
+        return await self._describe(request)
+
+    async def _release(self, request: ReleaseRequest) -> Done:
+        if request.restore_id in self.get_policy(request.name).restores:
+            await self._note_restore(request.name, lambda policy: policy.without_restore(request.restore_id))
+        return Done()
+
+    async def _note_restore(self, name: str, change: Callable[[Policy], Policy]) -> None:
+        """Change the policy for a restore, which a full or read-only file system must not prevent."""
+        archive = self._backups[name].archive
+
+        async def save() -> None:
+            if archive.policy is not None and archive.points:  # otherwise nothing can expire
+                archive.policy = change(archive.policy)
+                with suppress(VolumeError):  # it then lasts until the next save or restart
+                    await archive.save_policy(archive.policy)
+
+        await archive.run(save)
 
     def describe(self, name: str, id: str) -> RecoveryPoint:
         """Return the present state of a point of ``name``. Raises UserError if it no longer exists."""

@@ -73,6 +73,8 @@ class VolumeRecord(Stored, frozen=True):
     """True if the volume succeeds one that had backups, so that health warns while it has none."""
     source_point: SourcePoint | None = None
     """The recovery point of a new volume, until its store has all data. A vault never deletes such a point."""
+    promoted_from: str = ""
+    """The backup at this vault whose volume of the same name it succeeds, or ""."""
 
 
 class PeerRecord(Stored, frozen=True):

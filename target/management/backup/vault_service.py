@@ -38,7 +38,9 @@ class VaultService:
         self._files = VaultDirectory(self._store.state_dir / VAULT_DIRECTORY, is_writable=True)
         self._tasks = BackgroundTasks("vault")
         new_id = partial(secrets.token_hex, 16)
-        self.vault = Vault(self._site, self._files, settings.rules, time.time, new_id, partial(_list_pins, reloader))
+        list_pins = partial(_list_pins, reloader)
+        list_promoted = partial(_list_promoted, reloader)
+        self.vault = Vault(self._site, self._files, settings.rules, time.time, new_id, list_pins, list_promoted)
         array.storage.vault = self.vault
         self.scrubber = Scrubber(self.vault, time.time)
         path = str(self._store.state_dir / SECRETS_DIRECTORY / CERTIFICATE_FILE)
@@ -114,3 +116,7 @@ class VaultService:
 def _list_pins(reloader: Reloader) -> dict[str, str]:
     """Return a volume of this site that needs a recovery point, by the ID of that point."""
     return {each.source_point.id: name for name, each in reloader.record.volumes.items() if each.source_point}
+
+
+def _list_promoted(reloader: Reloader, backup: str) -> tuple[str, ...]:
+    return tuple(name for name, each in reloader.record.volumes.items() if each.promoted_from == backup)

@@ -1,7 +1,8 @@
 """The command ``backup restore`` for volumes that exist, in whatever state. [IO]
 
 1. The vault verifies the point. The plan compares it with the volumes, and so knows the space for a snapshot of them.
-2. The command stores its intent. Damaged volumes get new stores or a takeover (``damaged_volumes``).
+2. The command stores its intent, and the vault holds the point. Damaged volumes get new stores or a takeover
+   (``damaged_volumes``).
 3. The array restores the volumes as it does for a snapshot, with the point as the source
    (``target.array.snapshots.point_source``).
 
@@ -38,7 +39,15 @@ from target.management.commands.damaged_volumes import (
     plan_repair,
     take_over,
 )
-from target.management.commands.recovery_points import describe_point, plan_damage, select_volumes, verify_with_progress
+from target.management.commands.newer_backups import plan_beside_promotion
+from target.management.commands.recovery_points import (
+    describe_point,
+    hold_for_restore,
+    plan_damage,
+    release_after_restore,
+    select_volumes,
+    verify_with_progress,
+)
 from target.management.commands.restore import (
     RestoreOutcome,
     count_growth,
@@ -53,7 +62,7 @@ from target.management.commands.snapshots import list_space_needs, report_while
 from target.management.commands.volume.facts import open_volume
 from target.management.execution.context import Context, intent
 from target.management.execution.space import list_store_needs
-from target.model.backup.protocol import LEASE, PointRequest, RecoveryPoint, VaultAccess, VolumeShape
+from target.model.backup.protocol import RecoveryPoint, VaultAccess, VolumeShape
 from target.model.health.report import list_names
 from target.model.management.backup import BackupRestoreRequest, BackupRestoreResult
 from target.model.management.command import Request
@@ -127,9 +136,11 @@ async def restore_in_place(
         returning_pairs(context, pairs, outcome.notes),
         context.intending(resume_in_place, order.subject, order),
     ):
+        await hold_for_restore(context, vault, point, order.restore.record.id)
         if source.key not in array.restores.running and not source.has_begun:
             await _prepare(context, source, order)
         outcome.restored_bytes = await _run(context, source, order)
+        await release_after_restore(vault, point, order.restore.record.id)
     outcome.notes += _list_notes(context, order, source)
     return BackupRestoreResult(source.point, restored=outcome.describe(_describe(context, source.point, source)))
 
@@ -278,7 +289,8 @@ async def _plan(
     rollback = await plan_rollback(context, describe_point(point), sizes, pairs, keeps_wwids=request.keep_wwid)
     epochs = {name: array.metadata.load_pair(pair).committed.epoch for name, pair in repair.taken_over.items()}
     order = _Order(restore, point, request.token, repair.stores, epochs)
-    return order, repair.plan + rollback + snapshots + plan_damage(point)
+    promotion = await plan_beside_promotion(context, vault, point)
+    return order, repair.plan + rollback + promotion + snapshots + plan_damage(point)
 
 
 async def _measure(
@@ -406,12 +418,16 @@ async def resume_in_place(context: Context, request: _Order) -> None:
         text = "%s: not restored to %s, because the takeover did not happen; see pairvol health"
         log.warning(text, list_names(untaken), subject.label)
         await array.restores.release(untaken)
-    if not (names := [each for each in names if each not in untaken]):
-        return
+    names = [each for each in names if each not in untaken]
     for other in filter(None, map(array.restores.find, names)):
         if isinstance(other, SnapshotSource):
             raise UserError(f"the restore of {other.label} is replacing it", fix="see pairvol health")
-    await _resume(context, replace(request, restore=request.restore.select(names)))
+    if names:
+        await _resume(context, replace(request, restore=request.restore.select(names)))
+    with suppress(UserError):  # the backup has been removed
+        for connection in connect(context, request.point.name, request.token):
+            with connection as vault:
+                await release_after_restore(vault, request.point, request.restore.record.id)
 
 
 def _was_taken(array: Array, order: _Order, name: str) -> bool:
@@ -426,14 +442,14 @@ async def _resume(context: Context, order: _Order) -> None:
     for connection in connect(context, point.name, order.token):
         with connection as vault:
             try:
-                leased = await vault.call(LEASE, PointRequest(point.name, point.id))
+                held = await hold_for_restore(context, vault, point, order.restore.record.id)
             except UserError as error:
                 errors.append(error)
                 continue
-            leased = select_volumes(leased, order.restore.volumes.values())
-            if any(ranges != point.damaged.get(name) for name, ranges in leased.damaged.items()):
-                raise UserError(f"{describe_point(point)} has new damage: {leased.problem}", fix="see pairvol health")
-            source = PointSource(array.volumes, vault, leased, order.restore)
+            held = select_volumes(held, order.restore.volumes.values())
+            if any(ranges != point.damaged.get(name) for name, ranges in held.damaged.items()):
+                raise UserError(f"{describe_point(point)} has new damage: {held.problem}", fix="see pairvol health")
+            source = PointSource(array.volumes, vault, held, order.restore)
             if not source.has_begun:
                 async with context.this_site():
                     with context.job.protected():

@@ -6,6 +6,7 @@ from functools import partial
 from storage_model.errors import UserError
 from target.configuration.volumes import Pending, PointUse
 from target.management.commands.backup_in_place import abort_in_place, check_options, find_volume, restore_in_place
+from target.management.commands.newer_backups import plan_beside_restore
 from target.management.commands.recovery_points import find_point, select_volumes
 from target.management.commands.restored_volumes import add_new_volumes, adding_volumes, join_restore, plan_new_volumes
 from target.management.commands.schedules import check_backup_name, connect, explain_no_backup, require_vault
@@ -99,5 +100,5 @@ async def promote_backup(context: Context, request: PromoteRequest) -> BackupRes
     is_drill = request.new_name is not None
     new = await plan_new_volumes(context, vault, point, request, PointUse.DRILL if is_drill else PointUse.BACKING)
     new = new.with_torn_groups(context)
-    await context.present(new.plan)
+    await context.present(new.plan if is_drill else new.plan + plan_beside_restore(context, vault, point))
     return await add_new_volumes(context, vault, new, ends_backup=not is_drill and point.name == request.name)

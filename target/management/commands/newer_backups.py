@@ -1,12 +1,14 @@
-"""The part of a plan that names a vault with newer data than the command keeps. [IO]"""
+"""The parts of a plan that name newer data than the command keeps, as far as a vault knows of it. [IO]"""
 
 import asyncio
 from contextlib import suppress
 
 from storage_model.errors import UserError
+from target.backup.vault import Vault
 from target.management.backup.scheduler import BackupJob
 from target.management.execution.context import Context
-from target.model.backup.protocol import LIST, Inventory, ListRequest
+from target.model.backup.protocol import LIST, Inventory, ListRequest, RecoveryPoint, VaultAccess
+from target.model.health.report import list_names
 from target.model.management.backup import NewerPoint
 from target.model.management.plan import Loss, LossKind, Plan
 
@@ -25,10 +27,40 @@ async def present_with_backups(context: Context, name: str, source: str | None, 
                 text = (
                     f"{newer.describe('this command keeps')} (to get that data afterwards, run {newer.restore_command})"
                 )
-                plan += Plan(losses=(Loss(LossKind.DATA, text),))
-                if context.is_forced and not context.is_dry_run:  # the operator does not see the plan
-                    context.note(text)
+                plan += _plan_loss(context, text)
     await context.present(plan)
+
+
+async def plan_beside_promotion(context: Context, vault: VaultAccess, point: RecoveryPoint) -> Plan:
+    """Return the loss of a restore of the volumes of ``point``, if the vault serves them too. Raises UserError."""
+    inventory = await vault.call(LIST, ListRequest(point.name))
+    promoted = [each.name for each in point.volumes if each.name in inventory.promoted]
+    if not promoted or isinstance(vault, Vault):  # at the vault, the restore concerns the promoted volumes themselves
+        return Plan()
+    text = (
+        f"the restored data lacks all writes at {inventory.site} ({inventory.site} serves {list_names(promoted)} from a"
+        " promotion, and the two cannot be merged)"
+    )
+    return _plan_loss(context, text)
+
+
+def plan_beside_restore(context: Context, vault: Vault, point: RecoveryPoint) -> Plan:
+    """Return the loss of a promotion of ``point``, if a site has begun to restore its backup since the newest point."""
+    newest_at = vault.list_points()[point.name][-1].created_at
+    restores = vault.get_policy(point.name).restores.values()
+    if not (sites := sorted({each.site for each in restores if not each.is_copy and each.since >= newest_at})):
+        return Plan()
+    text = (
+        f"the promoted data lacks all writes at {list_names(sites)} ({sites[0]} has begun to restore {point.name},"
+        " and serves it when that ends)"
+    )
+    return _plan_loss(context, text)
+
+
+def _plan_loss(context: Context, text: str) -> Plan:
+    if context.is_forced and not context.is_dry_run:  # the operator does not see the plan
+        context.note(text)
+    return Plan(losses=(Loss(LossKind.DATA, text),))
 
 
 def _list_jobs(context: Context, name: str) -> list[BackupJob]:

@@ -1,7 +1,9 @@
-"""The lookup and the download of a recovery point, for the commands that restore one. [IO]"""
+"""The lookup, the hold and the download of a recovery point, for the commands that restore one. [IO]"""
 
+import asyncio
 import math
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 
 from storage_model.errors import UserError
@@ -11,7 +13,16 @@ from target.backup.transfer import download, explain_damage, verify_point
 from target.management.commands.snapshots import report_while
 from target.management.execution.context import Context
 from target.model.backup.lineage import choose_latest
-from target.model.backup.protocol import LIST, ListRequest, RecoveryPoint, VaultAccess
+from target.model.backup.protocol import (
+    HOLD,
+    LIST,
+    RELEASE,
+    HoldRequest,
+    ListRequest,
+    RecoveryPoint,
+    ReleaseRequest,
+    VaultAccess,
+)
 from target.model.management.backup import (
     LATEST,
     PromoteRequest,
@@ -20,6 +31,7 @@ from target.model.management.plan import Loss, LossKind, Plan
 from target.model.management.progress import Progress
 
 _MAX_SUGGESTIONS = 3
+_RELEASE_TIMEOUT_SECONDS = 2.0
 
 
 async def _list_parts(vault: VaultAccess, name: str, after: float) -> list[RecoveryPoint]:
@@ -85,6 +97,20 @@ def select_point(points: Sequence[RecoveryPoint], name: str, wanted: str) -> Rec
             fix=f"give {LATEST}, or one from pairvol backup list {name}, such as {examples}",
         )
     return found[0]
+
+
+async def hold_for_restore(
+    context: Context, vault: VaultAccess, point: RecoveryPoint, restore_id: str, *, is_copy: bool = False
+) -> RecoveryPoint:
+    """Keep ``point`` from expiring, also during an outage, and return its present state. Raises UserError."""
+    return await vault.call(HOLD, HoldRequest(point.name, point.id, restore_id, context.site, is_copy))
+
+
+async def release_after_restore(vault: VaultAccess, point: RecoveryPoint, restore_id: str) -> None:
+    """End the hold of a restore if the vault answers at once. Otherwise it lapses like that of a manual point."""
+    with suppress(UserError, TimeoutError):
+        async with asyncio.timeout(_RELEASE_TIMEOUT_SECONDS):
+            await vault.call(RELEASE, ReleaseRequest(point.name, restore_id))
 
 
 async def download_point(

@@ -32,7 +32,14 @@ from target.configuration.volumes import Pending, PointUse, SourcePoint, check_n
 from target.management.backup.copied_vault import CopiedVault
 from target.management.backup.transport import VaultClient
 from target.management.commands.catalog_change import CatalogChange
-from target.management.commands.recovery_points import describe_point, download_point, plan_damage
+from target.management.commands.newer_backups import plan_beside_promotion
+from target.management.commands.recovery_points import (
+    describe_point,
+    download_point,
+    hold_for_restore,
+    plan_damage,
+    release_after_restore,
+)
 from target.management.commands.schedules import connect, require_vault
 from target.management.commands.snapshots import report_while
 from target.management.commands.volume.add import (
@@ -136,7 +143,12 @@ async def plan_new_volumes(
         store = await _choose_store(context, name, settings, request.directory)
         source = SourcePoint(point.name, point.id, point.point, shape.name, shape.size_bytes, use, restore_id)
         records[name] = VolumeRecord(
-            settings, store, pending=Pending.RESTORE, needs_backup=request.new_name is None, source_point=source
+            settings,
+            store,
+            pending=Pending.RESTORE,
+            needs_backup=request.new_name is None,
+            source_point=source,
+            promoted_from=point.name if use is PointUse.BACKING else "",
         )
         check_volume(name, records[name])  # its settings come from another machine
         needs[name] = () if source.is_backing else await _list_copy_needs(context, vault, point, shape, store)
@@ -147,6 +159,8 @@ async def plan_new_volumes(
     for name, record in records.items():
         plan += await _plan_volume(context, point, name, record, is_renamed=request.new_name is not None)
     plan += plan_damage(point) if use is PointUse.COPY else _plan_unreadable(point)
+    if use is PointUse.COPY and request.new_name is None:
+        plan += await plan_beside_promotion(context, vault, point)
     return NewVolumes(point, shapes, records, plan).with_notes(notes)
 
 
@@ -303,6 +317,9 @@ async def resume_restore(context: Context, request: _Order) -> None:
         except asyncio.CancelledError:
             await _on_cancelled(context, request)
             raise
+    elif request.token is not None:  # it has been completed or given up
+        with _connect(context, request) as vault:
+            await release_after_restore(vault, request.point, request.restore_id)
 
 
 def _connect(context: Context, order: _Order) -> AbstractContextManager[VaultAccess]:
@@ -320,6 +337,7 @@ async def _complete(context: Context, vault: VaultAccess, order: _Order) -> Reco
             for name in _list_volumes(context, order, Pending.RESTORE):  # so that their backups continue the history
                 await context.array.volumes[name].set_wwid(make_restored_wwid(generate_volume_id()))
             await show_restored(_open_hidden(context, order))
+    await release_after_restore(vault, point, order.restore_id)
     if order.ends_backup:
         await require_vault(context).vault.retire(point.name)
         context.scheduler.update()
@@ -371,7 +389,12 @@ class _HiddenImage(VolumeImage):
 
 async def _fill(context: Context, vault: VaultAccess, order: _Order) -> RecoveryPoint:
     """Make the hidden volumes durably equal to the point, and return that with its damage."""
-    await vault.call(LEASE, PointRequest(order.point.name, order.point.id))  # it may have expired before it was pinned
+    if order.token is None:  # the volumes pin the point, but it may have expired before that
+        await vault.call(LEASE, PointRequest(order.point.name, order.point.id))
+    else:
+        hidden = _list_volumes(context, order, Pending.RESTORE)
+        is_copy = not any(context.record.volumes[name].needs_backup for name in hidden)
+        await hold_for_restore(context, vault, order.point, order.restore_id, is_copy=is_copy)
     targets: dict[str, _HiddenImage] = {}
     for name, source in _list_volumes(context, order, Pending.RESTORE).items():
         if (served := context.array.volumes.get(name)) is None:

@@ -77,7 +77,8 @@ async def delete_points(context: Context, request: DeleteRequest) -> DeleteResul
 
 def _plan_deletion(vault: Vault, name: str, doomed: list[RecoveryPoint], *, is_all: bool) -> Plan:
     vault.check_unpinned(doomed)
-    leased = [each for each in doomed if vault.is_leased(name, each.id)]
+    restored = {each.point for each in vault.get_policy(name).restores.values()}
+    leased = [each for each in doomed if each.point in restored or vault.is_leased(name, each.id)]
     losses = [Loss(LossKind.DATA, f"any running restore of {describe_point(each)} fails") for each in leased]
     subject = f"all backed-up data of {name}" if is_all else describe_point(doomed[0])
     return Plan((f"delete {subject}",), (Loss(LossKind.SNAPSHOTS, f"{subject} is lost"), *losses[:1]))

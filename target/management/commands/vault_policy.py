@@ -155,6 +155,8 @@ async def release_point(context: Context, request: PointNameRequest) -> Recovery
         effect = "may expire, and latest no longer considers it" if point.unresolved else "may expire"
         loss = Loss(LossKind.SNAPSHOTS, f"{describe_point(point)} {effect}")
         plan = Plan((f"release {describe_point(point)}",), (loss,)) if is_held else Plan()
+        for site in (each.site for each in policy.restores.values() if each.point == point.point):
+            plan += Plan(losses=(Loss(LossKind.DATA, f"its unfinished restore at {site} fails if it expires"),))
         await context.present(_plan_record(vault, point.name) + plan)
         await vault.change_policy(point.name, lambda policy: policy.without_holds(point, points))
     context.scheduler.update()

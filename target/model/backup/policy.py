@@ -1,8 +1,9 @@
 """The vault's policy for one backup: which points it keeps and why, and when it expects the next.
 
 A point stays while the retention keeps it, or while it has a *hold*. The vault's administrator sets holds, and the
-vault itself holds manual points and the ends of a history (``target.model.backup.lineage``). A source can cause those
-two, so their number is limited, and an earlier one always has precedence.
+vault itself holds manual points, the points that are being restored, and the ends of a history
+(``target.model.backup.lineage``). A source can cause those, so their number is limited, and an earlier one always has
+precedence.
 
 Times are compared with those of the two newest points, so no hold lapses while no backup arrives.
 """
@@ -22,7 +23,7 @@ from target.model.backup.retention import MAX_YOUNG, YOUNG_SLOTS, Reason, Retent
 DEFAULT_HOLD_SECONDS = 30 * DAY_SECONDS
 MAX_HOLDS = 64
 """The most points of one backup that have each kind of hold."""
-MAX_KEPT_POINTS = MAX_RETAINED_SNAPSHOTS + MAX_YOUNG + 2 * YOUNG_SLOTS + 4 * MAX_HOLDS
+MAX_KEPT_POINTS = MAX_RETAINED_SNAPSHOTS + MAX_YOUNG + 2 * YOUNG_SLOTS + 5 * MAX_HOLDS
 """The most points of one backup that are kept while none is damaged."""
 
 
@@ -31,6 +32,15 @@ class Rules(Stored, frozen=True):
 
     keep: Retention
     hold_seconds: Unsigned = DEFAULT_HOLD_SECONDS
+
+
+class RestoreHold(Stored, frozen=True):
+    """An unfinished restore of the point with the name ``point``. ``site`` last tried it at the Unix time ``since``."""
+
+    point: str
+    site: str
+    since: float
+    is_copy: bool
 
 
 class Policy(Stored, frozen=True):
@@ -50,6 +60,8 @@ class Policy(Stored, frozen=True):
     """The Unix time from which the hold on a resolved end counts, by its generation. The evidence may expire sooner."""
     began_at: float = 0.0
     """The Unix time of the first point, which may have expired, or 0."""
+    restores: dict[str, RestoreHold] = field(default_factory=dict)
+    """The unfinished restores, by their IDs."""
 
     def find_interval(self, points: Sequence[RecoveryPoint]) -> int:
         """Return the seconds after which a successor to the newest of ``points`` is expected, or 0 if none is."""
@@ -79,11 +91,22 @@ class Policy(Stored, frozen=True):
             held=self.held & names,
             released=self.released & names,
             resolved=resolved,
+            restores={key: each for key, each in self.restores.items() if each.point in names},
             began_at=self.began_at or (points[0].created_at if points else 0.0),
         )
 
     def with_hold(self, point: RecoveryPoint) -> "Policy":
         return replace(self, held=self.held | {point.point})
+
+    def with_restore(self, restore_id: str, hold: RestoreHold, rules: Rules) -> "Policy":
+        """Add or renew the hold of a restore, unless ``MAX_HOLDS`` others are in force."""
+        restores = self.without_restore(restore_id).restores
+        if len(restores) >= MAX_HOLDS:
+            restores = {key: each for key, each in restores.items() if each.since + rules.hold_seconds > hold.since}
+        return replace(self, restores=restores | {restore_id: hold}) if len(restores) < MAX_HOLDS else self
+
+    def without_restore(self, restore_id: str) -> "Policy":
+        return replace(self, restores={key: each for key, each in self.restores.items() if key != restore_id})
 
     def without_holds(self, point: RecoveryPoint, points: Sequence[RecoveryPoint]) -> "Policy":
         """Release all holds on ``point``, which is one of ``points``. That also resolves its ends."""
@@ -94,6 +117,7 @@ class Policy(Stored, frozen=True):
             held=self.held - {point.point},
             released=self.released | {point.point} if point.provenance.is_manual else self.released,
             resolved=self.resolved | dict.fromkeys(ended, 0.0),
+            restores={key: each for key, each in self.restores.items() if each.point != point.point},
         )
 
     def explain(self, points: Sequence[RecoveryPoint], rules: Rules) -> list[RecoveryPoint]:
@@ -128,7 +152,11 @@ class Policy(Stored, frozen=True):
         manual = {}
         unresolved = {}
         resolved = {}
+        restored = {}
+        restores = {each.point: each for each in self.restores.values()}  # the latest of each point
         for position, point in enumerate(points):
+            if restore := restores.get(point.point):
+                restored[position] = Reason(f"held for a restore at {restore.site}", restore.since + hold_seconds)
             if point.point in self.held:
                 yield position, Reason("held by the administrator", None)
             if point.provenance.is_manual and point.point not in self.released:
@@ -142,7 +170,7 @@ class Policy(Stored, frozen=True):
                     f"held as the last point of an earlier {end.volume}", since + hold_seconds
                 )
         now = find_confirmed_time([each.created_at for each in points]) if points else 0
-        for holds in (manual, unresolved, resolved):
+        for holds in (manual, unresolved, resolved, restored):
             in_force = [each for each in holds.items() if each[1].until is None or each[1].until > now]
             yield from in_force[:MAX_HOLDS]
 

@@ -128,6 +128,8 @@ class Inventory(Message, frozen=True):
     """The site that has begun a transfer of the requested name since the last of ``points``."""
     suffix: Annotated[str, Meta(pattern=r"\A(@[A-Za-z0-9_.-]{1,63})?\Z")] = ""
     """The ``@SOURCE`` that the names of these backups have for the vault's administrator."""
+    promoted: tuple[_Name, ...] = ()
+    """The volumes of the requested name that the vault serves itself. No point has their writes."""
 
     @property
     def last_site(self) -> str:
@@ -178,6 +180,21 @@ class PointRequest(Request, frozen=True):
 
     name: _BackupName
     id: _Id
+
+
+class HoldRequest(PointRequest, frozen=True):
+    """The restore ``restore_id`` of a point at ``site``. It ``is_copy`` if its volumes do not succeed the original."""
+
+    restore_id: _Id
+    site: _Name
+    is_copy: bool
+
+
+class ReleaseRequest(Request, frozen=True):
+    """The end of the restore ``restore_id`` of a point of ``name``."""
+
+    name: _BackupName
+    restore_id: _Id
 
 
 class VerifyRequest(PointRequest, frozen=True):
@@ -232,6 +249,9 @@ VERIFY = CommandSpec("verify", VerifyRequest, int)
 """Records the damage that it finds, and returns the first region that it has not verified."""
 LEASE = CommandSpec("lease", PointRequest, RecoveryPoint)
 """Keeps a point from expiring for five minutes, as each read does, and returns its current state."""
+HOLD = CommandSpec("hold", HoldRequest, RecoveryPoint)
+"""Like LEASE, but durable. It lasts until RELEASE, and at most as long as the hold on a manual point."""
+RELEASE = CommandSpec("release", ReleaseRequest, Done)
 
 
 class VaultAccess(Protocol):

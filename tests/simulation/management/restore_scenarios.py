@@ -38,6 +38,7 @@ _SIZE_BYTES = 1 << 20
 _STEP_BYTES = 4 * REGION_BYTES
 _SETTLE_SECONDS = 20.0
 _TIMEOUT_SECONDS = 5.0
+_HOUR_SECONDS = 3600
 _GOOD = b"g" * _SIZE_BYTES
 _BAD = b"b" * _SIZE_BYTES
 
@@ -127,6 +128,16 @@ async def _expect_refusal(world: World, line: str, text: str, site: str = "berli
         assert reply.status and text in reply.error, reply
 
 
+async def _expect_loss(world: World, line: str, text: str, site: str = "berlin") -> None:
+    reply = await world.pairvol(line, site)
+    assert reply.status and text in reply.error and "repeat it with --force" in reply.error, reply
+
+
+async def _list_points(world: World, name: str) -> dict[str, str]:
+    """Return the reason why the vault keeps each point, by the name of the point."""
+    return {each["point"]: each["kept"] for each in (await _query(world, f"backup list {name}", VAULT))["points"]}
+
+
 def _limit_space(free_bytes: int) -> Any:
     return patch.object(space, "_measure", lambda path: (0, free_bytes))
 
@@ -149,9 +160,9 @@ def _losing_vault_midway(world: World) -> Iterator[None]:
         yield
 
 
-async def _interrupt(world: World, name: str) -> None:
+async def _interrupt(world: World, name: str, point: str = "latest") -> None:
     with _losing_vault_midway(world):
-        reply = await world.pairvol(f"backup restore {name} latest --force")
+        reply = await world.pairvol(f"backup restore {name} {point} --force")
     assert reply.status and "the volumes stay not ready" in reply.error, reply
 
 
@@ -371,6 +382,42 @@ async def restore_without_its_vault_is_aborted_or_replaced_by_its_snapshot(world
         await asyncio.sleep(_SETTLE_SECONDS)
         assert await _has(world, "log", _BAD)
         await world.must("pair wait log in-sync")
+
+
+@scenario
+async def point_outlasts_the_retention_until_its_interrupted_restore_has_ended(world: World) -> None:
+    await _back_up(world, "solo")
+    (point,) = await _list_points(world, "solo")
+    world.skip_time(_HOUR_SECONDS)
+    await world.must("backup run solo")
+    await _interrupt(world, "solo", point)
+    await world.sites["berlin"].stop()
+    world.skip_time(_HOUR_SECONDS)
+    await world.machines[VAULT].start_and_wait()
+    await world.must("backup vault --keep 1 --force", VAULT)
+    assert (await _list_points(world, "solo")).get(point) == "held for a restore at berlin"
+    await _expect_loss(world, "backup promote solo", "berlin has begun to restore solo", VAULT)
+    world.sites["berlin"].start()
+    await asyncio.sleep(_SETTLE_SECONDS)
+    assert await _has(world, "solo", _GOOD)
+    assert not (await _list_points(world, "solo")).get(point)
+
+
+@scenario
+async def restore_names_the_writes_to_a_promotion_until_that_is_removed(world: World) -> None:
+    await _back_up(world, "solo")
+    await world.must("backup promote solo", VAULT)
+    await asyncio.sleep(_SETTLE_SECONDS)  # it is flattened
+    loss = "oslo serves solo from a promotion"
+    await _expect_loss(world, "backup restore solo latest", loss)
+    reply = await world.pairvol("backup restore solo latest --force")
+    assert reply.status == 0 and loss in reply.output + reply.error
+    await world.must("backup restore solo latest --as copy")
+    await world.must("volume remove solo --erase --force")
+    token = (await _query(world, "backup vault", VAULT))["token"]
+    await _expect_loss(world, f"backup restore solo latest --vault {token}", loss)
+    await world.must("volume remove solo --erase --force", VAULT)
+    await world.must(f"backup restore solo latest --vault {token}")
 
 
 @scenario

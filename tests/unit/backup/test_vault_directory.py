@@ -18,7 +18,17 @@ from target.backup.copier import Copier
 from target.backup.scrub import Scrubber
 from target.backup.transfer import download
 from target.model.backup.policy import Rules
-from target.model.backup.protocol import BEGIN, COMMIT, WRITE, BeginRequest, PointRequest, RecoveryPoint, WriteRequest
+from target.model.backup.protocol import (
+    BEGIN,
+    COMMIT,
+    HOLD,
+    WRITE,
+    BeginRequest,
+    HoldRequest,
+    PointRequest,
+    RecoveryPoint,
+    WriteRequest,
+)
 from target.model.backup.retention import Retention
 from tests.support.fake_disk import FakeDisk
 from tests.support.snapshot_storage import SIZE_BYTES
@@ -285,6 +295,19 @@ async def test_hold_and_pin_outlast_an_unreadable_manifest(history: History) -> 
     history.vault.rules = Rules(Retention(last=1))
     newest = await history.change(4)
     assert [each.id for each in await history.list_points()] == [held.id, newest.id]
+
+
+async def test_restore_holds_its_point_on_a_full_disk_and_not_for_ever(history: History) -> None:
+    point = history.points[0]
+    history.files.is_exhausted = True
+    await history.vault.call(HOLD, HoldRequest("v", point.id, "1", "berlin", is_copy=False))
+    history.files.is_exhausted = False
+    history.vault.rules = rules = Rules(Retention(last=1))
+    for seconds, is_kept in ((rules.hold_seconds / 2, True), (2 * rules.hold_seconds, False)):
+        history.clock = count(point.created_at + seconds).__next__
+        for number in (4, 5):
+            await history.change(number, 0)
+        assert (point.id in [each.id for each in await history.list_points()]) == is_kept
 
 
 async def test_damaged_policy_expires_nothing(history: History) -> None:
