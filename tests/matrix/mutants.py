@@ -43,8 +43,8 @@ MUTANTS = [
     Mutant(
         "restore-keeps-the-wwid",
         "target/management/commands/restore.py",
-        "check_hosts, keeps_wwids=keeps_wwids",
-        "check_hosts, keeps_wwids=True",
+        "prepare, keeps_wwids=keeps_wwids",
+        "prepare, keeps_wwids=True",
         "snapshot-restore-newest/host-disconnected/active_active/berlin",
     ),
     Mutant(

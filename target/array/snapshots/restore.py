@@ -44,8 +44,8 @@ log = logging.getLogger("pairvol.snapshot")
 STOP_TIMEOUT_SECONDS = 10.0
 
 
-async def _allow_hosts() -> None:
-    """Accept any host that is logged in."""
+async def _prepare_nothing() -> None:
+    """Accept the restore as it is."""
 
 
 @dataclass(slots=True)
@@ -94,18 +94,18 @@ class Restores:
     def start(
         self,
         source: RestoreSource,
-        check_hosts: Callable[[], Awaitable[None]] = _allow_hosts,
+        prepare: Callable[[], Awaitable[None]] = _prepare_nothing,
         *,
         keeps_wwids: bool = False,
     ) -> Restore:
         """Start or continue the restore of ``source``, or return it if it is running.
 
-        ``check_hosts`` is called once no host can write, and raises UserError to refuse the restore. A restore that
-        continues ignores both options. Raises UserError.
+        ``prepare`` is called once no host can write and no backup can start, and raises UserError to refuse the
+        restore. A restore that continues ignores both options. Raises UserError.
         """
         if source.key not in self.running:
             self.check(source)
-            self._start_task(Restore(source), partial(self._restore, source, check_hosts, keeps_wwids))
+            self._start_task(Restore(source), partial(self._restore, source, prepare, keeps_wwids))
         return self.running[source.key]
 
     async def hold(self, source: PointSource, *, may_lapse: Collection[str]) -> None:
@@ -292,14 +292,14 @@ class Restores:
     async def _restore(
         self,
         source: RestoreSource,
-        check_hosts: Callable[[], Awaitable[None]],
+        prepare: Callable[[], Awaitable[None]],
         keeps_wwids: bool,
         restore: Restore,
         pairs: RestoredPairs,
     ) -> None:
         await self._stop_others(source)
         if not source.has_begun:
-            await self._begin(source, restore, pairs, check_hosts, keeps_wwids)
+            await self._begin(source, restore, pairs, prepare, keeps_wwids)
         await self._write_back(source, restore)
         await self._end(restore, restore.volumes)
         self._start_resync(pairs, pairs.controls)
@@ -353,7 +353,7 @@ class Restores:
         source: RestoreSource,
         restore: Restore,
         pairs: RestoredPairs,
-        check_hosts: Callable[[], Awaitable[None]],
+        prepare: Callable[[], Awaitable[None]],
         keeps_wwids: bool,
     ) -> None:
         async def mark_changes(list_changes: ListChanges) -> None:
@@ -371,7 +371,7 @@ class Restores:
                     f"volume {volume.name}: timed out waiting for commands in flight", fix="repeat the command"
                 )
             await volume.unit.volume.flush()  # an emulated write cache must not undo older writes later
-        await check_hosts()
+        await prepare()
         self._volumes.check_no_operation(restore.volumes)
         wwids = {} if keeps_wwids else {name: make_restored_wwid(generate_volume_id()) for name in restore.volumes}
         await source.begin(mark_changes, wwids)

@@ -415,7 +415,8 @@ class BackupJob(_Job[BackupSchedule]):
 
     def _place(self, points: Sequence[RecoveryPoint]) -> tuple[Provenance, Mark]:
         members = find_served(self._array, self.name)
-        present = replace(describe_data(self._array, self.name, members), line=secrets.token_hex(8))
+        present = describe_data(self._array, self.name, members)
+        present = replace(present, line=secrets.token_hex(8), restored_at=self.schedule.restored_at)
         mark = observe(self._marks.get(self.name), members)
         return continue_line(points, mark, present, list_source_epochs(members))
 

@@ -22,7 +22,7 @@ async def present_with_backups(context: Context, name: str, source: str | None, 
     ``source`` is "" if the volume gets other data, and None for its primary site.
     """
     if plan.losses:
-        for job in _list_jobs(context, name):
+        for job in list_backup_jobs(context, name):
             if newer := _find_newer(context, job, await _list_points(job), source):
                 text = (
                     f"{newer.describe('this command keeps')} (to get that data afterwards, run {newer.restore_command})"
@@ -63,7 +63,8 @@ def _plan_loss(context: Context, text: str) -> Plan:
     return Plan(losses=(Loss(LossKind.DATA, text),))
 
 
-def _list_jobs(context: Context, name: str) -> list[BackupJob]:
+def list_backup_jobs(context: Context, name: str) -> list[BackupJob]:
+    """Return the backups that include the volume ``name``, or a volume of that group."""
     if context.array.config.state_dir is None:
         return []
     groups = context.array.volumes.groups

@@ -1,6 +1,7 @@
 """The command ``snapshot restore``, and the plan, the abort and the wait for the pairs of every restore. [IO]"""
 
 import logging
+import time
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import asdict, replace
@@ -18,6 +19,7 @@ from target.array.served_volume import ServedVolume
 from target.array.snapshots.operations import find_snapshot, find_volumes
 from target.array.snapshots.pairs import SETTLE_SECONDS, RestoredPairs
 from target.array.snapshots.sources import RestoreSource, RestoreSubject, SnapshotSource
+from target.management.commands.newer_backups import list_backup_jobs
 from target.management.commands.snapshots import (
     check_disks_respond,
     check_names,
@@ -28,6 +30,7 @@ from target.management.commands.snapshots import (
 )
 from target.management.execution.context import Context, PeerUnavailable, Wait, handles, intent, is_link_trusted, step
 from target.model.health.report import list_names
+from target.model.management.catalog import Catalog
 from target.model.management.command import Request
 from target.model.management.groups import Groups
 from target.model.management.hosts import list_replacement_steps
@@ -297,17 +300,34 @@ def _require_none(logged_in: Sequence[str]) -> None:
 async def run_restore(context: Context, source: RestoreSource, *, keeps_wwids: bool) -> int:
     """Run the restore until the volumes are ready, and return the number of bytes that it has written."""
 
-    async def check_hosts() -> None:
+    async def prepare() -> None:
         if keeps_wwids:
             sizes = dict.fromkeys(source.volumes, RestoreSize())
             peer = await _query_peer(context, context.array.restores.find_pairs(source.volumes), sizes)
             _require_none(_find_hosts(context, list(sizes)).logged_in + (peer.hosts.logged_in if peer else ()))
+            await _mark_backups(context, source.volumes)
 
-    restore = context.array.restores.start(source, check_hosts, keeps_wwids=keeps_wwids)
+    restore = context.array.restores.start(source, prepare, keeps_wwids=keeps_wwids)
     await report_while(context, restore.wait(), lambda: restore.progress)
     if restore.total_bytes is None:
         raise UserError(f"{restore.label} was not restored: an earlier restore was ending", fix="repeat the command")
     return restore.written_bytes
+
+
+async def _mark_backups(context: Context, volumes: Sequence[str]) -> None:
+    """Make the next recovery points of ``volumes``, from either site, show a restore that their WWIDs do not show."""
+    names = {job.name for volume in volumes for job in list_backup_jobs(context, volume)}
+    now = int(time.time())
+
+    def mark(catalog: Catalog) -> Catalog:
+        for name in names.intersection(catalog.backups):
+            backup = catalog.backups[name]
+            catalog = catalog.with_backup(name, replace(backup, restored_at=max(now, backup.restored_at + 1)))
+        return catalog
+
+    if names:
+        await context.catalog.change(mark)
+        context.scheduler.update()  # this cancels a transfer that has yet to take its snapshot
 
 
 @asynccontextmanager

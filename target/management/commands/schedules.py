@@ -239,6 +239,7 @@ def _parse_backup(context: Context, request: BackupAddRequest, old: BackupSchedu
         old.token if request.token is None else VaultToken.decode(request.token).encode(),
         old.bytes_per_second if request.rate is None else parse_copy_rate(request.rate, "--rate"),
         at_seconds,
+        old.restored_at,
     )
 
 

@@ -7,6 +7,7 @@ generation* of a volume in a point:
 - A new disk, a volume that was added again, a restore, and a takeover that is known to be stale change the WWID.
 - A rolled-back machine, and a takeover that is stale without knowing it, start a new line.
 - A takeover or a resync that loses only writes after the last point also changes the WWID, but keeps the generation.
+- A restore that keeps the WWID raises ``restored_at``, which is a third part of the generation.
 
 The last point of a generation is an *end*, which the vault holds. An end is *unresolved* if it may have data that the
 later points lack by accident. ``latest`` does not pass such an end (:func:`choose_latest`).
@@ -102,6 +103,7 @@ def continue_line(
             first_wwids[volume] = first
     number = max(mark.number, last.number) + 1
     provenance = replace(present, line=last.line, number=number, continues=continued.id, first_wwids=first_wwids)
+    provenance = replace(provenance, restored_at=max(last.restored_at, present.restored_at))
     return provenance, replace(
         mark,
         accepted=continued.id,
@@ -144,7 +146,7 @@ def check_continues(points: Sequence[RecoveryPoint], provenance: Provenance) -> 
 
 
 def _list_generations(provenance: Provenance) -> dict[str, str]:
-    """Return the name of the data generation of each volume."""
+    """Return the name of the data generation of each volume, without ``restored_at``."""
     wwids = provenance.wwids.items()
     return {name: f"{provenance.line}/{provenance.first_wwids.get(name, wwid)}/{name}" for name, wwid in wwids}
 
@@ -155,25 +157,29 @@ def find_ends(points: Sequence[RecoveryPoint]) -> list[End]:
 
 
 def _find_ends(points: Sequence[_Generations]) -> Iterator[End]:
-    last_positions: dict[str, int] = {}  # by generation
+    last_positions: dict[str, int] = {}  # by generation, without ``restored_at``
+    ends: dict[tuple[str, int], int] = {}  # the same with it
     last_mentions: dict[str, int] = {}  # by volume, like the next one
     last_restores: dict[str, int] = {}
     wwids: set[str] = set()
     for position, (provenance, _) in enumerate(points):
-        last_positions |= dict.fromkeys(_list_generations(provenance).values(), position)
+        generations = _list_generations(provenance).values()
+        last_positions |= dict.fromkeys(generations, position)
+        ends |= {(each, provenance.restored_at): position for each in generations}
         last_mentions |= dict.fromkeys((*provenance.wwids, *provenance.lacks), position)
         for volume, wwid in provenance.wwids.items():
             if wwid not in wwids and is_restored_wwid(wwid):
                 last_restores[volume] = position
         wwids.update(provenance.wwids.values(), provenance.first_wwids.values())
-    for position in set(last_positions.values()) - {len(points) - 1}:
+    for position in set(ends.values()) - {len(points) - 1}:
         provenance, contents = points[position]
         for volume, generation in _list_generations(provenance).items():
-            if last_positions[generation] == position:
+            if ends[generation, provenance.restored_at] == position:
                 has_left_group = last_mentions[volume] == position
-                was_restored = last_restores.get(volume, 0) > position
+                was_restored = max(last_restores.get(volume, 0), last_positions[generation]) > position
                 is_redundant = contents.get(volume, "?") in ("", points[position + 1].contents.get(volume))
-                yield End(position, volume, generation, not (has_left_group or was_restored or is_redundant))
+                is_resolved = has_left_group or was_restored or is_redundant
+                yield End(position, volume, f"{generation}/{provenance.restored_at}", not is_resolved)
 
 
 # For a restore

@@ -72,6 +72,8 @@ class Provenance(Message, frozen=True):
     """The WWID of each volume, by name."""
     first_wwids: _Wwids = field(default_factory=dict)
     """The WWID with which the data generation has begun, for each volume that has since kept its data under another."""
+    restored_at: Unsigned = 0
+    """The Unix time of the latest restore that has kept a WWID, or 0. It never decreases within a line."""
     sender: Sender = Sender()
     lacks: Annotated[tuple[_Name, ...], Meta(max_length=MAX_LACKING)] = ()
     """The volumes of the group that the point does not have."""

@@ -205,6 +205,8 @@ class BackupSchedule(Schedule, frozen=True):
     token: str
     bytes_per_second: Unsigned = 0
     at_seconds: Unsigned = 0
+    restored_at: Unsigned = 0
+    """The Unix time of the latest restore that has kept the WWID of one of its volumes, or 0. It only increases."""
 
     def __repr__(self) -> str:
         return f"BackupSchedule({self.vault})"  # without the token

@@ -272,6 +272,27 @@ async def wwid_is_kept_on_request_also_on_a_new_store(world: World) -> None:
 
 
 @scenario
+async def last_point_before_a_restore_that_keeps_the_wwid_is_held(world: World) -> None:
+    await _back_up(world, "log")
+    await world.must("backup add log --every 1h")
+    await world.must("backup vault --keep 1 --force", VAULT)
+    await world.must("snapshot create log mine")
+    await _fill(world, "log", b"n" * _SIZE_BYTES)
+    held = []
+    for restore, site in (("backup restore log latest", "paris"), ("snapshot restore log mine", "berlin")):
+        world.skip_time(_HOUR_SECONDS)
+        await asyncio.sleep(START_SECONDS)
+        held.append(max(await _list_points(world, "log")))
+        await world.must(f"{restore} --keep-wwid --force", site)  # berlin sends the next point in both cases
+    for _ in range(2):
+        world.skip_time(_HOUR_SECONDS)
+        await asyncio.sleep(START_SECONDS)
+    points = await _list_points(world, "log")
+    assert [points.get(each) for each in held] == 2 * ["held as the last point of an earlier log"], points
+    assert len(points) == 3 and not await _list_advice(world)
+
+
+@scenario
 async def unreadable_blocks_are_overwritten(world: World) -> None:
     await _back_up(world, "solo")
     await _fill(world, "solo", _GOOD)
