@@ -53,7 +53,7 @@ class Archive:
         self.manifests: list[StoredPoint] = []
         """The points and checkpoints, oldest first."""
         self.policy: Policy | None = Policy()
-        """None if its record is damaged."""
+        """None if its record is damaged, or is missing although there are points."""
         self.scrubbed_at = 0.0
         self._directory = f"{name}/points"
         self._tombstones: list[StoredPoint] = []
@@ -122,15 +122,16 @@ class Archive:
             count += len(point.roots) + 1
             if count > max_volumes:
                 raise MediumFailure(f"the manifests of {self.name} exceed the limit of {MAX_STORED_VOLUMES} volumes")
-        if not self._is_loaded:
-            await self._load_records(known.values())
-        elif self.policy is None:
-            self.policy = await self._load_record(Policy, _POLICY, list_copies(_POLICY))
-        self._is_loaded = True
         last_deleted = max((name for name, suffixes in found.items() if _ALL_DELETED in suffixes), default="")
         deleted = {name for name, suffixes in found.items() if _DELETED in suffixes or name <= last_deleted}
         deleted.update(each.file_name for each in self._tombstones)
-        self.manifests = [known[name] for name in sorted(known) if name not in deleted]
+        manifests = [known[name] for name in sorted(known) if name not in deleted]
+        if not self._is_loaded:
+            await self._load_records(known.values(), has_points=not all(each.is_checkpoint for each in manifests))
+        elif self.policy is None:
+            self.policy = await self._load_record(Policy, _POLICY, list_copies(_POLICY))
+        self._is_loaded = True
+        self.manifests = manifests
         self._tombstones = [known[name] for name in sorted(known) if name in deleted]
 
     async def _load_manifest(self, point: StoredPoint) -> None:
@@ -140,17 +141,18 @@ class Archive:
         except ValueError as error:
             point.set_unreadable(str(error))
 
-    async def _load_records(self, points: Iterable[StoredPoint]) -> None:
+    async def _load_records(self, points: Iterable[StoredPoint], *, has_points: bool) -> None:
         names = await self.files.list_names(self.name)
         self._has_files = bool(names)
-        self.policy = await self._load_record(Policy, _POLICY, names)
+        self.policy = await self._load_record(Policy, _POLICY, list_copies(_POLICY) if has_points else names)
         damage = await self._load_record(DamageRecord, _DAMAGE, names) or DamageRecord()
         self.scrubbed_at = damage.scrubbed_at
         for point in points:
             point.decode_damage(damage.lost.get(point.file_name, {}))
 
-    async def _load_record(self, kind: type[_RecordT], name: str, existing: Sequence[str]) -> _RecordT | None:
-        if set(list_copies(name)).isdisjoint(existing):
+    async def _load_record(self, kind: type[_RecordT], name: str, expected: Sequence[str]) -> _RecordT | None:
+        """Return a record, or None if it is unreadable. If none of its files is ``expected``, return the default."""
+        if set(list_copies(name)).isdisjoint(expected):
             return kind()
         try:
             return await load_record(self.files, kind, list_copies(f"{self.name}/{name}"))
@@ -227,6 +229,8 @@ class Archive:
         await self.packs.close(pack)
         if point.is_damaged:
             await self.save_damage(point)
+        if not (point.is_checkpoint or self.points):  # from now on, a missing policy is a lost one
+            await self.save_policy(self.effective_policy)
         await save_record(self.files, self._path(point), point.manifest)
         self.manifests.append(point)
         self.abandon_pack()

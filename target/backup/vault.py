@@ -316,7 +316,7 @@ class Vault:
         return self._backups[name].archive.effective_policy if name in self._backups else Policy()
 
     def list_unreadable_policies(self) -> list[str]:
-        """Return the backups that expire nothing, because both copies of their policy are unreadable."""
+        """Return the backups that expire nothing, because both copies of their policy are unreadable or missing."""
         return [name for name, each in self._backups.items() if each.archive.policy is None and each.archive.points]
 
     async def change_policy(self, name: str, change: Callable[[Policy], Policy]) -> None:

@@ -323,6 +323,23 @@ async def test_damaged_policy_expires_nothing(history: History) -> None:
     assert len(await history.list_points()) == len(_CHANGES) and not history.vault.list_unreadable_policies()
 
 
+async def test_missing_policy_expires_nothing(history: History) -> None:
+    await history.files.remove(["v/policy.a", "v/policy.b"])
+    await history.restart()
+    history.vault.rules = Rules(Retention(last=1))
+    await history.change(4)
+    assert len(await history.list_points()) == len(_CHANGES) + 1 and history.vault.list_unreadable_policies() == ["v"]
+
+
+async def test_crash_after_the_first_manifest_leaves_a_policy() -> None:
+    bench = await VaultBench().start()
+    with patch.object(bench.vault, "_expire"):
+        await bench.back_up()
+    bench.files.cut_power()
+    await bench.restart()
+    assert await bench.list_points() and not bench.vault.list_unreadable_policies()
+
+
 async def test_transfer_reads_an_unreadable_policy_again(history: History) -> None:
     history.files.contents["v/policy.a"][-3] ^= 1
     history.files.contents["v/policy.b"][-3] ^= 1
