@@ -14,6 +14,7 @@ from target.cli.commands.snapshot import AT_HELP, KEEP_HELP, NAME_HELP, add_note
 from target.cli.connection import SiteRule
 from target.model.backup.periods import format_age, format_timing
 from target.model.backup.protocol import RecoveryPoint
+from target.model.health.schedule_findings import suggest_repair
 from target.model.management.backup import (
     BACKUP_ADD,
     BACKUP_DELETE,
@@ -237,8 +238,10 @@ def _format_verified(result: VerifyResult) -> str:
     damaged = [each for each in result.points if each.problem]
     lines = [f"recovery point {each.point} of {each.name} is damaged: {each.problem}" for each in damaged]
     lines.append(f"{len(result.points) - len(damaged)} of {len(result.points)} recovery points are intact")
-    names = dict.fromkeys(each.name for each in damaged if each.damaged)
-    lines += [f"To repair the data that the source still has, run there: pairvol backup run {each}" for each in names]
+    sites = {each.name: each.site for each in result.points if each.volumes}  # of the newest points
+    for name in dict.fromkeys(each.name for each in damaged if each.damaged):
+        fix = suggest_repair(name, sites[name])
+        lines.append(f"{fix.condition}: {fix.command}")
     return "\n".join(lines)
 
 

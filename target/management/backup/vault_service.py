@@ -80,7 +80,8 @@ class VaultService:
         damaged = [DamagedBackup(name, (), error) for name, error in self.vault.unreadable.items()]
         for name, points in self.vault.list_points().items():
             if found := [each for each in points if each.problem]:
-                damaged.append(DamagedBackup(name, tuple(each.point for each in found), found[-1].problem))
+                site = next((each.site for each in reversed(points) if each.volumes), "")
+                damaged.append(DamagedBackup(name, tuple(each.point for each in found), found[-1].problem, site))
         return VaultFacts(tuple(damaged), tuple(self.vault.list_unreadable_policies()))
 
     async def change(self, settings: VaultSettings) -> None:

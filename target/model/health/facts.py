@@ -286,6 +286,8 @@ class DamagedBackup(Message, frozen=True):
     name: str
     points: tuple[str, ...]
     problem: str
+    source_site: str = ""
+    """The site that has sent the newest readable point, or "" if it is unknown."""
 
 
 class VaultFacts(Message, frozen=True):

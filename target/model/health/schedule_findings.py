@@ -53,7 +53,7 @@ def check_schedules(sites: Sequence[SiteFacts], now: float) -> Iterator[Finding]
         if newer := next((each for each in reports if each.status.newer), None):
             yield _report_newer(*newer)
         if point := max(each.status.damaged_point for each in reports):
-            yield _report_damage(status.vault, DamagedBackup(status.name, (point,), ""))
+            yield _report_damage(status.vault, DamagedBackup(status.name, (point,), "", site))
     for facts in sites:
         for damage in facts.vault.damaged if facts.vault else ():
             finding = _report_damage(facts.name, damage)
@@ -75,10 +75,17 @@ def _report_damage(vault: str, damage: DamagedBackup) -> Finding:
     if earlier := len(damage.points) - 1:
         text += f", and so {'is one earlier point' if earlier == 1 else f'are {earlier} earlier points'}"
     fixes = (
-        Fix("To repair the data that the source still has, run there", f"pairvol backup run {name}"),
+        suggest_repair(name, damage.source_site),
         Fix("To find all damaged points and blocks", f"pairvol backup verify {name}"),
     )
     return Finding(Kind.BACKUP_DAMAGED, name, text, damage.problem, fixes=fixes)
+
+
+def suggest_repair(name: str, site: str) -> Fix:
+    """Return the repair of the backup that a vault calls ``name``. ``site`` has sent it, and can be unknown ("")."""
+    group, _, source = name.partition("@")
+    place = (site or "its source") + (f" (source {source})" if source else "")
+    return Fix(f"To repair the data that the source still has, run at {place}", f"pairvol backup run {group}")
 
 
 def check_missing_backups(sites: Sequence[SiteFacts]) -> Iterator[Finding]:

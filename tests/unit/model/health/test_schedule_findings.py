@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from target.model.health.evaluate import evaluate_health
-from target.model.health.facts import FileSystemFacts, SiteFacts, VaultFacts
+from target.model.health.facts import DamagedBackup, FileSystemFacts, SiteFacts, VaultFacts
 from target.model.health.report import Health, Kind
 from target.model.management.backup import ScheduleKind, ScheduleStatus
 
@@ -71,6 +71,13 @@ def test_vault_reports_an_unreadable_policy() -> None:
     facts = SiteFacts("oslo", "3", vault=VaultFacts(unreadable_policies=("shop",)))
     (finding,) = evaluate_health(facts, None, {}, 0).findings
     assert (finding.kind, finding.fixes[0].command) == (Kind.BACKUP_DAMAGED, "pairvol backup hold shop latest")
+
+
+def test_vault_advises_the_repair_at_the_source_and_with_the_name_that_it_has_there() -> None:
+    damage = DamagedBackup("shop@acme", ("2026-12-26T03:00:00",), "64.0 KiB are lost", "rome")
+    (finding,) = evaluate_health(SiteFacts("oslo", "3", vault=VaultFacts((damage,))), None, {}, 0).findings
+    repair = finding.fixes[0]
+    assert repair.condition.endswith("run at rome (source acme)") and repair.command == "pairvol backup run shop"
 
 
 def test_masked_initiator_sees_no_schedule() -> None:
