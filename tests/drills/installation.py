@@ -64,8 +64,6 @@ class Shop(Installation, ABC):
         self.new_host = Host("new", store.block_bytes)
         self.overlooked_host = Host("overlooked", store.block_bytes)
         self.is_host_overlooked = False
-        self.is_vault_best = False
-        """True if the administrator knows that no site has data as good as the vault's."""
         self.inevitable_findings = {"snapshot_evicted"}
         self.newest_point = Point("", {})
         self.replacement: ManagedSite | None = None
@@ -122,8 +120,6 @@ class Shop(Installation, ABC):
             return False
         if command.startswith("pairvol backup restore"):
             return self.is_vault_best
-        if "is the one to keep" in condition:
-            return not self.is_vault_best
         if condition.startswith("If the side files are lost"):
             return bool(self.lost_disk_site)
         return None

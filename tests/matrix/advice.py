@@ -72,10 +72,14 @@ def _holds(installation: Installation, condition: str, is_only_choice: bool, los
         return disk[1] == installation.lost_disk_site
     if site := re.match(r"If (\w+) is certainly off", condition):
         return site[1] == lost_site
+    if re.match(r"If \w+ lacks data that the point has", condition):
+        return installation.is_vault_best
+    if re.match(r"If the (later data|data at \w+) is the one to keep", condition):
+        return not installation.is_vault_best
     if condition == "If it is no longer needed":  # a damaged snapshot
         return True
     return not condition.startswith(("If", "To free", "To serve that disk")) or bool(
-        re.match(r"If it (was interrupted|stays suspended)|If .* (shows this fingerprint|the one to keep)", condition)
+        re.match(r"If it (was interrupted|stays suspended)|If .* shows this fingerprint", condition)
     )
 
 

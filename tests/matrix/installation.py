@@ -127,6 +127,8 @@ class Installation:
         """The vault, which runs only in the cells that need it, and the proxy and token by which the sites reach it."""
         self.points: list[Snapshot] = []
         """The recovery points whose data is known, oldest first."""
+        self.is_vault_best = False
+        """True if the operator knows that no site has data as good as the vault's."""
         self.good_site = "berlin"
         """The site that has acknowledged the latest write to ``db``, and whose data the operator keeps."""
         self.hung_disk_site = ""
