@@ -107,6 +107,8 @@ class RestoreIntent(Stored, frozen=True):
     """The block that marks the volume as half restored (``target.snapshots.write_back``); None if none changes."""
     is_marked: bool = False
     """True once the markers of all volumes are durable. A missing marker then means that the restore has finished."""
+    old_digest: str = ""
+    """The digest of the data in the marker's region before the restore, or "" if the restore may leave that equal."""
 
 
 class PointRestore(Stored, frozen=True):

@@ -32,7 +32,13 @@ from target.runtime.background_tasks import BackgroundTasks, gather_all
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.interfaces import SideFileStore, SnapshotCatalog, SnapshotLost, VolumeSnapshots
 from target.snapshots.snapshot_volume import SnapshotVolume
-from target.snapshots.write_back import choose_marker, find_marker, measure_changes
+from target.snapshots.write_back import (
+    choose_marker,
+    digest_marker_region,
+    digest_old_data,
+    find_marker,
+    measure_changes,
+)
 
 log = logging.getLogger("pairvol.snapshot")
 
@@ -359,8 +365,10 @@ class ArraySnapshots:
             snapshots = self.get_snapshots(record.volume)
             with suppress(SnapshotLost):  # the state below has the reason
                 await snapshots.check_restore(number)
-                marker = await choose_marker(snapshots, number, self.volumes[record.volume].backing)
-                intents[record.volume] = RestoreIntent(wwids.get(record.volume, ""), marker)
+                base = self.volumes[record.volume].backing
+                marker = await choose_marker(snapshots, number, base)
+                digest = "" if marker is None else await digest_old_data(snapshots, record, base, marker)
+                intents[record.volume] = RestoreIntent(wwids.get(record.volume, ""), marker, old_digest=digest)
         self.require_state(number, SnapshotState.VALID)
         if prepare is not None:
             await prepare()
@@ -393,6 +401,17 @@ class ArraySnapshots:
         """Return True if the attached volumes of a snapshot show that its restore has begun and has not finished."""
         markers = {each.volume: find_marker(each) for each in self.list_records(number=number)}
         return any([await each.is_in(self.volumes[name].backing) for name, each in markers.items() if each])
+
+    async def has_old_data(self, number: int) -> bool:
+        """Return True if the attached volumes of a snapshot, which have no marker, prove that no restore has begun."""
+        matches = []
+        for record in self.list_records(number=number):
+            if (restore := record.restore) is None or restore.is_marked:
+                return False
+            if restore.old_digest and restore.marker_offset_bytes is not None:
+                digest = await digest_marker_region(self.volumes[record.volume].backing, restore.marker_offset_bytes)
+                matches.append(digest == restore.old_digest)
+        return bool(matches) and all(matches)
 
     async def end_restore(self, number: int) -> None:
         """Durably end the restore of a snapshot, whether or not the volumes are restored."""

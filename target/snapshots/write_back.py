@@ -2,7 +2,8 @@
 
 The catalog alone cannot show that a volume is half restored, because it may come from a backup that was taken during
 the restore. The volume therefore shows it too: the last block that will change is first overwritten with a *marker*,
-and is restored when all other blocks are durable.
+and is restored when all other blocks are durable. If the catalog predates the marker, a digest of the old data in
+the marker's region tells a restore that has not begun from one that has finished.
 """
 
 import asyncio
@@ -14,7 +15,7 @@ from itertools import pairwise
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.pair.zeros import find_zero_mask, split_at_zeros
 from storage_model.snapshot import RestoreSize, SnapshotRecord
-from storage_model.volume import Buffer, Volume
+from storage_model.volume import Buffer, Volume, VolumeError
 from target.snapshots.interfaces import RegionLost, VolumeSnapshots
 
 _STEP_BYTES = 64 * REGION_BYTES
@@ -78,6 +79,30 @@ async def choose_marker(snapshots: VolumeSnapshots, number: int, base: Volume) -
     offset_bytes = sum(changes[-1]) - base.block_length
     await snapshots.preserve([(offset_bytes, base.block_length)])
     return offset_bytes
+
+
+async def digest_marker_region(base: Volume, offset_bytes: int) -> str:
+    """Return the digest of the region that ends with the marker at ``offset_bytes``, or "" if it is unreadable."""
+    try:
+        return sha256(await base.read(*_locate_marker_region(base, offset_bytes))).hexdigest()
+    except VolumeError:
+        return ""
+
+
+async def digest_old_data(snapshots: VolumeSnapshots, record: SnapshotRecord, base: Volume, offset_bytes: int) -> str:
+    """Like :func:`digest_marker_region`, but return "" if the restore of ``record`` leaves that region as it is."""
+    start, length_bytes = _locate_marker_region(base, offset_bytes)
+    restored: Buffer = b""
+    if start < record.size_bytes:
+        restored = await read_with_zeros(snapshots, record.number, start, min(length_bytes, record.size_bytes - start))
+    digest = await digest_marker_region(base, offset_bytes)
+    return "" if digest == sha256(bytes(restored).ljust(length_bytes, b"\0")).hexdigest() else digest
+
+
+def _locate_marker_region(base: Volume, offset_bytes: int) -> tuple[int, int]:
+    """Return the offset and the length in bytes of the marker's region, up to the end of the marker."""
+    start = offset_bytes - offset_bytes % REGION_BYTES
+    return start, offset_bytes + base.block_length - start
 
 
 async def write_back(

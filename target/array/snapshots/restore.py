@@ -311,11 +311,11 @@ class Restores:
             self.check(source)
             log.info("%s: resuming its restore", restore.label)
             await self._write_back(source, restore)
-        elif any(each.restore and each.restore.is_marked for each in source.records):
-            log.warning("%s: its restore had finished, so the volumes keep their present data", restore.label)
-        else:
+        elif await source.has_old_data():
             log.warning("%s: its restore had not begun; the volumes keep their data and their WWIDs", restore.label)
             changed = []
+        else:
+            log.warning("%s: its restore may have finished, so the volumes keep their present data", restore.label)
         await self._end(restore, changed)
         self._start_resync(pairs, pairs.controls)
 

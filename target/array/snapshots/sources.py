@@ -131,6 +131,10 @@ class SnapshotSource(RestoreSource):
         """Return True if the volumes show that the restore has begun and has not finished."""
         return await self._snapshots.is_half_restored(self._number)
 
+    async def has_old_data(self) -> bool:
+        """Return True if the volumes, which are not half restored, show that the restore has not begun."""
+        return await self._snapshots.has_old_data(self._number)
+
     async def write_back(self, progress: RestoreProgress) -> None:
         def on_progress(length_bytes: int) -> None:
             progress.done_bytes += length_bytes

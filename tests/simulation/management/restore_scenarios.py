@@ -28,7 +28,7 @@ from target.management.commands.damaged_volumes import take_over
 from target.management.execution import space
 from target.volumes.file_volume import FileVolume
 from tests.simulation.event_loop import Process
-from tests.simulation.management.state_disk import read_image
+from tests.simulation.management.state_disk import Image, read_image
 from tests.simulation.management.world import MACHINES, START_SECONDS, VAULT, World
 from tests.support.pair_of_arrays import BLOCK, read_cdb, write_cdb
 
@@ -550,6 +550,30 @@ async def interrupted_restore_never_serves_the_new_store_of_the_last_replica(wor
     await _back_up(world, "log")
     await _kill(world, "paris")
     await _interrupt_each_step(world, "log")
+
+
+@scenario
+async def state_directory_from_the_start_of_a_snapshot_restore_does_not_bring_the_old_wwid_back(world: World) -> None:
+    berlin = world.sites["berlin"]
+    await _fill(world, "solo", _GOOD)
+    await world.must("snapshot create solo good")
+    await _fill(world, "solo", _BAD)
+    old_wwid = berlin.array.volumes["solo"].wwid
+    backup: Image = {}
+    write_back = berlin.array.snapshots.write_back
+
+    async def back_up_and_write(number: int, on_progress: Callable[[int], None]) -> None:
+        backup.update(read_image(berlin.disk.root))
+        await write_back(number, on_progress)
+
+    with patch.object(berlin.array.snapshots, "write_back", back_up_and_write):
+        await world.must("snapshot restore solo good --force")
+    await berlin.stop()
+    volume = {name: each for name, each in read_image(berlin.disk.root).items() if name.startswith("solo.")}
+    berlin.disk.replace_contents(backup | volume)
+    await berlin.start_and_wait()
+    assert await _has(world, "solo", _GOOD)
+    assert berlin.array.volumes["solo"].wwid != old_wwid
 
 
 async def _interrupt_each_step(world: World, name: str) -> None:
