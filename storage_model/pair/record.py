@@ -132,6 +132,11 @@ class PairEpoch(Stored, frozen=True):
         """The fence level in force. After a takeover it is NEVER until the next resync."""
         return FenceLevel.NEVER if self.superseded else self.fence
 
+    @property
+    def is_forced_takeover(self) -> bool:
+        """True after an operator's takeover. Unlike after a failover, the superseded array may have served hosts."""
+        return bool(self.superseded) and (self.is_forced or not self.arbiter)
+
     def role_at(self, serial: str) -> PairRole:
         """Return the role of the replica at the array ``serial``."""
         if self.state is PairState.SMPL:

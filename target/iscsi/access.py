@@ -59,6 +59,7 @@ class AccessRule:
 
 
 ALLOW_ALL = AccessRule()
+_PATTERN_CHARACTERS = frozenset("*?[")
 
 
 class AccessControl:
@@ -79,6 +80,11 @@ class AccessControl:
             return ALLOW_ALL
         address = peer_address(host)
         return next((rule for rule in self.rules if rule.matches(name, address)), None)
+
+    def list_named_hosts(self, lun: int) -> list[str]:
+        """Return the initiators that may see ``lun`` by a rule that has their name instead of a pattern."""
+        rules = (rule for rule in self.rules if rule.mask is None or rule.mask.luns is None or lun in rule.mask.luns)
+        return [normalise_name(rule.initiator) for rule in rules if _PATTERN_CHARACTERS.isdisjoint(rule.initiator)]
 
 
 def _no_random_source(length: int) -> bytes:

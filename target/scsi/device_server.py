@@ -109,6 +109,7 @@ class DeviceServer:
         faults: FaultInjector | None = None,
         build_report: Callable[[ITNexus], ArrayReport] = lambda nexus: ArrayReport("", "", "", 0, 0, (), ()),
         audit_pair_control: PairControlAudit = lambda nexus, lu, command: lambda error: None,
+        list_named_hosts: Callable[[int], Iterable[str]] = lambda lun: (),
     ) -> None:
         self.logical_units = logical_units
         self.private_luns: dict[int, str] = {}
@@ -131,6 +132,7 @@ class DeviceServer:
         self.faults = faults or FaultInjector()
         self.audit_pair_control = audit_pair_control
         self.build_report = build_report
+        self._list_named_hosts = list_named_hosts
 
     @property
     def command_rows(self) -> Sequence[CommandRow]:
@@ -616,6 +618,11 @@ class DeviceServer:
         """Take note of the WWIDs to which hosts are attached at the peer's replica of ``lu``, by initiator name."""
         self.attachments.record_peer_report(lu, wwids)
         self._update_stale_nexuses(lu)
+
+    def presume_attached(self, lu: LogicalUnit) -> None:
+        """Attach each host that an access rule names to the LU, because the record of its hosts may be incomplete."""
+        for host in self._list_named_hosts(lu.lun):
+            self.attachments.presume_attached(host, lu)
 
     def reattach(self, lu: LogicalUnit, host: str) -> None:
         """Admit the stale initiator ``host`` to the LU. An operator must have confirmed that it has no old cache."""

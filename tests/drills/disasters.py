@@ -376,17 +376,37 @@ class SiteLostInPartition(_LosesSite, _GoesBackInTime):
     """berlin has continued alone, and has backed that up. The vault therefore has better data than paris."""
 
     name = "site-lost-in-partition"
-    stores = (Store, LargeBlocks)
+    stores: tuple[type[Store], ...] = (Store, LargeBlocks)
 
     async def strike(self) -> None:
         shop = self.shop
         await shop.overlook_host(shop.paris)
         await self.partition()
+        await self.continue_alone()
+
+    async def continue_alone(self) -> None:
+        shop = self.shop
         await shop.back_up()
         await shop.work(range(2))
         self.leave_only_the_vault()
         shop.is_vault_best = True
         await self.lose_berlin()
+
+
+class SiteLostWithUnseenHost(SiteLostInPartition):
+    """The overlooked host starts to use the volumes at berlin during the partition, so paris never learns of it."""
+
+    name = "site-lost-with-unseen-host"
+    stores = (Store,)
+
+    @classmethod
+    def list_administrators(cls, kind: Kind) -> tuple[Administrator, ...]:
+        return (Administrator.OVERLOOKS,)
+
+    async def strike(self) -> None:
+        await self.partition()
+        await self.shop.overlook_host(self.shop.berlin)
+        await self.continue_alone()
 
 
 class SiteLostInCopy(_LosesSite, _GoesBackInTime):
@@ -661,7 +681,7 @@ DISASTERS: tuple[type[Disaster], ...] = (
     *(DiskDies, DiskOfOneVolumeDies, DiskReturnsEmpty, DiskIsWiped, DiskReturnsOlder, MachineRolledBack),
     *map(_at_secondary, (DiskDies, DiskReturnsEmpty, DiskIsWiped, DiskReturnsOlder, MachineRolledBack)),
     *(BadBlock, BadBlockIsOverwritten, BadBlockInBackup, DiskFills),
-    *(SiteLostAndBack, SiteLostInPartition, SiteLostInCopy, SplitBrain, SplitBrainKeepsParis),
+    *(SiteLostAndBack, SiteLostInPartition, SiteLostWithUnseenHost, SiteLostInCopy, SplitBrain, SplitBrainKeepsParis),
     *(AllSitesLost, AllSitesLostAndRebuilt, AllSitesLostInTransfer, AllSitesLostInPartition),
     *(VaultFull, VaultMoved, VaultMovedWithoutDatabase, VaultBadBlock),
     *(WitnessRolledBack, WitnessLies),

@@ -18,6 +18,13 @@ MUTANTS = [
         "host-overwrites/one-site/file/overlooks",
     ),
     Mutant(
+        "takeover-admits-unseen-hosts",
+        "target/replication/replica/replica.py",
+        "if self._may_miss_hosts(before.committed, wwid):",
+        "if False:",
+        "site-lost-with-unseen-host/active-passive/file/overlooks",
+    ),
+    Mutant(
         "rolled-back-witness-elects-again",
         "target/replication/witness/registers.py",
         "if not claims or generation.text is None:",

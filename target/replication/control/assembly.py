@@ -104,6 +104,7 @@ class PairAssembly:
             on_peer_attachments=lambda wwids: server.set_peer_attachments(unit, wwids),
             on_changed=on_changed,
             on_access_changed=lambda: announce_changes(server, unit),
+            on_hosts_unknown=lambda: server.presume_attached(unit),
             on_wwid_changed=lambda: self._announce_wwid(unit, replica),
             on_data_lost=lambda reason, is_suspected: self.snapshots.on_data_lost(
                 identity.volume_name, reason, is_suspected=is_suspected

@@ -19,6 +19,7 @@ from storage_model.pair.record import (
     MIRRORED_STATES,
     SUSPENDED_STATES,
     Owner,
+    PairEpoch,
     PairRecord,
     PairSettings,
     PendingRestore,
@@ -89,6 +90,8 @@ class ReplicaHooks:
     """Called after the committed epoch or the pair state has changed."""
     on_access_changed: Callable[[], None] = lambda: None
     """Called after the record or the connection has changed, either of which may change the reported ALUA states."""
+    on_hosts_unknown: Callable[[], None] = lambda: None
+    """Called before ``on_wwid_changed`` if the peer may have served the old WWID to hosts that it has not reported."""
     on_wwid_changed: Callable[[], None] = lambda: None
     """Called after :attr:`Replica.wwid` has changed."""
     on_data_lost: Callable[[str, bool], Awaitable[None]] = _ignore_data_loss
@@ -250,9 +253,19 @@ class Replica:
             self.hooks.on_changed(self)
         self.hooks.on_access_changed()
         if self.wwid != wwid:
+            if self._may_miss_hosts(before.committed, wwid):
+                self.hooks.on_hosts_unknown()
             self.hooks.on_wwid_changed()
         if self.size_bytes != size_bytes:
             self.hooks.on_resized()
+
+    def _may_miss_hosts(self, before: PairEpoch, old_wwid: str) -> bool:
+        """Return True if the peer may have continued alone under ``old_wwid``, which the epoch ``before`` had."""
+        if before.state is PairState.SMPL or before.wwid != old_wwid or before.has_new_wwid:
+            return False  # the peer has never had that WWID
+        if self.role is PairRole.SMPL:
+            return not self.link.is_up  # a forced deletion
+        return self.role is PairRole.P_VOL and self.record.committed.is_forced_takeover and not self.is_connected
 
     @property
     def sites(self) -> SiteNames:

@@ -6,8 +6,9 @@ would corrupt it.
 
 1. The first command of a session at a LUN *attaches* its host to the WWID there. The peer of a replica is notified.
 2. A logout ends that attachment, if the LUN still has the same disk. A connection loss or a restart does not.
-3. A host with an attachment to another WWID is *stale* at that LUN, in all of its present and future sessions.
-4. Only an operator's :meth:`Attachments.reattach` ends that state, unless the host's own disk returns to the LUN.
+3. If the record may be incomplete, after a forced takeover or a rollback, every host with access is presumed attached.
+4. A host with an attachment to another WWID is *stale* at that LUN, in all of its present and future sessions.
+5. Only an operator's :meth:`Attachments.reattach` ends that state, unless the host's own disk returns to the LUN.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -120,7 +121,7 @@ class Attachments:
                 yield from (ITNexus.decode(key) for key, known in attachment.sessions.items() if known == wwid)
 
     def on_nexus_established(self, nexus: ITNexus) -> None:
-        if nexus.initiator_name != ADMIN_INITIATOR_NAME and not is_shim_name(nexus.initiator_name):
+        if _has_cache(nexus.initiator_name):
             self._sessions[nexus] = set()
 
     def on_nexus_lost(self, nexus: ITNexus, units: Mapping[int, LogicalUnit], *, logged_out: bool) -> None:
@@ -183,6 +184,8 @@ class Attachments:
 
     def presume_attached(self, host: str, unit: LogicalUnit) -> None:
         """Attach a host to the LU until it is reattached, because the records of its sessions may have been lost."""
+        if not _has_cache(host):
+            return
         attachment = self.get(unit.lun, host) or Attachment()
         wwid = attachment.of_lost_sessions or _get_wwid(unit)
         self._store(unit.lun, host, replace(attachment, of_lost_sessions=wwid))
@@ -225,6 +228,10 @@ class Attachments:
         for host, wwid in wwids.items():
             attachment = self.get(unit.lun, host) or Attachment()
             self._store(unit.lun, host, replace(attachment, at_peer=wwid))
+
+
+def _has_cache(initiator_name: str) -> bool:
+    return initiator_name != ADMIN_INITIATOR_NAME and not is_shim_name(initiator_name)
 
 
 def _get_wwid(unit: LogicalUnit) -> str:
