@@ -36,7 +36,7 @@ from target.management.backup.transport import VaultClient
 from target.management.backup.vault_service import VaultService
 from target.management.reconcile.shared_catalog import SharedCatalog
 from target.management.setup.vault_settings import load_settings
-from target.model.backup.lineage import Mark, continue_line, list_newer
+from target.model.backup.lineage import Mark, continue_line, list_newer, shows_rollback
 from target.model.backup.periods import find_period
 from target.model.backup.protocol import LIST, Inventory, ListRequest, Provenance, RecoveryPoint, VolumeShape
 from target.model.management.backup import NewerPoint, ScheduleKind, ScheduleStatus
@@ -385,7 +385,8 @@ class BackupJob(_Job[BackupSchedule]):
             self._marks.set(self.name, mark)
             has_sent_last = bool(points) and points[-1].provenance.sender.identity == provenance.sender.identity
             if has_sent_last and not provenance.continues:
-                self._on_rolled_back()
+                for volume in find_served(self._array, self.name):
+                    self._array.server.presume_attached(volume.unit)  # a rollback has lost the later logins
         intact = [each for each in points if each.satisfies_schedule]
         if self._status.is_active and provenance.continues:  # the points of a superseded peer do not count
             intact = [each for each in intact if each.provenance.line == provenance.line]
@@ -396,15 +397,6 @@ class BackupJob(_Job[BackupSchedule]):
             newer=self.find_newer(inventory) if self._status.is_active or self._is_alone else None,
         )
         return provenance
-
-    def _on_rolled_back(self) -> None:
-        """Presume that each host of the volumes has cached them, because the rollback has lost the later logins."""
-        array = self._array
-        catalog = array.remote.catalog
-        for volume in find_served(array, self.name):
-            for host, settings in catalog.hosts.items():
-                if volume.name in catalog.list_host_volumes(settings, array.config.serial):
-                    array.server.attachments.presume_attached(host, volume.unit)
 
     @property
     def _is_alone(self) -> bool:
@@ -506,6 +498,10 @@ class Scheduler:
         await self._marks.flush()
         if self.vault_service is not None:
             await self.vault_service.stop()
+
+    def is_rolled_back(self, name: str, points: Sequence[RecoveryPoint]) -> bool:
+        """Return True if this site has forgotten that it has sent the ``points`` of the backup ``name``."""
+        return shows_rollback(points, self._marks.get(name), self._array.metadata.identity)
 
     async def _run(self) -> None:
         while True:

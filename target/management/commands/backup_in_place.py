@@ -62,7 +62,7 @@ from target.management.commands.snapshots import list_space_needs, report_while
 from target.management.commands.volume.facts import open_volume
 from target.management.execution.context import Context, intent
 from target.management.execution.space import list_store_needs
-from target.model.backup.protocol import RecoveryPoint, VaultAccess, VolumeShape
+from target.model.backup.protocol import LIST, ListRequest, RecoveryPoint, VaultAccess, VolumeShape
 from target.model.health.report import list_names
 from target.model.management.backup import BackupRestoreRequest, BackupRestoreResult
 from target.model.management.command import Request
@@ -129,6 +129,8 @@ async def restore_in_place(
     else:
         order, plan = await _plan(context, vault, point, volumes, request)
     await context.present(plan)
+    if not request.keep_wwid:
+        await _presume_forgotten_hosts(context, vault, point, names)
     outcome = RestoreOutcome(context, names, plan)
     source = PointSource(array.volumes, vault, order.point, order.restore)
     pairs = array.restores.find_pairs([] if order.takeover_epochs else names)  # a takeover is not undone
@@ -143,6 +145,19 @@ async def restore_in_place(
         await release_after_restore(vault, point, order.restore.record.id)
     outcome.notes += _list_notes(context, order, source)
     return BackupRestoreResult(source.point, restored=outcome.describe(_describe(context, source.point, source)))
+
+
+async def _presume_forgotten_hosts(
+    context: Context, vault: VaultAccess, point: RecoveryPoint, names: Sequence[str]
+) -> None:
+    """Presume that all hosts have cached the volumes ``names``, if a rollback has lost the record of their logins."""
+    array = context.array
+    points = (await vault.call(LIST, ListRequest(point.name))).points
+    scope = point.name.partition("@")[0]  # without the vault's name for the source
+    if context.scheduler.is_rolled_back(scope, points):
+        for name in names:
+            if (unit := array.units.get(array.volumes.groups.members[name].lun)) is not None:
+                array.server.presume_attached(unit)
 
 
 async def abort_in_place(context: Context, request: BackupRestoreRequest) -> BackupRestoreResult:

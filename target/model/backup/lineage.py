@@ -60,6 +60,12 @@ def find_continued(points: Sequence[RecoveryPoint], mark: Mark, here: Sender) ->
     return next((each for each in newest_first if each.id != mark.rejected and _has_data(each, mark, here)), None)
 
 
+def shows_rollback(points: Sequence[RecoveryPoint], mark: Mark, identity: str) -> bool:
+    """Return True if the last of ``points`` that the site ``identity`` has sent is later than its ``mark``."""
+    own = [each.provenance for each in points if each.provenance.sender.identity == identity]
+    return bool(own) and own[-1].number > mark.number
+
+
 def _has_data(point: RecoveryPoint, mark: Mark, here: Sender) -> bool:
     sender = point.provenance.sender
     if point.id == mark.accepted:

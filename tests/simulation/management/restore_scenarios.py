@@ -28,6 +28,7 @@ from target.management.commands.damaged_volumes import take_over
 from target.management.execution import space
 from target.volumes.file_volume import FileVolume
 from tests.simulation.event_loop import Process
+from tests.simulation.management.invocations import NODE
 from tests.simulation.management.state_disk import Image, read_image
 from tests.simulation.management.world import MACHINES, START_SECONDS, VAULT, World
 from tests.support.pair_of_arrays import BLOCK, read_cdb, write_cdb
@@ -550,6 +551,22 @@ async def interrupted_restore_never_serves_the_new_store_of_the_last_replica(wor
     await _back_up(world, "log")
     await _kill(world, "paris")
     await _interrupt_each_step(world, "log")
+
+
+@scenario
+async def restore_after_a_rollback_rejects_all_hosts_although_the_site_has_forgotten_its_backup(world: World) -> None:
+    berlin = world.sites["berlin"]
+    await berlin.stop()
+    image = read_image(berlin.disk.root)
+    await berlin.start_and_wait()
+    await _back_up(world, "solo")
+    token = (await _query(world, "backup vault", VAULT))["token"]
+    await world.sites["paris"].stop()
+    await berlin.stop()
+    berlin.disk.replace_contents(image)
+    await berlin.start_and_wait()
+    result = await _query(world, f"backup restore solo latest --vault {token} --force")
+    assert result["restored"]["stale_hosts"] == [NODE]
 
 
 @scenario
