@@ -388,7 +388,7 @@ class Peer:
     async def read_peer_witness_generation(self) -> int:
         """Return the number that the peer increments at the witness while it has pairs, or 0 if that is unknown."""
         with suppress(StoreUnreachable):
-            if self._has_witness and not self.witness_unusable_reason:
+            if self._has_witness:
                 return await self._registers.read_peer_generation()
         return 0
 

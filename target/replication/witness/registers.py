@@ -419,7 +419,16 @@ class WitnessRegisters:
         return record.witness > self._max_generation and record.link >= self._array.generation.own
 
     async def read_peer_generation(self) -> int:
-        """Return the peer's witness generation, or 0 if it has none. Raises StoreUnreachable."""
+        """Return the peer's witness generation, or 0 if it may not increment that here. Raises StoreUnreachable.
+
+        A rollback of this array does not matter, because the peer's record is its own.
+        """
+        if (
+            self._trust is WitnessTrust.WITNESS_ROLLED_BACK
+            or self._has_logged_mismatch
+            or not self._binding.is_verified
+        ):
+            return 0
         return _parse_generation(await self._store.read(_generation_key(self._store.peer_identity)))
 
     async def _detect_retirement(self, found: Record) -> bool:

@@ -625,7 +625,8 @@ async def _restore_until(world: World, name: str, step: int) -> bool:
             world.loop.call_soon(world.sites["berlin"].freeze(loses_power=True), context=Context())
 
     world.on_step = on_step
-    await world.pairvol(f"backup restore {name} latest --force")
+    reply = await world.pairvol(f"backup restore {name} latest --force")
     world.on_step = lambda: None
     await asyncio.sleep(START_SECONDS)
+    assert reply.status == 0 or not world.sites["berlin"].is_running, (step, reply)
     return world.sites["berlin"].is_running
