@@ -21,6 +21,8 @@ ZEROS = bytes(DIGEST_BYTES)
 """The digest of a region or block that is all zeros."""
 UNREADABLE = b"\xff" * DIGEST_BYTES
 """The placeholder for the digest of a region or block with a medium error. It never compares equal."""
+DIRTY = b"\xfe" * DIGEST_BYTES
+"""The placeholder for the digest of a dirty region of a suspended pair. It never counts as a difference."""
 
 _ZERO_BLOCK = bytes(BLOCK_BYTES)
 
@@ -61,6 +63,10 @@ def find_differing(units: Sequence[int], local: bytes, peer: bytes) -> list[int]
     """Return those of ``units`` whose digests differ. ``local`` and ``peer`` have one digest for each unit."""
     return [
         unit
-        for unit, at in zip(units, range(0, len(local), DIGEST_BYTES), strict=True)
-        if (digest := local[at : at + DIGEST_BYTES]) == UNREADABLE or not peer.startswith(digest, at)
+        for unit, own, other in zip(units, _split(local), _split(peer), strict=True)
+        if (own != other or own == UNREADABLE) and DIRTY not in (own, other)
     ]
+
+
+def _split(digests: bytes) -> list[bytes]:
+    return [digests[at : at + DIGEST_BYTES] for at in range(0, len(digests), DIGEST_BYTES)]

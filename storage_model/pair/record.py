@@ -237,6 +237,11 @@ class PairRecord(Stored, frozen=True):
 
     They are not dirty, because either replica may be the correct one. Only an operator's resync copies them.
     """
+    is_suspect: bool = False
+    """True if the local store was missing, until it has been compared with the peer, accepted, or resynced.
+
+    It may have returned with other data, so it serves no host, and only an operator can make it a resync source.
+    """
     needs_rewrite: bool = False
     """True if ``disk_failed`` listed an array in an earlier epoch, and no copy has reached PAIR since.
 
@@ -494,6 +499,7 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
         ahead=() if is_handover(record.committed, value) else tuple(ahead),
         suspended_at=record.suspended_at if is_psue else 0,
         mismatches=() if value.state is PairState.SMPL or value.is_repair else record.mismatches,
+        is_suspect=record.is_suspect and value.state in SUSPENDED_STATES,
         is_clean=record.is_clean and value.state is PairState.PAIR,
         is_peer_ahead_assumed=record.is_peer_ahead_assumed and is_psue and not value.superseded,
         pending_restore=pending and replace(pending, wwid=""),

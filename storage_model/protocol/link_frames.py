@@ -232,6 +232,8 @@ class PeerStatusFlag(IntFlag):
     """The sender's disk had lost writes, but all affected regions have since been rewritten."""
     RECEIVER_WRITTEN = 256
     """The rolled-back receiver had acknowledged writes that the sender lacks. Its own record of them may be lost."""
+    SUSPECT = 512
+    """The sender's replica is suspect (``PairRecord.is_suspect``)."""
 
 
 class ReadyFlag(IntFlag):

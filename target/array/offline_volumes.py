@@ -57,17 +57,13 @@ class OfflineSet:
     """The error for each of these pairs whose volume is not configured either, by pair name."""
     members: Sequence[Member] = ()
     """The mode and the group of each offline volume."""
+    pairs_without_store: Collection[str] = ()
+    """The names of the pairs whose own store did not open. It could change unseen until it does."""
 
     @property
     def volume_names(self) -> set[str]:
         """The names of the offline volumes."""
         return {volume.name for volume in self.volumes}
-
-    def list_pairs_without_store(self) -> list[str]:
-        """Return the names of the pairs whose own store did not open. It could change unseen until it does."""
-        kinds = CauseKind.OTHER, CauseKind.FOREIGN_STORE
-        names = {volume.name for volume, cause in self.volumes.items() if cause.kind in kinds}
-        return [pair for pair, volume in self.pairs.items() if volume in names]
 
     def list_problems(self) -> list[str]:
         """Return a message for the operator about each offline volume and each pair without a volume."""
@@ -110,12 +106,14 @@ def find_offline(
         volume: OfflineCause(error, DOUBTS.get(type(error), CauseKind.OTHER)) for volume, error in failures.items()
     }
     causes = _extend_to_groups(config, stored, volume_of, causes)
+    without_store = {volume for volume in failures if causes[volume].kind is not CauseKind.SIDE_FILES}
     configured = {volume.name for volume in config.volumes}
     return OfflineSet(
         {volume: causes[volume.name] for volume in config.volumes if volume.name in causes},
         {name: volume for name, volume in volume_of.items() if volume in causes},
         {name: error for name, error in conflicts.items() if volume_of[name] not in configured},
         [member for member in config.list_members() if member.volume in causes],
+        [name for name, volume in volume_of.items() if volume in without_store],
     )
 
 
@@ -128,16 +126,19 @@ def check_none_added(before: OfflineSet, offline: OfflineSet) -> None:
         raise min(causes, key=lambda cause: cause.kind is CauseKind.GROUP).error
 
 
-async def fence_offline_pairs(metadata: MetadataStore, pairs: Collection[str]) -> None:
-    """At startup, fence the failover-ready replicas among the offline ``pairs``. Raises MediumFailure.
+async def fence_offline_pairs(metadata: MetadataStore, offline: OfflineSet) -> None:
+    """At startup, keep the offline replicas from serving hosts unchecked when they return. Raises MediumFailure.
 
-    They miss the check for a power loss, so they must not win a tiebreak when they return.
+    A failover-ready one misses the check for a power loss, so it must not win a tiebreak. One without its store is
+    suspect.
     """
     fenced = {}
-    for name in pairs:
+    for name in offline.pairs:
         record = metadata.load_pair(name)
         parameters = metadata.load_known_pairs(name)[name].parameters
         metadata.save_pair_parameters(name, parameters, record.rolled_back)  # each later save needs them
+        if name in offline.pairs_without_store and record.state is not PairState.SMPL:
+            fenced[name] = record = replace(record, is_suspect=True)
         if is_failover_ready(record):
             fenced[name] = fence_record(record, parameters.peer_serial)
     if fenced:

@@ -190,8 +190,8 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         self.attach_pairs(config.pairs, peer)
         for volume in self.values():
             self._show_to_hosts(volume)
-        await fence_offline_pairs(self._context.storage.metadata, offline.pairs)
-        for name in offline.list_pairs_without_store():
+        await fence_offline_pairs(self._context.storage.metadata, offline)
+        for name in offline.pairs_without_store:
             await self.verifications.doubt(name)
         self.set_offline(offline, peer)
         await self.record_files()

@@ -69,6 +69,7 @@ def plan_change(command: PairControlOut, status: PairStatus, usage: PairUsage) -
     if may_differ and (target.usage.has_own_writes or not target.is_known):
         writes = f"{'the' if target.is_known else 'any'} writes to {name} that only {target.site} has"
         plan += Plan(losses=(Loss(LossKind.DATA, f"{writes} are discarded"),))
+    plan += Plan(losses=tuple(_list_suspicions(status, source)))
     if command.good_side in p_vol.usage.new_wwid_sources:
         text = f"{name} gets a new WWID, so hosts at both sites must detach it, and need pairvol host reattach"
         plan += Plan(losses=(Loss(LossKind.HOST_DISK, text),))
@@ -86,7 +87,7 @@ def plan_promotion(method: TakeoverMethod, status: PairStatus, usage: PairUsage,
     loss = f"any writes to {name} that only {peer.site} has are missing at {local.site}"
     if status.role is PairRole.S_VOL and not status.flags & (StatusFlag.STALE | StatusFlag.SUPERSEDED):
         loss += "; none is on record, but not even a witness can prove that this replica is current"
-    losses = [Loss(LossKind.DATA, loss)]
+    losses = [Loss(LossKind.DATA, loss), *_list_suspicions(status, local)]
     actions = [f"serve {name} at {local.site} without {peer.site}"]
     has_image = status.image is not None and status.image.state.is_restore_due
     if is_incomplete or has_image:
@@ -107,6 +108,12 @@ def plan_new_owner(status: PairStatus, owner: ITNexus) -> Plan:
         text = f"host {status.local_owner} loses the quorum disk {status.volume_name}"
         plan += Plan(losses=(Loss(LossKind.HOST_DISK, text),))
     return plan
+
+
+def _list_suspicions(status: PairStatus, kept: _Replica) -> Iterator[Loss]:
+    if kept.usage.is_suspect:
+        store = f"the store of {status.pair_name} at {kept.site}"
+        yield Loss(LossKind.DATA, f"{store} was missing, and is trusted although it may have returned with other data")
 
 
 def _plan_swap(status: PairStatus, new_p_vol: _Replica, old_p_vol: _Replica) -> Plan:

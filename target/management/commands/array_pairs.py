@@ -215,5 +215,6 @@ async def read_usage(context: Context, request: UsageRequest) -> dict[str, Repli
                 quorum_hosts=list_quorum_hosts(context.array.portal, volume.unit.lun) if is_won_by_claim else (),
                 has_registrations=bool(volume.unit.reservation.persistent.registrations),
                 needs_resync_image=status.image is not None and status.image.state.is_restore_due,
+                is_suspect=control.replica.record.is_suspect,
             )
     return usage

@@ -42,6 +42,7 @@ class Kind(StrEnum):
 
     ISOLATED = "isolated"
     OFFLINE = "offline"
+    SUSPECT = "suspect"
     NOT_SERVED = "not_served"
     SPLIT_BRAIN = "split_brain"
     RETIRED = "retired"
@@ -105,6 +106,7 @@ _CAUSES = frozenset(
     {
         Kind.ISOLATED,
         Kind.OFFLINE,
+        Kind.SUSPECT,
         Kind.RETIRED,
         Kind.PEER_LOST_STATE,
         Kind.NOT_JOINED,

@@ -29,6 +29,7 @@ class ReplicaUsage(Message, frozen=True):
     has_registrations: bool = False
     needs_resync_image: bool = False
     """True if only its resync image makes the replica consistent."""
+    is_suspect: bool = False
 
 
 class PairUsage(Message, frozen=True):

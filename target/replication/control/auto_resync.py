@@ -1,8 +1,9 @@
 """Automatic resync after a fault, in the cases that need no operator to choose the resync source. [C]
 
 If only one replica can have data that the other lacks (¶31), the dirty regions are copied when the arrays reconnect. An
-operator is needed if both replicas were written, if one was rolled back, or if a disk has lost writes. The other
-members of its group then wait too, because a resync would destroy their part of the data that the operator may choose.
+operator is needed if both replicas were written, if one was rolled back, or if a disk has lost writes, and a
+suspect source must first be compared. The other members of its group then wait too, because a resync would destroy
+their part of the data that the operator may choose.
 
 Active/active pairs also retry with exponential backoff, even if the destination's disk has failed. No event signals
 that a disk has been repaired or has free space again, and until the resync succeeds the pair cannot survive a site
@@ -32,7 +33,7 @@ from storage_model.pair.timeouts import (
 )
 from storage_model.protocol.link_frames import Answer, FrameType, WriteFlag
 from storage_model.volume import VolumeError
-from target.replication.control.pair import Pair
+from target.replication.control.pair import Pair, find_resync_objection
 from target.replication.control.requests import Requests
 from target.replication.link.interface import LinkDown
 from target.replication.link.scheduler import Traffic
@@ -313,7 +314,9 @@ def _can_auto_resync(pair: Pair, to_bad_disk: bool) -> bool:
     replica = pair.replica
     record = pair.replica.record
     if record.committed.empty_at:
-        return can_rebuild_peer(record, replica.identity.serial) and pair.handshake.has_peer_caught_up
+        can_rebuild = can_rebuild_peer(record, replica.identity.serial) and not record.is_suspect
+        return can_rebuild and pair.handshake.has_peer_caught_up
     source = replica.identity.serial if _resync_source(replica) is Side.P_VOL else replica.identity.peer_serial
     bad = source in record.disk_failed if to_bad_disk else bool(record.disk_failed)
-    return replica.group.is_yielding or not (record.rolled_back or bad or replica.peer.saw_split_brain)
+    objection = find_resync_objection(replica, is_source=source == replica.identity.serial)
+    return replica.group.is_yielding or not (record.rolled_back or bad or objection or replica.peer.saw_split_brain)

@@ -135,7 +135,7 @@ class PairGroup:
             self.requests.tasks.add(create_task(report()))
 
     def on_disk_recovered(self) -> None:
-        """Notify the peer that a stalled disk has recovered, and start a resync: either array may be waiting for it."""
+        """Notify the peer that the disk is usable again, and start a resync: either array may be waiting for it."""
         self.send_status()
         self.start_auto_resync()
 

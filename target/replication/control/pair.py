@@ -78,6 +78,7 @@ class Pair:
             self.last_wwid_epoch = value.epoch
         if value.state is PairState.COPY:
             self.replica.peer.note_superseded_writes(has_any=False)  # the resync resolves a split brain
+            self.replica.peer.note_objections(is_suspect=False)
         self.resync.start(value)
         self.reservations.on_epoch_applied()
         self.lu_sync.on_epoch_applied()
@@ -101,6 +102,13 @@ def check_pairable(replica: Replica, *, is_source: bool, is_forced: bool) -> Non
         raise PairRefused(Refusal.DISK_FAILED)
     if is_source and replica.is_rolled_back and not is_forced:
         raise PairRefused(Refusal.RECORD_LOST)
+
+
+def find_resync_objection(replica: Replica, *, is_source: bool) -> Refusal | None:
+    """Return the reason why a resync needs an operator's confirmation. ``is_source`` refers to the local replica."""
+    if replica.record.is_suspect if is_source else replica.peer.is_suspect:
+        return Refusal.SUSPECT
+    return None
 
 
 def check_not_busy(replica: Replica) -> None:

@@ -34,7 +34,13 @@ from storage_model.protocol.link_frames import Answer, Frame, FrameType, ReadyFl
 from storage_model.protocol.proposal_frames import decode_request, encode_request
 from target.replication.control.host_hold import HostHold
 from target.replication.control.messages import decode_refusal, encode_refusal, is_final_refusal
-from target.replication.control.pair import Pair, check_disk_not_stalled, check_not_busy, check_pairable
+from target.replication.control.pair import (
+    Pair,
+    check_disk_not_stalled,
+    check_not_busy,
+    check_pairable,
+    find_resync_objection,
+)
 from target.replication.control.votes import Votes
 from target.replication.link.interface import LinkDown
 from target.replication.replica.replica import Replica
@@ -424,6 +430,8 @@ class Requests:
             "pair %s: forced %s: committing without %s", ", ".join(epochs), verb.name.lower(), self._replicas.sites.peer
         )
         with self._votes.make_irrevocable():
+            for name in epochs if verb is PairVerb.TAKEOVER else ():
+                await self._replicas[name].save_trusted("an operator has forced a takeover")
             await self._votes.apply(epochs, {})
             for name in epochs:
                 with suppress(PairRefused):  # the change stands; the next reservation command retries
@@ -464,6 +472,7 @@ class Requests:
                 raise PairRefused(Refusal.BUSY, "a tiebreak is in progress, so the replicas may differ")
             if value.state in MIRRORED_STATES:
                 check_not_busy(self._replicas[name])
+            _check_resync_confirmed(self._replicas[name], value, change.request)
             if change.request.verb is PairVerb.SPLIT and self._replicas[name].copy.unreadable.extents:
                 raise PairRefused(Refusal.COPYING, "the split secondary would serve old data for the unreadable blocks")
             if value.role_at(change.replica.identity.serial) is not PairRole.S_VOL:
@@ -520,6 +529,15 @@ class Requests:
             raise PairRefused(Refusal.PEER_UNREACHABLE) from None
         if reply.flags != Answer.DONE:
             raise decode_refusal(reply)
+
+
+def _check_resync_confirmed(replica: Replica, value: PairEpoch, request: PairRequest) -> None:
+    """Raise PairRefused if the epoch ``value`` starts a resync that needs an operator, and none has requested it."""
+    if value.state is not PairState.COPY or request.is_repair or request.force:
+        return
+    is_source = (value.p_serial == replica.identity.serial) is (value.source is Side.P_VOL)
+    if refusal := find_resync_objection(replica, is_source=is_source):
+        raise PairRefused(refusal)
 
 
 def _may_restore(request: PairRequest) -> bool:

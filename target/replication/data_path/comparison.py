@@ -18,6 +18,7 @@ from functools import partial
 
 from storage_model.pair.digests import (
     BLOCK_BYTES,
+    DIRTY,
     UNREADABLE,
     ZEROS,
     compute_digests,
@@ -137,6 +138,8 @@ async def _read_digests(replica: Replica, regions: Sequence[int], flags: DigestF
         digests: dict[int, bytes] = compute() if is_small else await replica.hooks.run_in_thread(compute)
     for start, end in unreadable:
         digests |= dict.fromkeys(range(start - start % unit_bytes, end, unit_bytes), UNREADABLE)
+    if DigestFlag.SUSPENDED in flags:
+        digests |= {region * REGION_BYTES: DIRTY for region in regions if region in replica.dirty.bitmap}
     return b"".join([digests.get(offset, ZEROS) for offset in list_units(regions, unit_bytes, replica.size_bytes)])
 
 
@@ -166,7 +169,7 @@ async def _read_allocated(
         try:
             pieces.append((start, await disk.read(start, end - start)))
         except MediumFailure:
-            if not is_resync:
+            if not flags:
                 raise
             unreadable.append((start, end))
     return pieces, tuple(unreadable)

@@ -51,6 +51,7 @@ class AccessCase(Enum):
     ISOLATED = "failover-ready replica, while its array cannot write to the state directory"
     ROLLED_BACK = "rolled-back replica, or the active/active S-VOL of one"
     RESTORING = "replica whose resync image is being restored after a forced takeover"
+    SUSPECT = "replica whose store was missing, until it is compared with the peer or accepted"
 
 
 class Verdict(Enum):
@@ -89,6 +90,7 @@ ACCESS_TABLE = {
     AccessCase.FENCED: AccessVerdicts(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
     AccessCase.ISOLATED: AccessVerdicts(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
     AccessCase.ROLLED_BACK: AccessVerdicts(Verdict.NEEDS_OPERATOR, Verdict.NEEDS_OPERATOR),
+    AccessCase.SUSPECT: AccessVerdicts(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
     AccessCase.RESTORING: AccessVerdicts(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
 }
 _NOT_CURRENT = frozenset(
@@ -106,6 +108,8 @@ def classify_access(replica: Replica) -> AccessCase:
         return AccessCase.FENCED
     if replica.is_isolated:
         return AccessCase.ISOLATED
+    if replica.record.is_suspect and _serves_own_store(replica):
+        return AccessCase.SUSPECT
     if replica.role is PairRole.S_VOL:
         if replica.is_active_active_s_vol:
             return _classify_active_active_s_vol(replica)
@@ -127,6 +131,11 @@ def classify_access(replica: Replica) -> AccessCase:
     fence = replica.record.effective_fence
     stops = fence is FenceLevel.DATA or (fence is FenceLevel.STATUS and not replica.peer.is_suspended)
     return AccessCase.P_VOL_FENCE_LEVEL if stops else AccessCase.P_VOL
+
+
+def _serves_own_store(replica: Replica) -> bool:
+    """Return True if hosts of the suspended ``replica`` would get their data from its store."""
+    return replica.role is PairRole.P_VOL or (replica.state is PairState.PSUS and not replica.is_active_active_s_vol)
 
 
 def _classify_active_active_s_vol(replica: Replica) -> AccessCase:

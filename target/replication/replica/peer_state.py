@@ -32,6 +32,8 @@ class PeerState:
         """
         self.has_snapshots = False
         """True if the peer's replica had a snapshot when it last acknowledged an unmap."""
+        self.is_suspect = False
+        """True if the peer's last status showed its replica as suspect, and no resync has started since."""
         self.saw_split_brain = False
         """True if the peer's last status showed a split brain: both arrays changed or wrote the pair independently."""
         self.diverged_epoch = 0
@@ -68,6 +70,10 @@ class PeerState:
     def note_state(self, state: PairState) -> None:
         """Record that the peer shows the pair in ``state``."""
         self.is_suspended = state in (PairState.PSUS, PairState.PSUE)
+
+    def note_objections(self, *, is_suspect: bool) -> None:
+        """Record the reasons that the peer has against a resync that no operator has confirmed."""
+        self.is_suspect = is_suspect
 
     def note_report(self, epoch: int, report: CopyReport) -> None:
         """Record the copy progress that the peer has reported in ``epoch``."""

@@ -99,7 +99,7 @@ class ReplicaHooks:
     is_doubted: Callable[[], bool] = lambda: False
     """Returns True if the store may differ from the peer outside the dirty regions, because it was missing."""
     end_doubt: Callable[[], Awaitable[None]] = _do_nothing
-    """Awaited once all regions of such a replica are durably dirty, for a resync that overwrites it."""
+    """Awaited once such a replica has proved equal, or all its regions are durably dirty for a resync to it."""
     on_resized: Callable[[], None] = lambda: None
     """Called after :attr:`Replica.size_bytes` has changed."""
     run_in_thread: Callable[[Callable[[], Any]], Awaitable[Any]] = _run_inline
@@ -231,7 +231,7 @@ class Replica:
         Fast-path writes need it.
         """
         is_writable = self.forwards_writes if now.role is PairRole.S_VOL else now.write is not WriteMode.BLOCK
-        is_usable = not (self.is_rolled_back or self.record.is_restoring)
+        is_usable = not (self.is_rolled_back or self.record.is_restoring or self.record.is_suspect)
         self.allows_all_access = is_writable and is_usable and not self.identity.is_won_by_claim
         """True if the pair's state lets every host read and write, so that commands skip the access check."""
 
@@ -632,6 +632,12 @@ class Replica:
         if not self.is_rolled_back:
             await self.hooks.on_data_lost("the array was rolled back to a backup from a time when it was running", True)
         await self.save_rolled_back({self.identity.serial}, equal=equal)
+
+    async def save_trusted(self, reason: str) -> None:
+        """Durably record that the replica is no longer suspect, if it is. ``reason`` is for the log."""
+        if self.record.is_suspect:
+            await self._save(lambda record: replace(record, is_suspect=False))
+            log.info("pair %s: replica suspect -> trusted: %s", self.identity.name, reason)
 
     async def save_pending_restore(self, pending: PendingRestore) -> None:
         """Durably set ``PairRecord.pending_restore`` of a suspended P-VOL. The caller holds ``change_lock``."""

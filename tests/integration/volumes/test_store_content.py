@@ -15,6 +15,7 @@ from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairState
+from storage_model.protocol.pair_status import HostService
 from storage_model.volume import MediumFailure
 from target.array.array import Array
 from target.array.snapshots.operations import create_snapshot
@@ -227,12 +228,41 @@ async def test_secondary_that_was_missing_is_compared_in_full_by_its_resync(site
     assert await read_all(sites.paris, "db") == await read_all(sites.berlin, "db")
 
 
+async def find_suspicion(site: ManagedSite) -> str:
+    return next((each.text for each in (await site.fetch_health()).findings if each.kind is Kind.SUSPECT), "")
+
+
 @pytest.mark.slow
-async def test_primary_that_was_missing_is_verified_and_overwrites_nothing(sites: ManagedSites) -> None:
+async def test_primary_that_was_missing_and_differs_serves_no_host_until_a_resync(sites: ManagedSites) -> None:
+    async def is_reported() -> bool:
+        return "differs from paris" in await find_suspicion(sites.paris)
+
     before = await read_all(sites.paris, "db")
     await return_late_with_a_difference(sites.berlin)
+    await sites.berlin.cli("config", "reload")
+    await wait_until(is_reported, within=SECONDS, what="the difference")
+    assert (await sites.berlin.status(0)).host_service is HostService.NONE
+    assert "was missing" in (await sites.berlin.cli("pair", "resync", "db", "--from", "berlin")).error
+    assert (await sites.berlin.cli("pair", "resync", "db", "--from", "paris", "--force", "--wait")).status == 0
+    assert await read_all(sites.berlin, "db") == await read_all(sites.paris, "db") == before
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["volume accept db", "pair takeover db"])
+async def test_primary_that_was_missing_serves_without_its_peer_only_if_confirmed(
+    sites: ManagedSites, command: str
+) -> None:
+    await sites.berlin.stop()  # first, so that no region stays dirty
+    await sites.paris.stop()
+    await return_late_with_a_difference(sites.berlin)
+    await sites.berlin.cli("config", "reload")
+    assert await find_suspicion(sites.berlin)
+    assert "--force" in (await sites.berlin.cli(*command.split())).error
+    assert (await sites.berlin.status(0)).host_service is HostService.NONE
+    assert (await sites.berlin.cli(*command.split(), "--force")).status == 0
+    assert (await sites.berlin.status(0)).host_service is HostService.READ_WRITE
+    await sites.paris.start()
     await wait_for_outcome(sites.paris, Outcome.DIFFERENT)
-    assert await read_all(sites.paris, "db") == before
 
 
 @pytest.mark.slow

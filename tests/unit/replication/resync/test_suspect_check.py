@@ -1,0 +1,85 @@
+"""A replica whose store was missing serves no host, and is no resync source, until it has proved equal to its peer."""
+
+from collections.abc import AsyncIterator
+from dataclasses import replace
+
+import pytest
+
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.record import fence_record
+from storage_model.pair.states import PairState, PairVerb, Refusal, Side
+from storage_model.volume import NotReady
+from tests.support.two_sites.array import BLOCK, Site, block, no_delay
+from tests.support.two_sites.pairs import Pair, refusal
+
+LBA = 3 * REGION_BYTES // BLOCK
+
+
+@pytest.fixture
+async def pair() -> AsyncIterator[Pair]:
+    async with Pair(quorum=False) as pair:
+        await pair.mirror()
+        assert await pair.a.write(LBA, "good")
+        await pair.a.control.pair.p_vol.checkpoint()
+        await pair.a.replica.dirty.save_exact()
+        yield pair
+
+
+async def return_late(site: Site, text: str) -> None:
+    """Restart ``site`` with a suspect replica that has ``text`` at ``LBA``."""
+    await site.crash()
+    await site.disk.volume.write(LBA * BLOCK, block(text))
+    site.disk.put(replace(site.disk.record, is_suspect=True))
+    site.array.enable_auto_resync(no_delay)
+    await site.start()
+
+
+async def test_equal_p_vol_serves_and_resyncs_only_after_the_comparison(pair: Pair) -> None:
+    await pair.disconnect()
+    assert await pair.a.write(0, "unmirrored")
+    await pair.a.replica.dirty.save_exact()
+    await return_late(pair.a, "good")
+    pair.b.disk.volume.hold("read")
+    await pair.connect()
+    with pytest.raises(NotReady):
+        await pair.a.read(LBA)
+    assert pair.a.replica.state is PairState.PSUE
+    pair.b.disk.volume.release()
+    await pair.until(PairState.PAIR)
+    assert (await pair.a.read(LBA), pair.b.stored(0)) == ("good", "unmirrored")
+
+
+@pytest.mark.parametrize("text", ["older", ""])
+async def test_differing_p_vol_waits_for_an_operator(pair: Pair, text: str) -> None:
+    await return_late(pair.a, text)
+    await pair.connect()
+    await pair.quiet()
+    assert pair.a.control.suspect_check.differing_offset == LBA * BLOCK
+    with pytest.raises(NotReady):
+        await pair.a.read(LBA)
+    assert await refusal(pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL)) is Refusal.SUSPECT
+    await pair.a.control.suspect_check.clear("accepted")
+    await pair.until(PairState.PAIR)
+
+
+async def test_split_s_vol_serves_only_after_the_comparison(pair: Pair) -> None:
+    await pair.split()
+    assert await pair.a.write(0, "since the split")
+    await return_late(pair.b, "good")
+    with pytest.raises(NotReady):
+        await pair.b.read(LBA)
+    await pair.connect()
+    await pair.quiet()
+    assert await pair.b.read(LBA) == "good"
+
+
+@pytest.mark.parametrize(("text", "state"), [("good", PairState.PAIR), ("older", PairState.PSUE)])
+async def test_fenced_p_vol_fetches_only_from_an_equal_s_vol(pair: Pair, text: str, state: PairState) -> None:
+    await pair.a.crash()
+    pair.a.disk.put(fence_record(pair.a.disk.record, pair.b.identity.serial))
+    pair.a.array.enable_auto_resync(no_delay)
+    await pair.a.start()
+    await return_late(pair.b, text)
+    await pair.connect()
+    await pair.quiet()
+    assert pair.a.replica.state is state
