@@ -234,6 +234,8 @@ class PeerStatusFlag(IntFlag):
     """The rolled-back receiver had acknowledged writes that the sender lacks. Its own record of them may be lost."""
     SUSPECT = 512
     """The sender's replica is suspect (``PairRecord.is_suspect``)."""
+    DIRTY_MISMATCH = 1024
+    """A region in which a verify has found different data is dirty at the sender."""
 
 
 class ReadyFlag(IntFlag):

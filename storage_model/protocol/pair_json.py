@@ -127,7 +127,7 @@ def format_repair_command(name: str, site: str) -> str:
 
     That site first becomes the primary, because a resync from the secondary would discard the writes since the split.
     """
-    steps = f"swap {name} --to {site}", f"wait {name}", f"split {name}", f"resync {name}"
+    steps = f"swap {name} --to {site}", f"wait {name}", f"split {name}", f"resync {name} --force"
     return " && ".join(f"pairvol pair {step}" for step in steps)
 
 

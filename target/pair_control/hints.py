@@ -64,6 +64,7 @@ _DEFAULT_HINTS = {
     Refusal.RESTORING: "; see pairvol status",
     Refusal.WRITABLE_SPLIT: "; see pairvol health",
     Refusal.SUSPECT: "; see pairvol health",
+    Refusal.MISMATCHED: "; see pairvol health",
     Refusal.HAS_DATA: "; to discard that data, add --overwrite",
     Refusal.HAS_HOSTS: "; log them out (pairvol status -v lists them), or add --overwrite",
     Refusal.WRONG_DIRECTION: (

@@ -70,6 +70,9 @@ def plan_change(command: PairControlOut, status: PairStatus, usage: PairUsage) -
         writes = f"{'the' if target.is_known else 'any'} writes to {name} that only {target.site} has"
         plan += Plan(losses=(Loss(LossKind.DATA, f"{writes} are discarded"),))
     plan += Plan(losses=tuple(_list_suspicions(status, source)))
+    if status.mismatches and (command.good_side is not Side.NONE or not is_swap):
+        regions = f"the regions of {name} in which a verify has found different data"
+        plan += Plan(losses=(Loss(LossKind.DATA, f"{regions} are overwritten at {target.site}"),))
     if command.good_side in p_vol.usage.new_wwid_sources:
         text = f"{name} gets a new WWID, so hosts at both sites must detach it, and need pairvol host reattach"
         plan += Plan(losses=(Loss(LossKind.HOST_DISK, text),))

@@ -1,9 +1,9 @@
 """Automatic resync after a fault, in the cases that need no operator to choose the resync source. [C]
 
 If only one replica can have data that the other lacks (¶31), the dirty regions are copied when the arrays reconnect. An
-operator is needed if both replicas were written, if one was rolled back, or if a disk has lost writes, and a
-suspect source must first be compared. The other members of its group then wait too, because a resync would destroy
-their part of the data that the operator may choose.
+operator is needed if both replicas were written, if one was rolled back, if a disk has lost writes, or if the
+resync would overwrite a mismatch. A suspect source must first be compared. The other members of its group then wait
+too, because a resync would destroy their part of the data that the operator may choose.
 
 Active/active pairs also retry with exponential backoff, even if the destination's disk has failed. No event signals
 that a disk has been repaired or has free space again, and until the resync succeeds the pair cannot survive a site

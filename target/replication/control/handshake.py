@@ -206,7 +206,7 @@ class Handshake:
             replica.link.send(Frame(FrameType.ATTACHMENTS, self.peer_pair.ldev, payload=payload))
 
     def _health_flags(self) -> PeerStatusFlag:
-        """Return the flags that report rolled-back or suspect replicas, and failed or recovered disks."""
+        """Return the flags that report rolled-back or suspect replicas, failed or recovered disks, and mismatches."""
         record = self._replica.record
         identity = self._replica.identity
         flags = PeerStatusFlag.NONE
@@ -226,6 +226,8 @@ class Handshake:
             flags |= PeerStatusFlag.PEER_DISK_FAILED
         if record.is_suspect:
             flags |= PeerStatusFlag.SUSPECT
+        if self._replica.has_dirty_mismatch and record.state in SUSPENDED_STATES:
+            flags |= PeerStatusFlag.DIRTY_MISMATCH
         return flags
 
     def stays_rolled_back(self, status: PeerStatus) -> bool:
@@ -329,7 +331,7 @@ class Handshake:
 
     def on_connected(self, status: PeerStatus) -> None:
         """Mark the pair as connected, once the peer's status has been merged."""
-        self._replica.peer.note_objections(is_suspect=status.is_suspect)
+        self._replica.peer.note_objections(status.objections)
         self._replica.peer.on_connected(self.peer_pair, status.state)
         self._peer_epoch = status.committed
         self._lu_sync.on_connected()

@@ -44,7 +44,7 @@ class PeerStatus:
     - ``sender_lost_writes``, ``receiver_lost_writes``: the peer's disk, or the local one, lost acknowledged writes.
     - ``is_repaired``: the writes that the peer's disk lost have all been overwritten.
     - ``grown_bytes``: its ``PairRecord.grown_bytes``.
-    - ``is_suspect``: its ``PairRecord.is_suspect``.
+    - ``objections``: the flags SUSPECT and DIRTY_MISMATCH of the frame.
     """
 
     committed: PairEpoch
@@ -58,7 +58,7 @@ class PeerStatus:
     receiver_lost_writes: bool = False
     is_repaired: bool = False
     grown_bytes: int = 0
-    is_suspect: bool = False
+    objections: PeerStatusFlag = PeerStatusFlag.NONE
 
     @classmethod
     def decode(cls, frame: Frame) -> "PeerStatus":
@@ -82,7 +82,8 @@ class PeerStatus:
             for flag in (PeerStatusFlag.DISK_FAILED, PeerStatusFlag.PEER_DISK_FAILED, PeerStatusFlag.DISK_RECOVERED)
         )
         extras = decode_payload(StatusExtras, rest[0], "the peer's pair status") if rest else StatusExtras()
-        return cls(*fields, lost, peer_lost, repaired, extras.grown_bytes, is_suspect=PeerStatusFlag.SUSPECT in flags)
+        objections = flags & (PeerStatusFlag.SUSPECT | PeerStatusFlag.DIRTY_MISMATCH)
+        return cls(*fields, lost, peer_lost, repaired, extras.grown_bytes, objections)
 
 
 def _decode_state(number: int) -> PairState:

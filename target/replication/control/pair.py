@@ -5,6 +5,7 @@ from typing import Protocol
 
 from storage_model.pair.record import PairEpoch, PairRefused, is_transparent
 from storage_model.pair.states import PairRole, PairState, Refusal
+from storage_model.protocol.link_frames import PeerStatusFlag
 from target.replication.control.handshake import Handshake
 from target.replication.control.host_hold import HoldableUnit
 from target.replication.control.lu_sync import LuSync, SharedUnit
@@ -78,7 +79,7 @@ class Pair:
             self.last_wwid_epoch = value.epoch
         if value.state is PairState.COPY:
             self.replica.peer.note_superseded_writes(has_any=False)  # the resync resolves a split brain
-            self.replica.peer.note_objections(is_suspect=False)
+            self.replica.peer.note_objections(PeerStatusFlag.NONE)
         self.resync.start(value)
         self.reservations.on_epoch_applied()
         self.lu_sync.on_epoch_applied()
@@ -106,9 +107,14 @@ def check_pairable(replica: Replica, *, is_source: bool, is_forced: bool) -> Non
 
 def find_resync_objection(replica: Replica, *, is_source: bool) -> Refusal | None:
     """Return the reason why a resync needs an operator's confirmation. ``is_source`` refers to the local replica."""
-    if replica.record.is_suspect if is_source else replica.peer.is_suspect:
+    record = replica.record
+    at_peer = replica.peer.objections
+    if record.is_suspect if is_source else PeerStatusFlag.SUSPECT in at_peer:
         return Refusal.SUSPECT
-    return None
+    if not record.mismatches or record.rolled_back or record.pending_restore:
+        return None  # after a rollback or a restore, the target is discarded as a whole
+    may_be_dirty_at_peer = PeerStatusFlag.DIRTY_MISMATCH in at_peer or record.committed.s_vol_writable
+    return Refusal.MISMATCHED if replica.has_dirty_mismatch or may_be_dirty_at_peer else None
 
 
 def check_not_busy(replica: Replica) -> None:

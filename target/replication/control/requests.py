@@ -536,7 +536,9 @@ def _check_resync_confirmed(replica: Replica, value: PairEpoch, request: PairReq
     if value.state is not PairState.COPY or request.is_repair or request.force:
         return
     is_source = (value.p_serial == replica.identity.serial) is (value.source is Side.P_VOL)
-    if refusal := find_resync_objection(replica, is_source=is_source):
+    refusal = find_resync_objection(replica, is_source=is_source)
+    is_exempt = refusal is Refusal.MISMATCHED and request.claim is not None  # a cluster must be able to win its quorum
+    if refusal is not None and not is_exempt:
         raise PairRefused(refusal)
 
 

@@ -97,6 +97,11 @@ class DirtyRegions:
         """Return True if a resync must compare or copy ``region``."""
         return region in self._out_of_sync
 
+    def has_dirty(self, offset_bytes: int, length_bytes: int) -> bool:
+        """Return True if any region of a byte range is out of sync or unflushed."""
+        regions = DirtyBitmap.regions(offset_bytes, length_bytes)
+        return any(each.next_dirty(regions.start, regions.stop) is not None for each in self.bitmap.parts)
+
     def next_out_of_sync(self, start: int, stop: int | None = None) -> int | None:
         """Return the first out-of-sync region at or after ``start`` and before ``stop``, or None."""
         return self._out_of_sync.next_dirty(start, stop)

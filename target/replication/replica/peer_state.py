@@ -5,7 +5,7 @@ from collections.abc import Callable
 from storage_model.pair.states import PairState
 from storage_model.protocol.copy_frames import CopyReport
 from storage_model.protocol.hello_frames import AdvertisedPair
-from storage_model.protocol.link_frames import Answer, Frame
+from storage_model.protocol.link_frames import Answer, Frame, PeerStatusFlag
 from target.replication.link.heartbeat import Heartbeat
 from target.replication.replica.throttle import Clock
 
@@ -32,8 +32,8 @@ class PeerState:
         """
         self.has_snapshots = False
         """True if the peer's replica had a snapshot when it last acknowledged an unmap."""
-        self.is_suspect = False
-        """True if the peer's last status showed its replica as suspect, and no resync has started since."""
+        self.objections = PeerStatusFlag.NONE
+        """The flags SUSPECT and DIRTY_MISMATCH of the peer's last status, until a resync starts."""
         self.saw_split_brain = False
         """True if the peer's last status showed a split brain: both arrays changed or wrote the pair independently."""
         self.diverged_epoch = 0
@@ -71,9 +71,9 @@ class PeerState:
         """Record that the peer shows the pair in ``state``."""
         self.is_suspended = state in (PairState.PSUS, PairState.PSUE)
 
-    def note_objections(self, *, is_suspect: bool) -> None:
+    def note_objections(self, objections: PeerStatusFlag) -> None:
         """Record the reasons that the peer has against a resync that no operator has confirmed."""
-        self.is_suspect = is_suspect
+        self.objections = objections
 
     def note_report(self, epoch: int, report: CopyReport) -> None:
         """Record the copy progress that the peer has reported in ``epoch``."""

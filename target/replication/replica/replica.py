@@ -505,6 +505,11 @@ class Replica:
         return self.has_unsynced_data
 
     @property
+    def has_dirty_mismatch(self) -> bool:
+        """True if a resync would copy a region in which a verify has found different data."""
+        return any(self.dirty.has_dirty(start, end - start) for start, end in self.record.mismatches)
+
+    @property
     def has_superseded_writes(self) -> bool:
         """True if the peer took over, but this replica has acknowledged writes that the peer lacks (split brain).
 

@@ -288,3 +288,13 @@ async def test_scheduled_verify_reports_a_difference_at_both_sites_and_chooses_n
     await wait_for_outcome(sites.paris, Outcome.DIFFERENT)
     assert Kind.MISMATCH in [each.kind for each in (await sites.paris.fetch_health()).findings]
     assert await read_all(sites.paris, "db") != await read_all(sites.berlin, "db")
+
+
+@pytest.mark.slow
+async def test_resync_over_a_mismatch_needs_a_confirmation(sites: ManagedSites) -> None:
+    overwrite_unseen(sites.berlin.state / "db.img", OLD, UNSAMPLED_OFFSET)
+    assert (await sites.berlin.cli("volume", "verify", "db")).status == 1
+    assert (await sites.berlin.cli("pair", "split", "db")).status == 0
+    assert "are overwritten at paris" in (await sites.berlin.cli("pair", "resync", "db")).error
+    assert (await sites.berlin.cli("pair", "resync", "db", "--force", "--wait")).status == 0
+    assert (await sites.berlin.cli("volume", "verify", "db")).status == 0

@@ -169,6 +169,8 @@ def list_replica_losses(array: Array, pair: str, replica: Replica | None) -> Ite
     if has_own_writes(record, array.config.serial, replica):
         peer = array.config.peer_site_name
         yield Loss(LossKind.DATA, f"pair {pair} loses its only current replica, which has writes that {peer} lacks")
+    if record.mismatches:
+        yield Loss(LossKind.DATA, f"pair {pair} loses this site's data of the regions that a verify found to differ")
     if needs_new_wwid_without(record, array.config.serial):
         yield describe_wwid_loss(pair)
 

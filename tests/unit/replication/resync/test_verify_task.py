@@ -8,7 +8,7 @@ import pytest
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.extents import Extents
 from storage_model.pair.record import PairRecord, PairRefused
-from storage_model.pair.states import PairState, PairVerb, Refusal
+from storage_model.pair.states import PairState, PairVerb, Refusal, Side
 from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import VerifyState
@@ -121,6 +121,26 @@ async def test_resync_without_an_operators_source_leaves_a_mismatch_alone(pair: 
     assert mismatches(pair.a) == mismatches(pair.b) == [3]
     await resync(pair, pair.p_vol, PairOut.RESYNC, PairOption.GOOD_P_VOL)
     assert pair.a.stored(3 * PER_REGION + 7) == pair.b.stored(3 * PER_REGION + 7)
+
+
+@pytest.mark.parametrize("is_peer_dirty", [False, True])
+async def test_resync_of_a_mismatch_that_a_host_has_written_needs_an_operator(is_peer_dirty: bool) -> None:
+    async with Pair(quorum=False) as pair:
+        await pair.mirror()
+        await find_mismatch(pair)
+        await pair.disconnect()
+        if is_peer_dirty:  # as at a former P-VOL
+            await pair.b.replica.dirty.mark_out_of_sync([3])
+        else:
+            assert await pair.a.write(3 * PER_REGION, "beside the mismatch")
+        pair.a.array.enable_auto_resync(no_delay)
+        await pair.connect()
+        await pair.until(PairState.PSUE)
+        with pytest.raises(PairRefused, match="a verify has found different data"):
+            await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL)
+        assert pair.b.stored(3 * PER_REGION + 7) == "rot"
+        await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL, is_repair=True)
+        await pair.until(PairState.PAIR)
 
 
 async def test_crash_after_a_verify_under_load_leaves_the_mismatch_alone(
