@@ -68,5 +68,10 @@ def find_differing(units: Sequence[int], local: bytes, peer: bytes) -> list[int]
     ]
 
 
+def find_unreadable(units: Sequence[int], local: bytes, peer: bytes) -> list[int]:
+    """Return those of ``units`` that either replica cannot read."""
+    return [unit for unit, *both in zip(units, _split(local), _split(peer), strict=True) if UNREADABLE in both]
+
+
 def _split(digests: bytes) -> list[bytes]:
     return [digests[at : at + DIGEST_BYTES] for at in range(0, len(digests), DIGEST_BYTES)]

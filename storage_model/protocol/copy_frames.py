@@ -46,7 +46,7 @@ class DigestFlag(IntFlag):
     BLOCKS = 1
     """Return a digest for each 4 KiB block, not for each region."""
     RESYNC = 2
-    """Equal data will not be copied. The answer is REFUSED if that is unsafe, and a medium error does not fail it."""
+    """Equal data will not be copied. The answer is REFUSED if that is unsafe."""
     UNCACHED = 4
     """If the receiver is the target of the resync, it must read from its disk and not from its page cache."""
     SUSPENDED = 128

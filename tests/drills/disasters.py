@@ -15,7 +15,6 @@ from tests.drills.checks import (
     attach_host,
     check_data_at_every_site,
     check_no_silent_loss,
-    check_snapshot,
     find_newest_snapshot,
 )
 from tests.drills.installation import (
@@ -258,17 +257,7 @@ class BadBlock(Disaster):
         await check_no_silent_loss(shop)
 
     async def respond(self) -> None:
-        shop = self.shop
         await self.keep_working()
-        if shop.kind is Kind.REPLICATED and await shop.db.host.read(shop.berlin, shop.db.lun) is None:
-            await self._replace_disk()  # only an active/active pair repairs a block when a host reads it
-
-    async def _replace_disk(self) -> None:
-        shop = self.shop
-        await check_snapshot(shop, shop.berlin, self.snapshot)
-        await shop.must(shop.berlin, f"snapshot unexport {GROUP} {self.snapshot.name} --force")
-        self.spares_snapshots = False
-        await shop.must(shop.berlin, "volume move db --site berlin --force")
 
 
 class BadBlockIsOverwritten(BadBlock):

@@ -398,7 +398,7 @@ class PairControl:
             raise PairRefused(VERIFY_REFUSALS[replica.state])
         if replica.copy.verify_progress is not None and not replica.copy.verify_progress.is_done:
             raise PairRefused(Refusal.BUSY, "a verify is already running")
-        task = VerifyTask(replica, self.pair.p_vol)
+        task = VerifyTask(replica, self.pair.p_vol, self.pair.s_vol.read_repair)
         self.pair.tasks.add(create_task(task.run()))
         return task.progress
 

@@ -15,6 +15,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
+from typing import NamedTuple
 
 from storage_model.pair.digests import (
     BLOCK_BYTES,
@@ -23,6 +24,7 @@ from storage_model.pair.digests import (
     ZEROS,
     compute_digests,
     find_differing,
+    find_unreadable,
     list_units,
 )
 from storage_model.pair.dirty_bitmap import REGION_BYTES
@@ -64,9 +66,21 @@ def _can_trust_reads(replica: Replica) -> bool:
 async def find_differences(replica: Replica, regions: Sequence[int], flags: DigestFlag) -> list[int]:
     """Compare the ascending ``regions`` of one span. Return the byte offsets of the regions or blocks that differ.
 
-    In a resync, data that cannot be compared counts as different. The caller holds the range lock at the P-VOL. Raises
-    LinkDown or VolumeError.
+    Data that cannot be compared counts as different. In a mirroring pair, the caller holds the range lock at the P-VOL.
+    Raises LinkDown or VolumeError.
     """
+    return (await compare_regions(replica, regions, flags)).differing
+
+
+class Differences(NamedTuple):
+    """The byte offsets of the regions or blocks that differ, and of those among them that a replica cannot read."""
+
+    differing: list[int]
+    unreadable: list[int]
+
+
+async def compare_regions(replica: Replica, regions: Sequence[int], flags: DigestFlag) -> Differences:
+    """Like :func:`find_differences`, but also return the unreadable regions or blocks."""
     if replica.peer.pair is None:
         raise LinkDown(f"{replica.sites.peer} no longer serves the pair")
     offset, mask = encode_regions(regions)
@@ -82,12 +96,14 @@ async def find_differences(replica: Replica, regions: Sequence[int], flags: Dige
                 replica.identity.name,
             )
         replica.copy.set_comparison_epoch(None)
-        return units
+        return Differences(units, [])
     if len(check_done(replica, reply).payload) != len(local):
         raise LinkDown(f"{replica.sites.peer} sent {len(reply.payload)} bytes of digests instead of {len(local)}")
     if DigestFlag.RESYNC in flags:
         replica.copy.count_compared(digest_bytes=len(local))
-    return find_differing(units, local, bytes(reply.payload))
+    peer = bytes(reply.payload)
+    differing = find_differing(units, local, peer)
+    return Differences(differing, find_unreadable(units, local, peer) if differing else [])
 
 
 async def copy_differences(
@@ -146,7 +162,7 @@ async def _read_digests(replica: Replica, regions: Sequence[int], flags: DigestF
 async def _read_allocated(
     replica: Replica, extents: Extents, flags: DigestFlag
 ) -> tuple[Sequence[tuple[int, Buffer]], Extents]:
-    """Return the offset and data of the allocated parts of ``extents``, and the parts that a resync cannot read."""
+    """Return the offset and data of the allocated parts of ``extents``, and the parts that are unreadable."""
     is_resync = DigestFlag.RESYNC in flags
     is_p_vol = replica.role is PairRole.P_VOL
     # In PAIR, the pair can fail over from a stalled P-VOL. The link times out the reads of an S-VOL.
@@ -169,8 +185,6 @@ async def _read_allocated(
         try:
             pieces.append((start, await disk.read(start, end - start)))
         except MediumFailure:
-            if not flags:
-                raise
             unreadable.append((start, end))
     return pieces, tuple(unreadable)
 

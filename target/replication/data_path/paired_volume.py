@@ -17,6 +17,7 @@ from storage_model.volume import (
     Extent,
     FileRange,
     InTransition,
+    MediumFailure,
     VectoredVolume,
     Writes,
 )
@@ -114,7 +115,7 @@ class PairedVolume:
         """Read a byte range in any pair state, waiting for the peer if necessary.
 
         An active/active pair checks that the peer has not taken over. A P-VOL that is being resynced from the S-VOL
-        first copies the regions that it lacks.
+        first copies the regions that it lacks. In PAIR, a bad block is read from the peer.
         """
         replica = self._replica
         data = await self._read_confirmed(self._secondary.read_repair.read, offset_bytes, length_bytes)
@@ -124,10 +125,15 @@ class PairedVolume:
             raise InTransition(f"the primary has moved to {replica.sites.peer}; the host must retry")
         if replica.is_fenced or replica.group.is_yielding:
             check_read(replica)
-        if replica.role is PairRole.P_VOL:
-            return await self._primary.read(offset_bytes, length_bytes)
-        if replica.role is PairRole.S_VOL:
-            return await self._atomic_writes.read(offset_bytes, length_bytes)
+        try:
+            if replica.role is PairRole.P_VOL:
+                return await self._primary.read(offset_bytes, length_bytes)
+            if replica.role is PairRole.S_VOL:
+                return await self._atomic_writes.read(offset_bytes, length_bytes)
+        except MediumFailure as fault:
+            if replica.identity.is_active_active:
+                raise
+            return await self._secondary.read_repair.read_passive(offset_bytes, length_bytes, fault)
         return await replica.volume.read(offset_bytes, length_bytes)
 
     async def _read_again(self, offset_bytes: int, length_bytes: int) -> Buffer:

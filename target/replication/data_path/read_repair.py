@@ -1,4 +1,4 @@
-"""Read repair for active/active pairs: blocks that the local disk cannot read are served from the peer. [C]
+"""Read repair for pairs in PAIR: blocks that the local disk cannot read are served from the peer. [C]
 
 The blocks are then rewritten, because most disks remap a bad block on a write. If that write fails too, the disk counts
 as failed and the pair continues without it.
@@ -9,7 +9,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final
 
-from storage_model.pair.states import PairRole
+from storage_model.pair.extents import intersect_extents
+from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.link_frames import MAX_READ_LENGTH, Answer, Frame, FrameType
 from storage_model.volume import Buffer, InTransition, MediumFailure, VolumeError
 from target.replication.data_path.p_vol import describe_mirror_failure
@@ -19,12 +20,13 @@ from target.snapshots.snapshot_volume import SnapshotVolume
 
 log = logging.getLogger("pairvol.pair")
 
-_PAGE_OFFSET_MASK: Final = 4095
+_PAGE_BYTES: Final = 4096
+_PAGE_OFFSET_MASK: Final = _PAGE_BYTES - 1
 """Only whole 4 KiB pages are repaired, because a partial write would have to read the bad page first."""
 
 
 class ReadRepair:
-    """Read repair for one replica, used while the pair is active/active."""
+    """Read repair for one replica, used while the pair is in PAIR."""
 
     def __init__(self, replica: Replica, read_local: Callable[[int, int], Awaitable[Buffer]]) -> None:
         self._read_local = read_local
@@ -42,6 +44,8 @@ class ReadRepair:
             return await self._read_local(offset_bytes, length_bytes)
         except VolumeError as error:
             fault = error
+        if isinstance(fault, MediumFailure) and self._has_mismatch(offset_bytes, length_bytes):
+            raise fault  # the repair could overwrite the good replica
         if replica.role is PairRole.S_VOL and isinstance(fault, MediumFailure):
             await self._preserve(offset_bytes, length_bytes)
         data = b"".join(
@@ -54,6 +58,48 @@ class ReadRepair:
             self._log(fault, offset_bytes, length_bytes)
             await self._repair_local(epoch, offset_bytes, data)
         return data
+
+    async def read_passive(self, offset_bytes: int, length_bytes: int, fault: MediumFailure) -> Buffer:
+        """Repeat a read of an active/passive replica that has failed with ``fault``. Raise that unless in PAIR."""
+        replica = self._replica
+        is_p_vol = replica.role is PairRole.P_VOL
+        held = await replica.range_lock.acquire(offset_bytes, length_bytes) if is_p_vol else ()
+        try:
+            if replica.state is not PairState.PAIR or (replica.role is PairRole.P_VOL) is not is_p_vol:
+                raise fault
+            return await self.read(offset_bytes, length_bytes)
+        finally:
+            replica.range_lock.release(held)
+
+    async def repair_region(self, offset_bytes: int, length_bytes: int) -> None:
+        """At the P-VOL, rewrite each page of a region that only one replica can read. Raises LinkDown or VolumeError.
+
+        The caller holds the range lock.
+        """
+        replica = self._replica
+        epoch = replica.record.committed.epoch
+        end = offset_bytes + length_bytes
+        for start in () if self._has_mismatch(offset_bytes, length_bytes) else range(offset_bytes, end, _PAGE_BYTES):
+            length = min(_PAGE_BYTES, end - start)
+            reply = await replica.link.request(replica.make_frame(FrameType.READ, start, length))
+            try:
+                data = await self._read_local(start, length)
+            except MediumFailure as fault:
+                if reply.flags == Answer.DONE and len(reply.payload) == length:
+                    self._log(fault, start, length)
+                    await self._repair_local(epoch, start, reply.payload)
+                continue
+            if reply.flags == Answer.MEDIUM_FAILURE:
+                log.error(
+                    "pair %s: %s cannot read the block at byte %d; rewriting it",
+                    replica.identity.name,
+                    replica.sites.peer,
+                    start,
+                )
+                await self._repair_peer(start, data)
+
+    def _has_mismatch(self, offset_bytes: int, length_bytes: int) -> bool:
+        return bool(intersect_extents(self._replica.record.mismatches, ((offset_bytes, offset_bytes + length_bytes),)))
 
     async def _preserve(self, offset_bytes: int, length_bytes: int) -> None:
         """Copy a range to the S-VOL's snapshots now, because the P-VOL locks it against their reads for the repair."""
@@ -95,7 +141,7 @@ class ReadRepair:
         if (
             replica.role is not PairRole.P_VOL
             or replica.host_gate.close_count
-            or not replica.is_active_active
+            or replica.state is not PairState.PAIR
             or replica.record.committed.epoch != epoch
         ):
             return  # the repair is optional, and the data may be stale by now
@@ -120,7 +166,7 @@ class ReadRepair:
         if (
             replica.host_gate.close_count
             or frame.epoch != replica.record.committed.epoch
-            or not replica.is_active_active
+            or replica.state is not PairState.PAIR
             or replica.group.is_partitioned
         ):
             return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)

@@ -2,8 +2,8 @@
 
 Holes that both replicas have are skipped, and several chunks of the rest are in flight, as in a resync. Each chunk is
 compared under the range lock. A piece of it that is being written is retried at the end, and counted as busy if it is
-being written again. Regions that differ are stored as *mismatches*, apart from the dirty bitmap. No data is changed,
-because only an operator can decide which side is correct.
+being written again. Regions that differ are stored as *mismatches*, apart from the dirty bitmap. They are not changed,
+because only an operator can decide which side is correct. A block that only one replica can read is rewritten from it.
 """
 
 import logging
@@ -14,13 +14,14 @@ from contextlib import asynccontextmanager, contextmanager
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.extents import Extents, cover_extents, find_gaps, subtract_extent
 from storage_model.pair.record import PairRecord
-from storage_model.pair.states import PairRole
+from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.copy_frames import DigestFlag
-from storage_model.volume import VolumeError
-from target.replication.data_path.comparison import find_differences
+from storage_model.volume import MediumFailure, VolumeError
+from target.replication.data_path.comparison import compare_regions
 from target.replication.data_path.copy_report import send_report
 from target.replication.data_path.holes import find_common_holes
 from target.replication.data_path.p_vol import PrimaryVolume
+from target.replication.data_path.read_repair import ReadRepair
 from target.replication.link.interface import LinkDown
 from target.replication.replica.replica import Replica
 from target.replication.replica.throttle import CopyWindow, VerifyProgress
@@ -32,21 +33,25 @@ PIECE_REGIONS = 4
 """The unit of the window (256 KiB). A busy chunk is split into such pieces, so that a hot spot hides little data."""
 MAX_RETRIED_PIECES = 1024
 """The maximum number of busy pieces that are retried. Further busy pieces are only counted."""
+MAX_UNREADABLE_REGIONS = 1024
+"""The number of regions that stay unreadable after a repair, at which a disk counts as dead and the verify stops."""
 
 
 class VerifyTask:
     """One verification pass over the volume. It runs at the P-VOL's array while the pair is in PAIR or armed."""
 
-    def __init__(self, replica: Replica, primary: PrimaryVolume) -> None:
+    def __init__(self, replica: Replica, primary: PrimaryVolume, read_repair: ReadRepair) -> None:
         self._replica = replica
         self._primary = primary
+        self._read_repair = read_repair
         self.progress = replica.copy.begin_verify(replica.dirty.bitmap.region_count)
         self._epoch = replica.record.committed.epoch
         self._window = CopyWindow(MAX_COMPARISONS_IN_FLIGHT, CHUNK_REGIONS // PIECE_REGIONS, COMPARISON_SECONDS)
         self._busy_pieces: list[range] = []
+        self._unreadable: list[int] = []  # regions
 
     async def run(self) -> VerifyProgress:
-        """Compare all regions and return the counts. Stop early if the pair changes, the link fails or a read fails."""
+        """Compare all regions and return the counts. Stop early if the pair changes, or the link or a disk fails."""
         progress = self.progress
         position = 0
         async with TaskGroup() as group:
@@ -58,6 +63,7 @@ class VerifyTask:
         with self._aborting_on_error():
             for piece in () if progress.abort_reason else self._busy_pieces:
                 progress.busy += len(piece) * (not await self._try_compare(piece))
+            self._check_readable(limit=1)
         progress.is_done = True
         log.info("pair %s: verification ended: %s", self._replica.identity.name, progress.summary())
         return progress
@@ -150,14 +156,43 @@ class VerifyTask:
         pieces = -(-len(regions) // PIECE_REGIONS)
         in_flight = self._window.on_sent(pieces)
         started_at = clock()
-        found = [offset // REGION_BYTES for offset in await find_differences(replica, regions, DigestFlag.NONE)]
+        found, unreadable = await self._find_differences(regions)
         self._window.on_acked(pieces, in_flight, clock() - started_at)
         differing = [each for each in found if not replica.dirty.is_out_of_sync(each)]  # else written while armed
-        await self._store_result(start, end, differing)
+        recorded = [each for each in unreadable if _is_recorded(replica.record, each)]  # they may still differ
+        await self._store_result(start, end, sorted(differing + recorded))
         self.progress.busy += len(found) - len(differing)
         self.progress.differing += len(differing)
-        self.progress.compared += len(regions) - len(found) + len(differing)
+        self.progress.compared += len(regions) - len(unreadable) - len(found) + len(differing)
         self.progress.speed.add(end - start, clock())
+        self._unreadable += unreadable
+        self._check_readable(limit=MAX_UNREADABLE_REGIONS)
+
+    async def _find_differences(self, regions: range) -> tuple[list[int], list[int]]:
+        """Return those of the locked ``regions`` that differ, and those that stay unreadable after a repair."""
+        replica = self._replica
+        first = await compare_regions(replica, regions, DigestFlag.NONE)
+        differing = [offset // REGION_BYTES for offset in first.differing if offset not in first.unreadable]
+        unreadable = []
+        for offset in first.unreadable:  # one bad block fails the read of several regions
+            region = offset // REGION_BYTES
+            again = await compare_regions(replica, [region], DigestFlag.NONE)
+            if again.unreadable and replica.state is PairState.PAIR:
+                await self._read_repair.repair_region(offset, min(REGION_BYTES, replica.size_bytes - offset))
+                again = await compare_regions(replica, [region], DigestFlag.NONE)
+            if again.unreadable:
+                unreadable.append(region)
+            elif again.differing:
+                differing.append(region)
+        return differing, unreadable
+
+    def _check_readable(self, *, limit: int) -> None:
+        """Raise MediumFailure if at least ``limit`` regions have stayed unreadable."""
+        if (count := len(self._unreadable)) >= limit:
+            offset = min(self._unreadable) * REGION_BYTES
+            raise MediumFailure(
+                f"bad blocks cannot be repaired in {count} of the regions, the first at offset {offset}"
+            )
 
     async def _store_result(self, start: int, end: int, differing: list[int]) -> None:
         """Durably record that only the regions ``differing`` differ between the bytes ``start`` and ``end``."""
@@ -175,3 +210,7 @@ class VerifyTask:
             send_report(replica)
         if differing:
             await replica.dirty.save_exact()  # last, because active extents omit only the recorded mismatches
+
+
+def _is_recorded(record: PairRecord, region: int) -> bool:
+    return any(start <= region * REGION_BYTES < end for start, end in record.mismatches)
