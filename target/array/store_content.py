@@ -6,6 +6,7 @@ stays untouched and its volume offline, until the original is back or an operato
 
 import asyncio
 import logging
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 
@@ -62,10 +63,17 @@ class StoreContent:
     """The samples of the volume ``name``, whose filter is ``volume``. ``backend.content`` must be set.
 
     Store :attr:`record` before the first write. A store without data is sampled as soon as it is written.
+    ``on_emptied`` is as for ``ContentSampler``.
     """
 
     def __init__(
-        self, name: str, backend: Backend, volume: SnapshotVolume, snapshots: ArraySnapshots, metadata: MetadataStore
+        self,
+        name: str,
+        backend: Backend,
+        volume: SnapshotVolume,
+        snapshots: ArraySnapshots,
+        metadata: MetadataStore,
+        on_emptied: Callable[[], Awaitable[None]],
     ) -> None:
         assert backend.content is not None
         self._name = name
@@ -75,7 +83,7 @@ class StoreContent:
         self._snapshots = snapshots
         self._metadata = metadata
         opened = replace(backend.content.record, is_closed=False, snapshot=0)  # the number could be used again
-        self._sampler = ContentSampler(self._store, opened, self._save)
+        self._sampler = ContentSampler(self._store, opened, self._save, on_emptied)
         self._search = BackgroundTasks(f"volume {name}")
         self.is_outdated = False
         """True if the store was written since the last call of :meth:`update` began."""

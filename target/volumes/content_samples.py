@@ -9,10 +9,12 @@ written last, because every older copy lacks the last change, and further blocks
   samples have lost their data, the rest does not count, because a new disk may have a label. A sample is stored only
   after a flush, and is dropped before an unmap, so that neither a power loss nor a discard looks like that.
 - A copy-before-write snapshot shows which regions were not written. Their samples must match after a crash too.
+- **While it is served**, a store whose samples have become zeros was emptied, by a host or by another program. Only a
+  peer can tell which.
 """
 
 from asyncio import Lock
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from hashlib import sha256
@@ -80,9 +82,19 @@ async def compare_samples(store: Volume, record: ContentRecord) -> Comparison:
 
 
 class ContentSampler:
-    """Keeps the ``record`` of the open ``store`` current. ``save`` durably replaces it, and raises VolumeError."""
+    """Keeps the ``record`` of the open ``store`` current. ``save`` durably replaces it, and raises VolumeError.
 
-    def __init__(self, store: Volume, record: ContentRecord, save: Callable[[ContentRecord], Awaitable[None]]) -> None:
+    ``on_emptied`` is awaited before samples are replaced that have lost their data without an unmap.
+    """
+
+    def __init__(
+        self,
+        store: Volume,
+        record: ContentRecord,
+        save: Callable[[ContentRecord], Awaitable[None]],
+        on_emptied: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._on_emptied = on_emptied
         self._store = store
         self.record = record
         self._save = save
@@ -125,6 +137,8 @@ class ContentSampler:
         spread = () if self.record.has_data else await self._spread()
         offsets = self._list_blocks([*known, *spread])
         found = await _read_digests(self._store, offsets)
+        if _looks_emptied(self.record, found):
+            await self._on_emptied()
         available = dict(self.record.samples) | found
         digests = {offset: available[offset] for offset in offsets if offset in available}
         latest = [each for each in known[:MAX_RECENT_SAMPLES] if each in digests]
@@ -164,6 +178,13 @@ class ContentSampler:
         self._is_saved = False
         await self._save(record)
         self._is_saved = self._is_saved or self.record is record
+
+
+def _looks_emptied(record: ContentRecord, found: Mapping[int, str]) -> bool:
+    """Return True if no sample has kept its data, and many are zeros now. Hosts may have rewritten the others."""
+    with_data = [(digest, found.get(offset)) for offset, digest in record.samples if digest != _ZEROS]
+    zeroed = sum(now == _ZEROS for _, now in with_data)
+    return zeroed >= MIN_CONCLUSIVE_SAMPLES and all(before != now for before, now in with_data)
 
 
 async def _read_digests(store: Volume, offsets: Sequence[int]) -> dict[int, str]:

@@ -298,3 +298,15 @@ async def test_resync_over_a_mismatch_needs_a_confirmation(sites: ManagedSites) 
     assert "are overwritten at paris" in (await sites.berlin.cli("pair", "resync", "db")).error
     assert (await sites.berlin.cli("pair", "resync", "db", "--force", "--wait")).status == 0
     assert (await sites.berlin.cli("volume", "verify", "db")).status == 0
+
+
+@pytest.mark.slow
+async def test_replica_that_was_emptied_while_served_and_then_written_is_verified(sites: ManagedSites) -> None:
+    await sites.berlin.stop()  # so that all data is sampled
+    await sites.berlin.start()
+    await wait_for_outcome(sites.berlin, Outcome.COPIED)
+    overwrite_unseen(sites.berlin.state / "db.img", bytes(MIB))
+    await scribble(sites.berlin, "db", 0, 4096)
+    await sites.berlin.stop()  # renews the samples
+    await sites.berlin.start()
+    await wait_for_outcome(sites.paris, Outcome.DIFFERENT)

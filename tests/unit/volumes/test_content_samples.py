@@ -24,11 +24,15 @@ class Bench:
     def __init__(self) -> None:
         self.disk = FakeDisk(BLOCKS * SAMPLE_BYTES)
         self.stored = ContentRecord()
-        self.sampler = ContentSampler(self.disk, self.stored, self._save)
+        self.sampler = ContentSampler(self.disk, self.stored, self._save, self._on_emptied)
+        self.was_emptied = False
         self.recent: list[Range] = []
 
     async def _save(self, record: ContentRecord) -> None:
         self.stored = record
+
+    async def _on_emptied(self) -> None:
+        self.was_emptied = True
 
     async def write(self, block: int, data: bytes = DATA) -> None:
         await self.disk.write(block * SAMPLE_BYTES, data)
@@ -138,3 +142,18 @@ def test_latest_writes_outlast_a_compaction_and_a_flush(count: int) -> None:
     assert unflushed.list_latest() == writes[-MAX_LATEST_WRITES:]
     unflushed.end_flush(unflushed.begin_flush())
     assert unflushed.list_latest() == writes[-MAX_LATEST_WRITES:]
+
+
+@pytest.mark.parametrize("is_unmapped", [False, True])
+async def test_write_does_not_hide_that_another_program_has_emptied_the_store(is_unmapped: bool) -> None:
+    bench = Bench()
+    for block in range(MAX_RECENT_SAMPLES):
+        await bench.write(block)
+    await bench.update()
+    if is_unmapped:
+        await bench.unmap(0, BLOCKS)
+    else:
+        await bench.disk.write(0, bytes(BLOCKS * SAMPLE_BYTES))
+    await bench.write(0, b"y" * SAMPLE_BYTES)
+    await bench.update()
+    assert bench.was_emptied is not is_unmapped
