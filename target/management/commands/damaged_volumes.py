@@ -278,10 +278,17 @@ async def _check_peer_is_lost(
         return
     if not await context.peer.run(_has_replicas, request_at_peer):
         return
+    volumes = context.array.volumes
+    scope = replicas[0].group if replicas[0].group in volumes.groups.by_name else replicas[0].pair
+    resync = f"pairvol pair resync {scope} --from {context.site} --wait"
+    is_online = all(each.volume in volumes for each in replicas)  # otherwise a restore at the peer takes over
+    if is_online and not is_writable and await context.peer.run(_has_failed_disk, request_at_peer):
+        raise UserError(
+            f"{problem.problem}, and the disk at {site} has failed too",
+            fix=f"stop the array at {site}, and repeat this. If the disks work again and this site has the better"
+            f" data, you can instead run {resync} --incomplete",
+        )
     if is_writable and not await context.peer.run(_can_restore, request_at_peer):
-        groups = context.array.volumes.groups
-        scope = replicas[0].group if replicas[0].group in groups.by_name else replicas[0].pair
-        resync = f"pairvol pair resync {scope} --from {context.site} --wait"
         raise UserError(
             f"{problem.problem}, and the replica at {site} cannot be restored either",
             fix=f"first resync from the site with the better data, and then repeat this; for this site, run {resync}",
@@ -311,6 +318,17 @@ async def _can_restore(context: Context, request: _PairsRequest) -> bool:
     """Return True if the replicas of the pairs at this site can be restored as they are."""
     replicas = [each for each in context.array.volumes.groups.members.values() if each.pair in request.pairs]
     return _find_replica_problem(context.array, replicas, ()) is None
+
+
+@step("backup.has-failed-disk", is_read_only=True)
+async def _has_failed_disk(context: Context, request: _PairsRequest) -> bool:
+    """Return True if the disk of one of the pairs has lost writes, hangs, or is unreadable at this site."""
+    for volume in [each for each in context.array.volumes.values() if each.shared_name in request.pairs]:
+        if _has_lost_writes(context.array, volume.name):
+            return True
+        if not (await is_store_intact(volume.store) and await _is_readable(volume)):
+            return True
+    return False
 
 
 @step("backup.has-replicas", is_read_only=True)

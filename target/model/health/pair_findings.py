@@ -189,7 +189,9 @@ def _check_damage(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
             if len(sides_needing_force(status)) == 1:  # the other replica is intact
                 fixes += suggest_replacement(view, site)
             text = f"disk failed: the replica at {site} has lost writes"
-            yield view.report(Kind.DISK_FAILED, text, "", *fixes, site=site, since=since)
+            have_both_failed = view.has(StatusFlag.DISK_FAILED) and view.has(StatusFlag.PEER_DISK_FAILED)
+            detail = "if both disks are lost, see recovery.md#restore-a-damaged-volume" if have_both_failed else ""
+            yield view.report(Kind.DISK_FAILED, text, detail, *fixes, site=site, since=since)
         if view.has(rolled_back) and site == view.site and _may_have_yielded(view):
             text = f"fenced: {site} had taken over, and now rejects host I/O"
             detail = (

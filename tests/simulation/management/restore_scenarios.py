@@ -525,6 +525,24 @@ async def refusal_names_a_first_step_if_both_replicas_are_rolled_back(world: Wor
 
 
 @scenario
+async def refusal_names_a_first_step_if_both_disks_have_failed(world: World) -> None:
+    await _back_up(world, "log")
+    for site in world.sites.values():
+        replica = site.array.volumes.list_controls(["log"])[0].replica
+        await site.process.start(replica.save_lost_writes([replica.identity.serial]))
+        await site.process.start(replica.suspend("the disk has failed"))
+    await asyncio.sleep(_SETTLE_SECONDS)
+    await _expect_refusal(world, "backup restore log latest --force", "stop the array at berlin", "paris")
+    await _expect_refusal(world, "backup restore log latest --force", "stop the array at paris")
+    await world.sites["paris"].stop()
+    await world.must("backup restore log latest --force")
+    world.sites["paris"].start()
+    await asyncio.sleep(_SETTLE_SECONDS)
+    await world.must("volume move log --site paris --force")
+    assert await _has(world, "log", _GOOD) and await _has(world, "log", _GOOD, "paris")
+
+
+@scenario
 async def restored_state_directory_does_not_repeat_a_restore_over_later_writes(world: World) -> None:
     berlin = world.sites["berlin"]
     await _back_up(world, "solo")
