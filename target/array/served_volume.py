@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import time
 from collections.abc import Callable, Mapping
@@ -72,6 +73,8 @@ log = logging.getLogger("pairvol.array")
 profile_log = log.getChild("profiles")
 
 DRAIN_TIMEOUT_SECONDS = 5.0  # how long a change of a volume waits for the commands in flight on its LU
+SLOW_WRITE_SECONDS = 2.0  # how long a command waits for a blocked write, before the disk counts as hung
+_STALL_POLL_SECONDS = 0.02
 OPEN_TIMEOUT_SECONDS = 10.0  # how long a disk may take to spin up, or a file system to be mounted on demand
 
 
@@ -128,6 +131,8 @@ class ServedVolume:
         self.flattening: Progress | None = None
         """The progress while the array copies that data in the background."""
         self._was_replica = was_replica
+        self._hung_at = -math.inf
+        """The monotonic time at which :meth:`check_responds` last failed."""
 
     @classmethod
     async def create(
@@ -263,8 +268,16 @@ class ServedVolume:
         return is_stalled(self.store) or (self.side_files is not None and self.side_files.is_stalled)
 
     async def check_responds(self) -> None:
-        """Raise StoreUnresponsive if the volume's disk hangs. A command calls this before it starts I/O to it."""
+        """Raise StoreUnresponsive if the volume's disk hangs. A command calls this before it starts I/O to it.
+
+        It waits for a write that is only slow, unless a check has just failed.
+        """
+        now = asyncio.get_running_loop().time
+        deadline = now() + SLOW_WRITE_SECONDS if now() - self._hung_at > SLOW_WRITE_SECONDS else 0.0
+        while self.is_stalled and now() < deadline:  # noqa: ASYNC110 (threads end the stall)
+            await asyncio.sleep(_STALL_POLL_SECONDS)
         if self.is_stalled:
+            self._hung_at = now()
             raise StoreUnresponsive(f"volume {self.name}: disk I/O is stalled", fix="see pairvol health")
         if isinstance(self.store, FileVolume):
             with suppress(OSError):  # the I/O reports a failed disk

@@ -1,9 +1,11 @@
 """A mount whose system calls never return affects only its own volumes, and uses a limited number of threads."""
 
 import asyncio
+import itertools
+import math
 import os
 import threading
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, nullcontext
 from functools import partial
 from pathlib import Path
 
@@ -99,3 +101,16 @@ async def test_late_result_is_discarded_and_threads_are_limited(
     finally:
         resumed.set()
     await wait_until(lambda: discarded == ["late"], what="the discarded result")
+
+
+@pytest.mark.parametrize("stalled_polls", [3, math.inf])
+async def test_command_waits_for_a_slow_write_but_not_for_a_hung_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stalled_polls: float
+) -> None:
+    polls = itertools.count()
+    async with running(tmp_path) as array:
+        with monkeypatch.context() as patch:
+            patch.setattr("target.array.served_volume.SLOW_WRITE_SECONDS", 0.1 if math.isinf(stalled_polls) else 60.0)
+            patch.setattr("target.array.served_volume.is_stalled", lambda store: next(polls) < stalled_polls)
+            with pytest.raises(StoreUnresponsive) if math.isinf(stalled_polls) else nullcontext():
+                await array.volumes["v"].check_responds()
