@@ -174,6 +174,22 @@ async def test_add_grow_snapshot_restore_and_failover(pools: PoolSites) -> None:
     await pools.verify("berlin")
 
 
+async def test_replica_that_was_rolled_back_while_stopped_stays_offline_until_it_is_rebuilt(pools: PoolSites) -> None:
+    await pools.add_volume("--active-active")
+    snapshot = f"{pools.places['paris']}/db@older"
+    assert await pools.write("berlin", 0)
+    pools.ceph.run("rbd", "snap", "create", snapshot)
+    assert await pools.write("berlin", 0)
+    await pools.sites.paris.stop()
+    pools.ceph.run("rbd", "snap", "rollback", "--no-progress", snapshot)
+    await pools.sites.paris.start()
+    assert "has older or other data" in (await pools.sites.cli("paris", "health")).output
+    await pools.sites.linked()
+    await pools.run("volume move db --site paris --force")
+    await pools.sites.berlin.stop()
+    await pools.verify("paris")
+
+
 async def test_local_volume_is_restored_replicated_and_erased_without_a_restart(pools: PoolSites) -> None:
     await pools.add_volume("--local")
     async with pools.writing("berlin"):
