@@ -602,6 +602,7 @@ class DeviceServer:
         if nexus.initiator_name != ADMIN_INITIATOR_NAME:  # costly with many LUs, and pairvol ignores ALUA
             announce_change(self, lu, nexus)
         lu.unit_attentions.add_nexus(nexus)
+        self.attachments.apply_write_through(lu)
         self._update_staleness(lu, nexus)
 
     def set_identity(self, lu: LogicalUnit, identity: UnitIdentity, *, is_regained: bool = False) -> None:
@@ -679,15 +680,9 @@ class DeviceServer:
         self._masks.pop(nexus, None)
         self.attachments.on_nexus_lost(nexus, self.logical_units, logged_out=logged_out)
         for lu in units:
-            if lu.write_through_nexuses:
-                lu.write_through_nexuses = frozenset(filter(partial(self._may_continue, lu), lu.write_through_nexuses))
-                lu.apply_mode_pages()
+            self.attachments.apply_write_through(lu)
         if logged_out and self.flush_attachments is not None:
             await self.flush_attachments()  # a crash must not turn a confirmed logout into a lost session
-
-    def _may_continue(self, lu: LogicalUnit, nexus: ITNexus) -> bool:
-        """Return True if the nexus is logged in, or may reconnect and continue with the LU."""
-        return self.is_logged_in(nexus) or self.attachments.is_attached(nexus, lu.lun)
 
     def on_inventory_changed(self, lun: int) -> None:
         """Notify the nexuses that may see ``lun`` after its LU was added to or removed from ``logical_units``.

@@ -36,7 +36,7 @@ async def mode_sense(context: CommandContext) -> TaskOutcome:
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.SAVING_PARAMETERS_NOT_SUPPORTED)
     layouts = _select_layouts(lu, page_code, subpage)
     if not lu.has_write_cache and page_control == _CURRENT and any(each.page == ModePage.CACHING for each in layouts):
-        lu.write_through_nexuses |= {context.task.nexus}
+        context.server.attachments.record_disabled_cache(context.task.nexus, lu)
     long_lba = not six and bool(cdb[1] & _LLBAA)
     descriptor = b"" if cdb[1] & _DBD else _block_descriptor(lu, long_lba)
     body = descriptor + b"".join(_get_page(lu, layout, page_control) for layout in layouts)

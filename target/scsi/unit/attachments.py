@@ -38,6 +38,8 @@ class Attachment(Stored, frozen=True):
     """The WWID that the peer has reported. It stays if the peer is lost, or misses the logout."""
     admitted: str = ""
     """The WWID for which this array has last admitted the host. A later report of the peer does not revoke that."""
+    omits_flushes: bool = False
+    """True if the host has read WCE = 0 since it attached. A dm-multipath map then never sends a flush."""
 
     def validate(self) -> None:
         for key in self.sessions:
@@ -138,6 +140,8 @@ class Attachments:
             if host not in hosts or key not in hosts[host].sessions or (unit and self.is_stale(host, unit)):
                 continue
             attachment = hosts[host].without(key)
+            if not attachment.wwids_here:
+                attachment = replace(attachment, omits_flushes=False)
             if unit is not None and not attachment.wwids_here:
                 if unit.pair is not None and unit.pair.is_paired:
                     unit.pair.share_attachments({host: ""})
@@ -155,6 +159,21 @@ class Attachments:
             unread.add(unit.lun)
         if reads_wwid:
             unread.discard(unit.lun)
+
+    def record_disabled_cache(self, nexus: ITNexus, unit: LogicalUnit) -> None:
+        """Record that a nexus has read WCE = 0, so that the LU writes through until its host logs out."""
+        host = nexus.initiator_name
+        self.record_use(nexus, unit)
+        if self.is_attached(nexus, unit.lun):
+            self._store(unit.lun, host, replace(self._luns[unit.lun][host], omits_flushes=True))
+            self.apply_write_through(unit)
+
+    def apply_write_through(self, unit: LogicalUnit) -> None:
+        """Make the LU write through if, and only if, an attached host omits flushes or WCE is 0."""
+        omits_flushes = any(each.omits_flushes for each in self._luns.get(unit.lun, {}).values())
+        if omits_flushes != unit.has_host_without_flushes:
+            unit.has_host_without_flushes = omits_flushes
+            unit.apply_mode_pages()
 
     def _attach(self, nexus: ITNexus, unit: LogicalUnit) -> None:
         host = nexus.initiator_name

@@ -353,11 +353,8 @@ class LogicalUnit:
     """The volume, if it supports the vectored I/O of the transport's fast path; otherwise None."""
     batch_volume: BatchVolume | None
     """The volume, if it completes I/O by callback; otherwise None."""
-    write_through_nexuses: frozenset[ITNexus] = frozenset()
-    """The nexuses that have read WCE = 0. The LU writes through until they have logged out, whatever WCE is.
-
-    Such a host sends no flushes, and a dm-multipath map never starts to, even after a rescan and a reload.
-    """
+    has_host_without_flushes: bool = False
+    """True while a host that has read WCE = 0 is attached. The LU then writes through, whatever WCE is."""
 
     def __init__(
         self,
@@ -505,7 +502,7 @@ class LogicalUnit:
         """Cache the mode page settings in plain attributes for the data path. An absent page counts as zeros."""
         caching, control = (self.mode_pages.get(page, bytes(8)) for page in (ModePage.CACHING, ModePage.CONTROL))
         self.has_write_cache = bool(caching[CACHING_WCE[0]] & CACHING_WCE[1])
-        self.is_write_through = not self.has_write_cache or bool(self.write_through_nexuses)
+        self.is_write_through = not self.has_write_cache or self.has_host_without_flushes
         self.uses_descriptor_sense = bool(control[CONTROL_D_SENSE[0]] & CONTROL_D_SENSE[1])
         self.is_software_write_protected = bool(control[CONTROL_SWP[0]] & CONTROL_SWP[1])
         self.is_write_protected = self._is_read_only or self.is_software_write_protected

@@ -4,6 +4,7 @@ import pytest
 
 from storage_model.standards.scsi_sense import DESCRIPTOR_CURRENT
 from storage_model.standards.scsi_task import ScsiStatus
+from tests.conformance.scsi.bench import make_bench
 
 SENSE_6_ALL = "1a 00 3f 00 ff 00"
 SENSE_6_CONTROL = "1a 08 0a 00 ff 00"
@@ -91,6 +92,21 @@ async def test_writes_stay_durable_until_the_host_that_saw_the_write_cache_off_l
     bench.server.nexus_established(bench.nexus_b)
     await bench.server.nexus_lost(bench.nexus_b, logged_out=True)
     assert not await is_write_durable()
+
+
+async def test_writes_stay_durable_after_a_restart_for_the_host_that_saw_the_write_cache_off(bench):
+    on = (await bench.good(SENSE_6_CACHING))[4:]
+    await bench.good(*select(on[:2] + bytes([on[2] & ~0x04]) + on[3:]))
+    await bench.good(SENSE_6_CACHING)
+    host = bench.nexus_a.initiator_name
+    restarted = make_bench()
+    await restarted.server.nexus_lost(bench.nexus_a)
+    restarted.server.attachments.restore([(0, host, bench.server.attachments.get(0, host))])
+    restarted.server.nexus_established(bench.nexus_a)
+    await restarted.refused("00")  # POWER ON
+    assert (await restarted.good(SENSE_6_CACHING))[4:] == on
+    await restarted.good("2a 00 00000000 00 0001", b"x" * 512)
+    assert restarted.volume.calls_of("write")[-1].fua
 
 
 async def test_change_to_unchangeable_field_rejects_the_whole_list(bench):
