@@ -84,7 +84,7 @@ class Budget:
     rewinds: int = 0
     """The witness loses its registers, but not the generations, while the peer of a standalone array restarts."""
     forgeries: int = 0
-    """The witness stores a record that no array has signed, and the arrays poll it. The link does not break afterwards."""
+    """The witness stores a record that no array has signed, and the arrays poll it. No link loss follows."""
     replays: int = 0
     """The witness returns an authentic but obsolete record: a retirement while the link is up, or a notice."""
     relays: int = 0
