@@ -60,7 +60,7 @@ class ReadRepair:
         return data
 
     async def read_passive(self, offset_bytes: int, length_bytes: int, fault: MediumFailure) -> Buffer:
-        """Repeat a read of an active/passive replica that has failed with ``fault``. Raise that unless in PAIR."""
+        """Repeat a read of an active/passive replica with the peer's help, or else raise its ``fault``."""
         replica = self._replica
         is_p_vol = replica.role is PairRole.P_VOL
         held = await replica.range_lock.acquire(offset_bytes, length_bytes) if is_p_vol else ()
@@ -68,6 +68,8 @@ class ReadRepair:
             if replica.state is not PairState.PAIR or (replica.role is PairRole.P_VOL) is not is_p_vol:
                 raise fault
             return await self.read(offset_bytes, length_bytes)
+        except InTransition:  # no failover follows, so a retry would not help
+            raise fault from None
         finally:
             replica.range_lock.release(held)
 

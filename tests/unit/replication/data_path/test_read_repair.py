@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.protocol.link_frames import FrameType
 from storage_model.volume import MediumFailure
 from tests.support.two_sites.array import BLOCK, REGIONS, block
 from tests.support.two_sites.pairs import Pair
@@ -30,10 +31,12 @@ async def test_host_gets_a_bad_block_from_the_peer(pair: Pair, name: str) -> Non
     assert not site.disk.volume.unreadable
 
 
-@pytest.mark.parametrize("cause", ["split", "mismatch"])
+@pytest.mark.parametrize("cause", ["split", "link loss", "mismatch"])
 async def test_host_gets_no_block_from_a_peer_that_may_differ(pair: Pair, cause: str) -> None:
     if cause == "split":
         await pair.split()
+    elif cause == "link loss":
+        pair.wire.cut_at(lambda frame: frame.type is FrameType.READ, delivered=False)
     else:
         await pair.a.replica.save_mismatches(lambda record: ((REGION_BYTES, 2 * REGION_BYTES),))
     pair.a.disk.volume.unreadable.add(BAD_OFFSET)
