@@ -109,7 +109,9 @@ async def test_vault_and_new_installation_serve_the_data_of_lost_sites(
 
     rome.init()
     async with running(rome):
-        assert (await rome.cli("backup", "restore", "shop", "latest", "--vault", installation.token)).status == 0
+        restore = ("backup", "restore", "shop", "latest", "--vault", installation.token)
+        assert "lacks all writes at oslo" in (await rome.cli(*restore)).error
+        assert (await rome.cli(*restore, "--force")).status == 0
         assert await read_all(rome, "db", "log") == data
         assert installation.token not in rome.log + sites.berlin.log
 

@@ -113,8 +113,8 @@ async def test_vault_undoes_a_mistake_and_outlives_both_sites(sites: Sites) -> N
     await sites.run_io("paris", 0, "read -P 8 0 1M")
     for site in ("berlin", "paris"):
         await sites.machines[site].destroy()
-    await sites.follow("recovery", "Promote a recovery point")
     await sites.follow("recovery", "Restore to a new installation")
+    await sites.follow("recovery", "Promote a recovery point")
     await sites.run(Command("berlin", f"pairvol host add {_NODE1} --volume db"))
     for site in ("oslo", "berlin"):
         await sites.run_io(site, 0, "read -P 8 0 1M")
