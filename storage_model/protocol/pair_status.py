@@ -296,6 +296,11 @@ class PairStatus:
         return self.state is PairState.PAIR or self.is_armed
 
     @property
+    def is_in_sync(self) -> bool:
+        """True if the pair is settled and connected. A disconnected array may not know that its peer has taken over."""
+        return self.is_settled and StatusFlag.LINK_UP in self.flags
+
+    @property
     def state_name(self) -> str:
         """The state of replication as commands, the web UI and the documentation name it, outside ``pairvol cci``."""
         if self.host_service is HostService.OFFLINE:

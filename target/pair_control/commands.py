@@ -70,7 +70,7 @@ _SETTLE_SECONDS = 0.9
 """How long a command waits for the end of a resync that has nothing to copy, or for the peer's commit of a swap."""
 
 _IS_REACHED: dict[WaitState, Callable[[PairStatus], bool]] = {
-    "in-sync": lambda status: status.is_settled,
+    "in-sync": lambda status: status.is_in_sync,
     "protected": lambda status: status.protection is Protection.PROTECTED,
     "copying": is_copying,
     "split": lambda status: status.replication_state is PairState.PSUS,
@@ -195,7 +195,7 @@ async def resync(pairs: PairAccess, operator: Operator, request: ResyncRequest) 
     if request.wait:
         after = await follow_progress(pairs, units, operator, is_copying_or_verifying)
         for status in (unit.status for unit in after):
-            if not status.is_settled:
+            if not status.is_in_sync:
                 text = f"it is now {status.state_name}; see pairvol health"
                 return await _miss_goal(pairs, after, operator, status.volume_name, text)
     return await _finish(pairs, units, operator)

@@ -274,7 +274,7 @@ def _is_linked(status: PairStatus) -> bool:
 
 
 def _is_mirrored(status: PairStatus) -> bool:
-    return _is_linked(status) and status.is_settled
+    return status.is_in_sync
 
 
 def _is_suspended(status: PairStatus) -> bool:
