@@ -17,7 +17,7 @@ from storage_model.standards.scsi_sense import AscAscq
 from storage_model.volume import Buffer, NotReady
 from target.array.emulation import make_features, make_identity
 from target.array.storage import Storage
-from target.array.store_identity import ChangedStore, ForeignFileOfOtherSize, ForeignStore
+from target.array.store_identity import ChangedStore, EmptyFile, ForeignFileOfOtherSize, ForeignStore
 from target.configuration.config import ArrayConfig
 from target.configuration.pair_parameters import PairParameters, StoredPair
 from target.configuration.volumes import VolumeConfig
@@ -31,6 +31,7 @@ from target.volumes.volume_identity import generate_volume_id
 DOUBTS: dict[type[Exception], CauseKind] = {
     ForeignStore: CauseKind.FOREIGN_STORE,
     ChangedStore: CauseKind.FOREIGN_STORE,
+    EmptyFile: CauseKind.FOREIGN_STORE,
     ForeignFileOfOtherSize: CauseKind.OTHER,
     SnapshotsUnavailable: CauseKind.SIDE_FILES,
 }

@@ -41,7 +41,7 @@ from target.array.storage import Storage
 from target.array.store_content import StoreContent, contradicts_snapshots
 from target.array.store_identity import StoreIdentity
 from target.configuration.config import ArrayConfig
-from target.configuration.pair_parameters import StoredPair, check_backing_store
+from target.configuration.pair_parameters import StoredPair, check_backing_store, format_move
 from target.configuration.pairs import PairConfig
 from target.configuration.volume_files import base_directory, check_not_misplaced, check_not_reserved
 from target.configuration.volumes import Pending, VolumeConfig
@@ -504,10 +504,13 @@ async def open_store(
     identity = StoreIdentity(storage, config, array, stored)
     if config.file is not None:
         path = base_directory(array) / config.file
+        records = context.snapshots.list_records(volume=config.name)
+        has_snapshots = any(each.is_usable and not each.kind.is_temporary for each in records)
 
         def examine() -> tuple[str | None, int | None]:
             _check_file(storage, path, config, array, stored, served)
-            return None if is_new else identity.examine_file(path), storage.served_files.size_before_growth(config)
+            volume_id = None if is_new else identity.examine_file(path, has_snapshots=has_snapshots)
+            return volume_id, storage.served_files.size_before_growth(config)
 
         found_id, old_size_bytes = await access_store(path, examine, OPEN_TIMEOUT_SECONDS)
     backend = await storage.open_backend(config, array, old_size_bytes, context.free_space)
@@ -610,7 +613,7 @@ def _check_replica_file(storage: Storage, path: Path, pair: PairConfig, stored: 
     A truncated replica is also marked as rolled back, because the lost part would read as zeros if an operator extended
     the file again.
     """
-    rebuild = f"rebuild it from {array.site_names.peer} with the volume move command that pairvol health shows"
+    rebuild = f"rebuild it from {array.site_names.peer} with {format_move(array, pair.volume)}"
     try:
         is_missing = is_placeholder(path) or not (path.exists() or is_missing_device(path))
     except PermissionError:  # opening the file reports it

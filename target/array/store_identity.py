@@ -42,6 +42,10 @@ class ForeignFileOfOtherSize(ForeignStore):
     """A foreign file that cannot be accepted until its size is that of the volume."""
 
 
+class EmptyFile(ForeignStore):
+    """A file without any bytes, in place of that of a local volume that has snapshots."""
+
+
 class ChangedStore(ForeignStore):
     """A store with the recorded ID that has lost its data, or differs from the samples of a clean close."""
 
@@ -78,20 +82,25 @@ class StoreIdentity:
         is_changing = at_path != [replica_id] and metadata.serial in metadata.load_pair(self.pair).rolled_back
         return [replica_id, *at_path] if is_changing else [replica_id]
 
-    def examine_file(self, path: Path) -> str | None:
+    def examine_file(self, path: Path, *, has_snapshots: bool) -> str | None:
         """Return the ID of the file or device, "" if it has none, or None if it is new. Blocks; raises ForeignStore.
 
-        A file that has lost only its ID gets it back. An empty file is new, because only an operator creates one.
+        A file that has lost only its ID gets it back. An empty file is new, because only an operator creates one,
+        unless the volume is local and ``has_snapshots``, which would be lost with its data.
         """
         try:
             status = os.stat(path)
         except OSError:  # opening the file gives a better error
             return None
         is_device = stat.S_ISBLK(status.st_mode)
+        recorded = self.list_recorded_ids()
+        if stat.S_ISREG(status.st_mode) and not status.st_size and recorded and has_snapshots and not self.pair:
+            problem = f"{path} is empty: it was recreated or truncated while the array did not serve it"
+            raise EmptyFile(problem, "", recorded[0], fix="put the original back")
         if not (is_device or (stat.S_ISREG(status.st_mode) and status.st_size)):
             return None
         found = device_volume_id(status.st_rdev) if is_device else read_volume_id(path) or ""
-        if not (recorded := self.list_recorded_ids()) or found in recorded:
+        if not recorded or found in recorded:
             return found
         if not found and self.storage.closed_volumes.is_as_closed(recorded[0], path):
             self.storage.restore_volume_id(path, recorded[0])

@@ -126,6 +126,11 @@ def _format_toml(value: object) -> str:
     return json.dumps(value)
 
 
+def format_move(config: ArrayConfig, volume: str) -> str:
+    """Return the command line that rebuilds this array's replica of ``volume`` on a new store."""
+    return f"pairvol volume move {volume} --site {config.site or config.serial}"
+
+
 def check_backing_store(
     config: ArrayConfig, volume: VolumeConfig, volume_id: str, size_bytes: int, stored_pairs: Mapping[str, StoredPair]
 ) -> None:
@@ -142,7 +147,7 @@ def check_backing_store(
     if stored is not None and size_bytes < stored.parameters.size_bytes:
         raise UserError(
             f"{where} has {size_bytes} bytes, but pair {name} was created with {stored.parameters.size_bytes}",
-            fix="restore the complete original file, or run the volume move command that pairvol health shows",
+            fix=f"restore the complete original file, or run {format_move(config, volume.name)}",
         )
     for other_name, other in stored_pairs.items():
         if volume_id and other.parameters.volume == volume_id and other_name != name:

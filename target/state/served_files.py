@@ -46,10 +46,10 @@ class ServedFiles:
             served = self._served.get(name)
             # Beside the metadata, a file cannot be unmounted. If its volume was removed too, the deletion was intended.
             if served and (served.is_configured or os.path.dirname(name)) and not is_missing_device(path):
-                raise StoreMissing(
-                    f"volume file {path} is missing: is its file system mounted? To serve a new, empty one:"
-                    f" touch {path}"
-                ) from None
+                problem = f"volume file {path} is missing: is its file system mounted?"
+                if not volume.is_managed:  # health has better advice for a managed one, such as a restore
+                    problem += f" To serve a new, empty one: touch {path}"
+                raise StoreMissing(problem) from None
             return
         except OSError:  # opening the file gives a better error
             return

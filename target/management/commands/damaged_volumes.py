@@ -22,7 +22,7 @@ from target.array.array import Array
 from target.array.offline_volumes import OfflineCause
 from target.array.peer import Peer
 from target.array.served_volume import ServedVolume
-from target.array.store_identity import ChangedStore, ForeignStore
+from target.array.store_identity import ChangedStore, EmptyFile, ForeignStore
 from target.configuration.site_record import DefaultStore, Store
 from target.configuration.volumes import VolumeConfig
 from target.management.commands.volume.accept import list_snapshot_losses
@@ -207,8 +207,9 @@ async def bring_online(context: Context, names: Sequence[str], stores: Mapping[s
         old = find_store(volume, site_volume.base)
         if name in stores and (is_failed or stores[name] != old):
             size_bytes = get_size(array, volume)
-            if cause is not None and isinstance(cause.error, ForeignStore) and stores[name] == old:
-                volume_id = cause.error.volume_id
+            error = None if cause is None else cause.error
+            if isinstance(error, ForeignStore) and not isinstance(error, EmptyFile) and stores[name] == old:
+                volume_id = error.volume_id
             else:
                 volume_id = await create_store(volume, stores[name], size_bytes)
             guard = partial(locked_for_store_change, force=True, needs_peer=False)

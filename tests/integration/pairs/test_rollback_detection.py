@@ -220,7 +220,7 @@ async def test_truncated_and_extended_volume_is_marked_rolled_back(arrays: PairO
     os.truncate(volume, 1 << 20)
     line = await start_offline(arrays.a)
     assert "it has 1048576 bytes, but pair data was created with 4194304 bytes: the rest of its data is lost" in line
-    assert "rebuild it from the peer with the volume move command that pairvol health shows" in line
+    assert "rebuild it from the peer with pairvol volume move data --site " in line
     os.truncate(volume, 4 << 20)
     await arrays.a.start()
     await arrays.linked()

@@ -186,7 +186,7 @@ async def test_missing_p_vol_files_of_an_offline_group_are_rebuilt(tmp_path: Pat
         for name in ("data", "log"):
             (a.state / f"{name}.vol").unlink()
         await a.start()
-        assert "the volume move command that pairvol health shows" in a.log
+        assert "with pairvol volume move data --site " in a.log
         await wait_until(lambda: "is up" in a.log.rpartition("is missing")[2], what="the link")
         with pytest.raises(UserError, match="replace that one next"):
             await replace(b, a)

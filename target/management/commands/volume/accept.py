@@ -19,7 +19,7 @@ from storage_model.snapshot import SnapshotRecord
 from target.array.array import Array
 from target.array.backends import check_existing_key
 from target.array.served_volume import ServedVolume
-from target.array.store_identity import ChangedStore, ForeignStore
+from target.array.store_identity import ChangedStore, EmptyFile, ForeignStore
 from target.configuration.config import ArrayConfig
 from target.configuration.pair_parameters import check_backing_store
 from target.configuration.volume_files import base_directory
@@ -131,6 +131,8 @@ async def _plan(context: Context, volume: VolumeConfig, doubt: UserError, has_sa
                 f"--same-data: volume {name} has its own store, and lacks side files", fix="omit the option"
             )
         return Plan((action,), tuple(list_snapshot_losses(doubt.records, site)))
+    if has_same_data and isinstance(doubt, EmptyFile):
+        raise UserError(f"--same-data: {path} is empty", fix="put the original back, or omit the option")
     if has_same_data and isinstance(doubt, ChangedStore):
         risk = Loss(LossKind.DATA, f"hosts and backups of volume {name} get its present data, although {doubt.problem}")
         records = array.snapshots.list_records(volume=name) if doubt.is_certain else []
