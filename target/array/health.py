@@ -461,7 +461,7 @@ class HealthMonitor:
             verification=self._volumes.verifications.get(pair),
             peer_size_bytes=advertised.size_bytes if advertised else None,
             growth_problem="" if control is None else control.growth.problem,
-            stale_hosts=tuple(sorted({nexus.initiator_name for nexus in unit.stale_nexuses})),
+            stale_hosts=tuple(self._volumes.list_refused_hosts(unit)),
             unfinished_command=None
             if config.pending in (None, Pending.RESTORE) or has_catalog_problem
             else config.pending.command,

@@ -157,6 +157,10 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             if self.require(name).unit.operation is not None:
                 raise UserError(f"volume {name} is being sanitized or formatted", fix="wait until that has completed")
 
+    def list_refused_hosts(self, unit: LogicalUnit) -> list[str]:
+        """Return the hosts that have tried to use the LU, and are rejected until ``host reattach``."""
+        return self._context.server.attachments.list_refused_hosts(unit)
+
     def list_controls(self, names: Collection[str]) -> list[PairControl]:
         """Return the controls of the pairs that are configured for any of the volumes ``names``."""
         return [volume.control for volume in self.values() if volume.control is not None and volume.name in names]

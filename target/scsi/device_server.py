@@ -574,6 +574,8 @@ class DeviceServer:
         self.attachments.on_nexus_established(nexus)
         for lu in self.visible_units(nexus).values():
             self._attach_nexus(lu, nexus)
+            if nexus in lu.stale_nexuses:
+                self.attachments.record_refusal(nexus.initiator_name, lu)
 
     def set_lun_mask(self, nexus: ITNexus, mask: LunMask | None) -> None:
         """Replace the LUN mask of a logged-in nexus.

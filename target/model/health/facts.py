@@ -133,7 +133,7 @@ class VolumeFacts(Message, frozen=True):
     growth_problem: str = ""
     """The reason why the pair cannot grow, although both of its volumes have."""
     stale_hosts: tuple[str, ...] = ()
-    """The logged-in hosts that are rejected, because they are attached to an earlier disk at the LUN."""
+    """The hosts that have tried to use the LUN, and are rejected because they are attached to an earlier disk."""
     unfinished_command: VolumeVerb | None = None
     """The command that hides the volume from hosts."""
     image_problem: str = ""

@@ -40,6 +40,8 @@ class Attachment(Stored, frozen=True):
     """The WWID for which this array has last admitted the host. A later report of the peer does not revoke that."""
     omits_flushes: bool = False
     """True if the host has read WCE = 0 since it attached. A dm-multipath map then never sends a flush."""
+    refused: str = ""
+    """The WWID of the disk at which the host was stale when it last logged in."""
 
     def validate(self) -> None:
         for key in self.sessions:
@@ -99,6 +101,17 @@ class Attachments:
 
     def list_stale_hosts(self, unit: LogicalUnit) -> list[str]:
         return sorted(host for host in self._luns.get(unit.lun, ()) if self.is_stale(host, unit))
+
+    def list_refused_hosts(self, unit: LogicalUnit) -> list[str]:
+        """Return the stale hosts that are logged in, or have logged in since the LU got its WWID."""
+        hosts = self._luns.get(unit.lun, {})
+        refused = {host for host, each in hosts.items() if each.refused and each.refused == _get_wwid(unit)}
+        logged_in = {nexus.initiator_name for nexus in unit.stale_nexuses}
+        return sorted(logged_in.union(host for host in refused if self.is_stale(host, unit)))
+
+    def record_refusal(self, host: str, unit: LogicalUnit) -> None:
+        """Note the login of a stale host. Many initiators disconnect at once, and health must still name them."""
+        self._store(unit.lun, host, replace(self._luns[unit.lun][host], refused=_get_wwid(unit)))
 
     def list_known_luns(self, host: str | None = None) -> set[int]:
         """Return the LUNs at which a host, or any, may still have a disk."""

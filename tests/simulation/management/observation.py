@@ -40,7 +40,7 @@ async def observe(world: World, writer: Writer, wwids: dict[str, str]) -> State:
 async def _observe_site(world: World, site: str, wwids: dict[str, str]) -> State:
     state: State = {}
     health = await _query(world, "health", site)
-    # A stale host is a finding only while it is logged in, which a fault changes. The WWIDs are compared below.
+    # A stale host is a finding only if it logs in, which a fault changes. The WWIDs are compared below.
     findings = [each for each in health["findings"] if each["kind"] != "stale_lun_mapping"]
     state["health"] = " ".join(sorted({f"{each['kind']}({each['subject']})" for each in findings}))
     # An active/active volume fails over by itself, so its primary may be at either site.
