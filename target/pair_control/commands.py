@@ -20,10 +20,12 @@ from storage_model.protocol.pair_json import INCONSISTENT_SIDES
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from target.model.health.group_advice import find_resync_tear
 from target.model.health.report import Kind, VolumeHealth
+from target.model.management.hosts import WwidChanges
 from target.model.management.pair import (
     ActivateRequest,
     ActivateResult,
     PairResult,
+    PairUsage,
     ResyncRequest,
     SplitRequest,
     SwapRequest,
@@ -134,6 +136,25 @@ async def _finish(pairs: PairAccess, units: list[PairUnit], operator: Operator) 
     return PairResult(await _summarize(pairs, units))
 
 
+async def _add_wwid_changes(
+    pairs: PairAccess, units: Sequence[PairUnit], before: PairUsage, result: PairResult
+) -> PairResult:
+    """Return ``result`` with the WWIDs that have changed since ``before``, at either site."""
+    after = await pairs.fetch_usage(units)
+    old_wwids = {}
+    wwids = {}
+    hosts: set[str] = set()
+    for status in (unit.status for unit in units):
+        for old_site, new_site in ((before.peer, after.peer), (before.local, after.local)):
+            old = old_site.get(status.pair_name)
+            new = new_site.get(status.pair_name)
+            if old and new and old.wwid != new.wwid:
+                old_wwids[status.volume_name] = old.wwid
+                wwids[status.volume_name] = new.wwid
+                hosts.update(new.stale_hosts)
+    return replace(result, wwid_changes=WwidChanges(old_wwids, wwids, tuple(sorted(hosts))))
+
+
 async def _summarize(pairs: PairAccess, units: Sequence[PairUnit]) -> tuple[VolumeHealth, ...]:
     by_lun = {each.lun: each for each in (await pairs.report_array()).health.volumes}
     return tuple(by_lun[unit.lun] for unit in units if unit.lun in by_lun)
@@ -179,6 +200,7 @@ async def resync(pairs: PairAccess, operator: Operator, request: ResyncRequest) 
     check_resync(request)
     name = request.name
     units = await find_selected(pairs, Selection(name, request.single))
+    usage = await pairs.fetch_usage(units)
     command = build_resync(units, request.source, is_incomplete=request.incomplete)
     losses = []
     if request.incomplete:
@@ -192,7 +214,14 @@ async def resync(pairs: PairAccess, operator: Operator, request: ResyncRequest) 
         await operator.present(Plan())
     else:
         await _change(pairs, units, operator, command, Plan(losses=tuple(losses)), is_rebuild=is_rebuild)
-    if request.wait:
+    result = await _finish_resync(pairs, units, operator, should_wait=request.wait)
+    return await _add_wwid_changes(pairs, units, usage, result)
+
+
+async def _finish_resync(
+    pairs: PairAccess, units: list[PairUnit], operator: Operator, *, should_wait: bool
+) -> PairResult:
+    if should_wait:
         after = await follow_progress(pairs, units, operator, is_copying_or_verifying)
         for status in (unit.status for unit in after):
             if not status.is_in_sync:
@@ -322,6 +351,8 @@ async def takeover(pairs: PairAccess, operator: Operator, request: TakeoverReque
         check_incomplete(units)
     owner = await choose_owner(pairs, units, given_owner, operator)
     options = TakeoverOptions(is_forced=True, is_incomplete=request.incomplete, is_single=request.single, owner=owner)
+    group = await add_group_members(pairs, units, {unit.status.group_name for unit in units})  # it may move as a whole
+    usage = await pairs.fetch_usage(group)
     async with _explaining(pairs, units, operator):
         try:
             plan = await plan_takeovers(pairs, units, options)
@@ -331,7 +362,7 @@ async def takeover(pairs: PairAccess, operator: Operator, request: TakeoverReque
         if _find_disconnected(units) is None and plan.actions:
             operator.note(name, f"{units[0].status.peer_name} is connected, so this is a swap, which loses nothing")
         await take_over_and_restore(pairs, units, replace(options, is_forced=operator.is_forced), operator)
-    return await _finish(pairs, units, operator)
+    return await _add_wwid_changes(pairs, group, usage, await _finish(pairs, units, operator))
 
 
 async def throttle(pairs: TwoSiteAccess, operator: Operator, request: ThrottleRequest) -> ThrottleResult:

@@ -76,8 +76,9 @@ def _format_volumes(volumes: Sequence[VolumeHealth]) -> str:
 
 
 def _format_result(result: PairResult) -> str:
-    """Return the state of the volumes. A problem has already been printed as a note."""
-    return "" if result.problem else _format_volumes(result.volumes)
+    """Return the state of the volumes, and the steps for new WWIDs. A problem has already been printed as a note."""
+    states = () if result.problem else (_format_volumes(result.volumes),)
+    return "\n".join((*states, *result.wwid_changes.list_steps()))
 
 
 def _get_exit_status(result: PairResult) -> int:

@@ -2,7 +2,6 @@
 
 import argparse
 import time
-from collections.abc import Iterator
 from typing import Any
 
 from storage_model.errors import UserError
@@ -18,7 +17,7 @@ from target.model.management.exports import (
     ExportResult,
     UnexportResult,
 )
-from target.model.management.hosts import list_replacement_steps
+from target.model.management.hosts import list_wwid_steps
 from target.model.management.snapshot import (
     ABSENT,
     SNAPSHOT_CREATE,
@@ -98,18 +97,8 @@ def _format_restored(result: RestoreResult) -> str:
 def format_restored_volumes(result: RestoreResult, title: str) -> str:
     lines = [title, *(f"  volume {name}: WWID {wwid}" for name, wwid in result.wwids.items())]
     lines += [f"  replication of {name}: {state}" for name, state in result.pairs.items()]
-    return "\n".join((add_notes(result, *lines), *_format_rescan(result)))
-
-
-def _format_rescan(result: RestoreResult) -> Iterator[str]:
-    """Yield the commands with which a Linux host replaces the devices whose WWIDs have changed."""
-    old = {name: wwid for name, wwid in result.old_wwids.items() if result.wwids.get(name, wwid) != wwid}
-    if not old:
-        return
-    yield from ("", *list_replacement_steps(old, result.stale_hosts))
-    yield "# Then, on each host, add the new devices. Keep this order, or the host has no failover:"
-    yield from (f"multipath -a {result.wwids[name]}" for name in old)
-    yield "iscsiadm -m session --rescan"
+    steps = list_wwid_steps(result.old_wwids, result.wwids, result.stale_hosts)
+    return "\n".join((add_notes(result, *lines), *steps))
 
 
 def _format_deleted(result: SnapshotResult) -> str:

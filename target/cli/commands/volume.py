@@ -287,7 +287,7 @@ def _add_accept_arguments(parser: argparse.ArgumentParser) -> None:
 
 def _format_accepted(result: AcceptResult) -> str:
     state = f"is not in service: {result.problem}" if result.problem else f"is online, with WWID {result.wwid}"
-    return f"volume {result.name} at {result.site} {state}"
+    return "\n".join((f"volume {result.name} at {result.site} {state}", *result.wwid_changes.list_steps()))
 
 
 def _add_activate_arguments(parser: argparse.ArgumentParser) -> None:

@@ -3,6 +3,8 @@
 import shlex
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
+from msgspec import field
+
 from storage_model.errors import UserError
 from storage_model.formats import Message
 from storage_model.nexus import normalise_name
@@ -150,6 +152,30 @@ def list_replacement_steps(old_wwids: Mapping[str, str], hosts: Iterable[str]) -
     if commands := [format_reattach(host, old_wwids) for host in hosts]:
         yield "# Once the WWIDs have changed, confirm that for each host, at the array:"
         yield from commands
+
+
+def list_wwid_steps(old_wwids: Mapping[str, str], wwids: Mapping[str, str], hosts: Iterable[str]) -> Iterator[str]:
+    """Yield the commands that replace each disk whose WWID has changed, after an empty line. The keys are volumes."""
+    changed = {name: wwid for name, wwid in old_wwids.items() if wwids.get(name, wwid) != wwid}
+    if not changed:
+        return
+    yield from ("", *list_replacement_steps(changed, hosts))
+    yield "# Then, on each host, add the new devices. Keep this order, or the host has no failover:"
+    yield from (f"multipath -a {wwids[name]}" for name in changed)
+    yield "iscsiadm -m session --rescan"
+
+
+class WwidChanges(Message, frozen=True):
+    """The WWIDs that a command has changed, by volume name, and the hosts that need ``host reattach`` for that."""
+
+    old_wwids: dict[str, str] = field(default_factory=dict)
+    wwids: dict[str, str] = field(default_factory=dict)
+    stale_hosts: tuple[str, ...] = ()
+
+    def list_steps(self) -> Iterator[str]:
+        """Yield the lines that a command prints after its result."""
+        yield from (f"  volume {name}: the WWID has changed to {wwid}" for name, wwid in self.wwids.items())
+        yield from list_wwid_steps(self.old_wwids, self.wwids, self.stale_hosts)
 
 
 class ListedHost(Message, frozen=True):

@@ -9,6 +9,7 @@ from storage_model.pair.states import Side
 from target.model.health.facts import QuorumHost
 from target.model.health.report import VolumeHealth
 from target.model.management.command import CommandSpec, Request
+from target.model.management.hosts import WwidChanges
 
 VerifyPhase = Literal["running", "ended", "aborted"]
 WaitState = Literal["in-sync", "protected", "copying", "split", "suspended", "armed"]
@@ -30,6 +31,9 @@ class ReplicaUsage(Message, frozen=True):
     needs_resync_image: bool = False
     """True if only its resync image makes the replica consistent."""
     is_suspect: bool = False
+    wwid: str = ""
+    stale_hosts: tuple[str, ...] = ()
+    """The hosts that are rejected until ``host reattach``."""
 
 
 class PairUsage(Message, frozen=True):
@@ -77,6 +81,7 @@ class PairResult(Message, frozen=True):
 
     volumes: tuple[VolumeHealth, ...]
     problem: str = ""
+    wwid_changes: WwidChanges = WwidChanges()
 
 
 class ThrottleRequest(Request, frozen=True):

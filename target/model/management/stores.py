@@ -2,6 +2,7 @@
 
 from storage_model.formats import Message
 from target.model.management.command import CommandSpec, Request
+from target.model.management.hosts import WwidChanges
 
 
 class VolumeMoveRequest(Request, frozen=True):
@@ -38,6 +39,7 @@ class AcceptResult(Message, frozen=True):
     site: str
     wwid: str
     problem: str
+    wwid_changes: WwidChanges = WwidChanges()
 
 
 VOLUME_MOVE = CommandSpec("volume move", VolumeMoveRequest, VolumeMoveResult)

@@ -27,6 +27,7 @@ from target.configuration.volumes import VolumeConfig
 from target.management.commands.newer_backups import present_with_backups
 from target.management.commands.snapshots import describe_wwid_loss
 from target.management.execution.context import Context, handles
+from target.model.management.hosts import WwidChanges
 from target.model.management.plan import Loss, LossKind, Plan
 from target.model.management.stores import VOLUME_ACCEPT, AcceptRequest, AcceptResult
 from target.replication.control.control import PairControl
@@ -52,6 +53,7 @@ async def accept_volume(context: Context, request: AcceptRequest) -> AcceptResul
             raise UnknownName(
                 f"{context.site} has no volume {name[:80]!r}{suggest_name(name, context.array.volumes)}", name
             )
+        old_wwid = array.units[volume.lun].identity.linux_wwid
         doubt = _find_cause(array, name)
         if doubt is None and (suspect := _find_suspect(array, name)):
             await context.present(_plan_suspect(context, name))
@@ -75,7 +77,12 @@ async def accept_volume(context: Context, request: AcceptRequest) -> AcceptResul
     served = array.volumes.get(name)
     if served is not None and served.control is not None and served.control.replica.is_rolled_back:
         problem = "its replica needs a resync; see pairvol health"
-    return AcceptResult(name, context.site, array.units[volume.lun].identity.linux_wwid, problem)
+    unit = array.units[volume.lun]
+    wwid = unit.identity.linux_wwid
+    changes = WwidChanges()
+    if wwid != old_wwid and not problem:
+        changes = WwidChanges({name: old_wwid}, {name: wwid}, tuple(array.server.attachments.list_stale_hosts(unit)))
+    return AcceptResult(name, context.site, wwid, problem, changes)
 
 
 async def _accept_lost_writes(context: Context, served: ServedVolume | None) -> None:
