@@ -236,6 +236,8 @@ class PeerStatusFlag(IntFlag):
     """The sender's replica is suspect (``PairRecord.is_suspect``)."""
     DIRTY_MISMATCH = 1024
     """A region in which a verify has found different data is dirty at the sender."""
+    UNSHARED_WWID = 2048
+    """The sender rejects forwarded commands until the resync (``PairRecord.has_unshared_wwid``)."""
 
 
 class ReadyFlag(IntFlag):

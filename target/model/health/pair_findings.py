@@ -145,7 +145,8 @@ def _check_split_brain(view: VolumeView, status: PairStatus) -> Iterator[Finding
     detail = "stop the hosts, then choose the data to keep: the other site's writes are discarded"
     if not view.has(StatusFlag.QUORUM):
         detail += ", and a new WWID can interrupt the hosts at both sites"
-    if status.is_active_active and view.has(StatusFlag.LINK_UP) and view.volume.service is Service.READ_WRITE:
+    is_served_at_both = view.volume.service is Service.READ_WRITE and view.peer_service is Service.READ_WRITE
+    if status.is_active_active and view.has(StatusFlag.LINK_UP) and is_served_at_both:
         detail += (
             f". Hosts at both sites now use the data of {status.site_of('p')}, so choosing {status.site_of('s')} also"
             " discards what they write now"

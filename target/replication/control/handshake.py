@@ -228,6 +228,8 @@ class Handshake:
             flags |= PeerStatusFlag.SUSPECT
         if self._replica.has_dirty_mismatch and record.state in SUSPENDED_STATES:
             flags |= PeerStatusFlag.DIRTY_MISMATCH
+        if record.has_unshared_wwid:
+            flags |= PeerStatusFlag.UNSHARED_WWID
         return flags
 
     def stays_rolled_back(self, status: PeerStatus) -> bool:

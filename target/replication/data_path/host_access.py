@@ -17,9 +17,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from storage_model.errors import CheckCondition
 from storage_model.nexus import ITNexus
-from storage_model.pair.record import PairRefused
+from storage_model.pair.record import MIRRORED_STATES, PairRefused
 from storage_model.pair.replica_state import is_copy_target
 from storage_model.pair.states import FenceLevel, PairRole, PairState, Refusal
+from storage_model.protocol.link_frames import PeerStatusFlag
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import HoldTimedOut, InTransition, NotReady, ReplicationRefused
@@ -147,6 +148,8 @@ def _classify_active_active_s_vol(replica: Replica) -> AccessCase:
         return AccessCase.S_VOL_NOT_CURRENT
     if replica.identity.peer_serial in record.rolled_back:
         return AccessCase.ROLLED_BACK
+    if replica.state not in MIRRORED_STATES and PeerStatusFlag.UNSHARED_WWID in replica.peer.objections:
+        return AccessCase.S_VOL_NOT_CURRENT
     is_fetch_interrupted = replica.state is PairState.PSUE and is_copy_target(record, PairRole.P_VOL)
     return AccessCase.S_VOL_NOT_CURRENT if is_fetch_interrupted else AccessCase.S_VOL_ACTIVE_ACTIVE
 

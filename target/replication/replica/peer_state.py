@@ -33,7 +33,7 @@ class PeerState:
         self.has_snapshots = False
         """True if the peer's replica had a snapshot when it last acknowledged an unmap."""
         self.objections = PeerStatusFlag.NONE
-        """The flags SUSPECT and DIRTY_MISMATCH of the peer's last status, until a resync starts."""
+        """The flags SUSPECT, DIRTY_MISMATCH and UNSHARED_WWID of the peer's last status, until a resync starts."""
         self.saw_split_brain = False
         """True if the peer's last status showed a split brain: both arrays changed or wrote the pair independently."""
         self.diverged_epoch = 0
@@ -72,7 +72,7 @@ class PeerState:
         self.is_suspended = state in (PairState.PSUS, PairState.PSUE)
 
     def note_objections(self, objections: PeerStatusFlag) -> None:
-        """Record the reasons that the peer has against a resync that no operator has confirmed."""
+        """Record the reasons that the peer has against an unconfirmed resync, or against forwarded commands."""
         self.objections = objections
 
     def note_report(self, epoch: int, report: CopyReport) -> None:
