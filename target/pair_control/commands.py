@@ -18,7 +18,7 @@ from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_json import INCONSISTENT_SIDES
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
-from target.model.health.group_advice import find_resync_tear
+from target.model.health.group_advice import find_resync_tear, format_recreation
 from target.model.health.report import Kind, VolumeHealth
 from target.model.management.hosts import WwidChanges
 from target.model.management.pair import (
@@ -201,6 +201,7 @@ async def resync(pairs: PairAccess, operator: Operator, request: ResyncRequest) 
     name = request.name
     units = await find_selected(pairs, Selection(name, request.single))
     usage = await pairs.fetch_usage(units)
+    _check_one_has_taken_over(units, usage, request.source)
     command = build_resync(units, request.source, is_incomplete=request.incomplete)
     losses = []
     if request.incomplete:
@@ -228,6 +229,21 @@ async def _finish_resync(
                 text = f"it is now {status.state_name}; see pairvol health"
                 return await _miss_goal(pairs, after, operator, status.volume_name, text)
     return await _finish(pairs, units, operator)
+
+
+def _check_one_has_taken_over(units: Sequence[PairUnit], usage: PairUsage, source: str | None) -> None:
+    """Raise UserError if both sites have taken over, because the pair then cannot connect."""
+    for status in (unit.status for unit in units if StatusFlag.LINK_UP not in unit.status.flags):
+        replicas = (site.get(status.pair_name) for site in (usage.local, usage.peer))
+        if all(each is not None and each.has_taken_over for each in replicas):
+            site = "the site whose data you keep"
+            if source is not None:
+                site = status.sites.of(status.serial) if _is_this_site(status, "--from", source) else status.peer_name
+            command = format_recreation(status.group_name)
+            raise UserError(
+                f"both sites have taken over {status.group_name}, so no resync can join the replicas",
+                fix=f"stop the hosts, which lose their reservations, and run at {site}: {command}",
+            )
 
 
 def _is_resynced(status: PairStatus, command: PairControlOut, source: str | None) -> bool:

@@ -216,6 +216,7 @@ async def read_usage(context: Context, request: UsageRequest) -> dict[str, Repli
                 has_registrations=bool(volume.unit.reservation.persistent.registrations),
                 needs_resync_image=status.image is not None and status.image.state.is_restore_due,
                 is_suspect=control.replica.record.is_suspect,
+                has_taken_over=StatusFlag.PEER_SUPERSEDED in status.flags,
                 wwid=volume.unit.identity.linux_wwid,
                 stale_hosts=tuple(context.array.server.attachments.list_stale_hosts(volume.unit)),
             )

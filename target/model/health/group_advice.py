@@ -120,3 +120,8 @@ def _format_resync(members: Sequence[PairStatus], group: Sequence[PairStatus], s
     # The members that await the choice come last, because the automatic resync of the others waits for them.
     names = (each.selector for each in sorted(members, key=awaits_choice))
     return " && ".join(format_resync_command(name, argument, is_incomplete=needs_incomplete[name]) for name in names)
+
+
+def format_recreation(group: str) -> str:
+    """Return the commands that join a group again after both sites have taken over, with the data of their site."""
+    return f"pairvol cci pairsplit -S {group} --force && pairvol cci paircreate {group} --overwrite"

@@ -14,7 +14,7 @@ from storage_model.protocol.pair_json import (
 )
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from target.model.health.facts import CauseKind, DiskState, Service, VolumeVerb
-from target.model.health.group_advice import awaits_choice, list_resync_choices
+from target.model.health.group_advice import awaits_choice, format_recreation, list_resync_choices
 from target.model.health.report import Finding, Fix, Kind
 from target.model.health.service_findings import list_stalled_sites, suggest_replacement
 from target.model.health.snapshot_findings import check_resync_image
@@ -139,9 +139,7 @@ def _check_split_brain(view: VolumeView, status: PairStatus) -> Iterator[Finding
             is_blocked = view.link.pairs_only_here or view.link.pairs_only_at_peer  # the new pair could not connect
             cause = "Once both sites have the same pairs" if is_blocked else "Because both sites have taken over"
         condition = f"{cause}, stop the hosts, which lose their reservations, and run at the site whose data you keep"
-        fixes += (
-            Fix(condition, f"pairvol cci pairsplit -S {name} --force && pairvol cci paircreate {name} --overwrite"),
-        )
+        fixes += (Fix(condition, format_recreation(name)),)
     detail = "stop the hosts, then choose the data to keep: the other site's writes are discarded"
     if not view.has(StatusFlag.QUORUM):
         detail += ", and a new WWID can interrupt the hosts at both sites"

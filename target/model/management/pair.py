@@ -31,6 +31,7 @@ class ReplicaUsage(Message, frozen=True):
     needs_resync_image: bool = False
     """True if only its resync image makes the replica consistent."""
     is_suspect: bool = False
+    has_taken_over: bool = False
     wwid: str = ""
     stale_hosts: tuple[str, ...] = ()
     """The hosts that are rejected until ``host reattach``."""
