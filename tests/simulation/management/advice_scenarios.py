@@ -1,0 +1,168 @@
+"""The reports and the advice that an administrator gets during a recovery.
+
+Each scenario starts with the volumes of ``invocations.SETUP``, and asserts its expectations.
+"""
+
+import asyncio
+import os
+
+from initiator_shim.initiator.command_executor import execute_with_ua_retry
+from initiator_shim.initiator.transport import IscsiSession
+from storage_model.nexus import ITNexus
+from storage_model.process.locations import ISCSI_SOCKET
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
+from storage_model.standards.scsi_task import ScsiStatus
+from target.model.management.hosts import format_reattach
+from tests.simulation.event_loop import Process
+from tests.simulation.management.invocations import NODE
+from tests.simulation.management.restore_scenarios import (
+    _BAD,
+    _GOOD,
+    Scenario,
+    _back_up,
+    _expect_loss,
+    _expect_refusal,
+    _fill,
+    _has,
+    _kill,
+    _list_advice,
+    _query,
+)
+from tests.simulation.management.world import START_SECONDS, World
+from tests.support.pair_of_arrays import BLOCK, read_cdb
+
+SCENARIOS: list[Scenario] = []
+_TIMEOUT_SECONDS = 5.0
+
+
+def scenario(function: Scenario) -> Scenario:
+    SCENARIOS.append(function)
+    return function
+
+
+async def _read_status(world: World, name: str, site: str) -> ScsiStatus:
+    """Return the status of one READ."""
+
+    async def run() -> ScsiStatus:
+        path = str(world.sites[site].disk.root / ISCSI_SOCKET)
+        isid = b"\x80" + os.urandom(5)
+        session = await IscsiSession.connect(path, 0, None, ADMIN_INITIATOR_NAME, isid, _TIMEOUT_SECONDS)
+        outcome = await execute_with_ua_retry(session, lun, read_cdb(0, 1), b"", BLOCK, _TIMEOUT_SECONDS)
+        await session.logout()
+        return ScsiStatus(outcome.status)
+
+    lun = world.sites[site].array.volumes.groups.members[name].lun
+    return await Process("host", world.network.machine("host"), world.loop).start(run())
+
+
+async def _leave_berlin_stale(world: World) -> None:
+    """Let paris write to db alone, and lose it before berlin returns."""
+    await _kill(world, "berlin")
+    await _fill(world, "db", _BAD, "paris")
+    await _kill(world, "paris")
+    await world.sites["berlin"].start_and_wait()
+    await asyncio.sleep(4 * START_SECONDS)
+
+
+def _read_wwid(world: World, name: str, site: str = "berlin") -> str:
+    return world.sites[site].array.volumes[name].unit.identity.linux_wwid
+
+
+@scenario
+async def disconnected_replica_is_not_in_sync(world: World) -> None:
+    await _kill(world, "berlin")
+    await _fill(world, "db", _GOOD, "paris")
+    world.set_connected("berlin", "paris", is_connected=False)
+    world.sites["berlin"].start()
+    await asyncio.sleep(0.5)
+    for name in ("db", "log"):
+        for state in ("in-sync", "protected"):
+            assert (reply := await world.pairvol(f"pair wait {name} {state} -t 0")).status, reply
+    world.set_connected("berlin", "paris", is_connected=True)
+    assert "db: in sync" in await world.must("pair wait db in-sync -t 60")
+    assert (world.sites["berlin"].disk.root / "db.img").read_bytes() == _GOOD
+
+
+@scenario
+async def empty_file_of_a_volume_with_snapshots_is_a_lost_disk(world: World) -> None:
+    berlin = world.sites["berlin"]
+    await _back_up(world, "solo")
+    await world.must("snapshot create solo first")
+    await berlin.stop()
+    (berlin.disk.root / "solo.img").unlink()
+    await berlin.start_and_wait()
+    assert "touch" not in (await world.pairvol("health")).output
+    (berlin.disk.root / "solo.img").touch()
+    await world.pairvol("config reload")
+    assert "solo.img is empty" in (await world.pairvol("health")).output
+    assert "pairvol backup restore solo latest --force" in await _list_advice(world)
+    await _expect_loss(world, "volume accept solo", "get other data")
+    await _expect_refusal(world, "volume accept solo --same-data --force", "is empty")
+    await world.must("backup restore solo latest --force")
+    assert await _has(world, "solo", _GOOD)
+
+
+@scenario
+async def empty_file_of_a_volume_with_snapshots_can_be_accepted(world: World) -> None:
+    berlin = world.sites["berlin"]
+    await _fill(world, "solo", _GOOD)
+    await world.must("snapshot create solo first")
+    old_wwid = _read_wwid(world, "solo")
+    await berlin.stop()
+    os.truncate(berlin.disk.root / "solo.img", 0)
+    await berlin.start_and_wait()
+    await _expect_loss(world, "volume accept solo", "get other data")
+    output = await world.must("volume accept solo --force")
+    assert f"multipath -f {old_wwid}" in output and f"multipath -a {_read_wwid(world, 'solo')}" in output
+    assert await _has(world, "solo", bytes(len(_GOOD))) and _read_wwid(world, "solo") != old_wwid
+
+
+@scenario
+async def takeover_with_a_new_wwid_prints_the_steps_and_health_names_a_refused_host(world: World) -> None:
+    await _leave_berlin_stale(world)
+    old_wwid = _read_wwid(world, "db")
+    output = await world.must("pair takeover db --force --incomplete")
+    command = format_reattach(NODE, ["db"])
+    assert f"multipath -f {old_wwid}" in output and f"multipath -a {_read_wwid(world, 'db')}" in output
+    assert command in output
+    server = world.sites["berlin"].array.server
+    server.nexus_established(nexus := ITNexus(NODE, bytes(6)))
+    await server.nexus_lost(nexus, logged_out=True)
+    await world.sites["berlin"].stop()
+    await world.sites["berlin"].start_and_wait()
+    assert command in await _list_advice(world)
+    await world.must(command.removeprefix("pairvol "))
+    assert command not in await _list_advice(world)
+
+
+@scenario
+async def secondary_without_the_restored_wwid_fails_its_paths_until_the_resync(world: World) -> None:
+    await _back_up(world, "db")
+    await world.must("pair swap db --to paris")
+    await world.must("pair wait db protected")
+    await _leave_berlin_stale(world)
+    await world.must("pair takeover db --force --incomplete")
+    (point, *_) = (await _query(world, "backup list db"))["points"]
+    await world.must(f"backup restore db {point['point']} --force")
+    await world.sites["paris"].start_and_wait()
+    await asyncio.sleep(START_SECONDS)
+    assert await _read_status(world, "db", "paris") is ScsiStatus.CHECK_CONDITION
+    for site in world.sites:
+        health = (await world.pairvol("health", site)).output
+        assert "SPLIT BRAIN" in health and "refused at paris" in health and "both sites now use" not in health, health
+    old_wwid = _read_wwid(world, "db", "paris")
+    assert f"multipath -f {old_wwid}" in await world.must("pair resync db --from berlin --force --wait")
+    await world.must("pair split db")
+    assert await _has(world, "db", _GOOD, "paris")
+
+
+@scenario
+async def resync_after_two_takeovers_names_the_commands_that_work(world: World) -> None:
+    await world.must("pair swap db")
+    await world.must("pair wait db protected")
+    await _leave_berlin_stale(world)
+    await world.must("pair takeover db --force --incomplete")
+    await world.sites["paris"].start_and_wait()
+    await asyncio.sleep(4 * START_SECONDS)
+    (command,) = (each for each in await _list_advice(world) if "paircreate" in each)
+    await _expect_refusal(world, "pair resync db --from paris --force", f"run at paris: {command}")
