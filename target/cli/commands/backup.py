@@ -206,22 +206,23 @@ def _format_restored(result: BackupRestoreResult) -> str:
 
 def _format_volumes(result: BackupRestoreResult) -> str:
     point = f"recovery point {result.point.point}"
+    origin = f" (vault {result.vault})" if result.vault else ""
     parts = []
     if result.restored is not None:
         written = format_bytes(result.restored.restored_bytes)
-        title = f"{result.restored.name} restored to {point}: {written} written"
+        title = f"{result.restored.name} restored to {point}{origin}: {written} written"
         if result.restored.is_aborted:
             title = f"the restore of {result.restored.name} to {point} is aborted"
         parts.append(format_restored_volumes(result.restored, title))
     if result.added:
-        parts.append(_format_added(result, point))
+        parts.append(_format_added(result, f"{point} of {result.point.name}{origin}"))
     return "\n".join(parts)
 
 
 def _format_added(result: BackupRestoreResult, point: str) -> str:
     options = " ".join(f"--volume {each.name}" for each in result.added)
     lines = [
-        f"{point} of {result.point.name} restored as local volumes:",
+        f"{point} {'is promoted, and served' if result.is_promotion else 'restored'} as local volumes:",
         *(f"  volume {each.name}: LUN {each.lun}, WWID {each.wwid}" for each in result.added),
         *(f"note: {each}" for each in result.notes),
         f"Give them to a host with: pairvol host add HOST {options}",

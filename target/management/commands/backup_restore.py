@@ -1,13 +1,15 @@
 """The commands ``backup restore`` and ``backup promote``: the choice of the point, and of the kind of restore. [IO]"""
 
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 
 from storage_model.errors import UserError
+from target.backup.vault import Vault
 from target.configuration.volumes import Pending, PointUse
 from target.management.commands.backup_in_place import abort_in_place, check_options, find_volume, restore_in_place
 from target.management.commands.newer_backups import plan_beside_restore
-from target.management.commands.recovery_points import find_point, select_volumes
+from target.management.commands.recovery_points import describe_point, find_point, select_volumes
 from target.management.commands.restored_volumes import add_new_volumes, adding_volumes, join_restore, plan_new_volumes
 from target.management.commands.schedules import check_backup_name, connect, explain_no_backup, require_vault
 from target.management.execution.context import Context, handles
@@ -28,11 +30,15 @@ async def restore_backup(context: Context, request: BackupRestoreRequest) -> Bac
     check_options(context, request)
     if request.abort:
         return await abort_in_place(context, request)
-    for connection in connect(context, check_backup_name(request.name), request.token):
-        with connection as vault:
-            if (point := await find_point(vault, request)) is not None:
-                return await _restore(context, vault, point, request)
-    raise explain_no_backup(context, request.name, "recovery point", "see pairvol backup list")
+    connections = connect(context, check_backup_name(request.name), request.token)
+    destinations = [(name, each.vault) for name, each in context.catalog.version.catalog.backups.items()]
+    with ExitStack() as stack:
+        vaults = [stack.enter_context(each) for each in connections]
+        if (found := await find_point(vaults, request, destinations)) is None:
+            raise explain_no_backup(context, request.name, "recovery point", "see pairvol backup list")
+        if len(vaults) > 1:
+            context.note(f"using {describe_point(found.point)} at vault {found.site}")
+        return replace(await _restore(context, found.vault, found.point, request), vault=found.site)
 
 
 async def _restore(
@@ -93,8 +99,14 @@ async def promote_backup(context: Context, request: PromoteRequest) -> BackupRes
     """Serve a recovery point at the vault, as new volumes that read from it. No write changes the point."""
     _check_directory(context, request)
     vault = require_vault(context).vault
-    if (point := await find_point(vault, request)) is None:
+    if (found := await find_point([vault], request)) is None:
         raise explain_no_backup(context, request.name, "recovery point", "see pairvol backup list")
+    return replace(await _promote(context, vault, found.point, request), vault=found.site, is_promotion=True)
+
+
+async def _promote(
+    context: Context, vault: Vault, point: RecoveryPoint, request: PromoteRequest
+) -> BackupRestoreResult:
     if joined := await join_restore(context, vault, point, request):
         return joined
     is_drill = request.new_name is not None

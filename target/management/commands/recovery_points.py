@@ -5,6 +5,7 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from typing import NamedTuple
 
 from storage_model.errors import UserError
 from target.backup.copier import Copier
@@ -18,6 +19,7 @@ from target.model.backup.protocol import (
     LIST,
     RELEASE,
     HoldRequest,
+    Inventory,
     ListRequest,
     RecoveryPoint,
     ReleaseRequest,
@@ -58,22 +60,71 @@ def select_volumes(point: RecoveryPoint, names: Collection[str]) -> RecoveryPoin
     )
 
 
-async def find_point(vault: VaultAccess, request: PromoteRequest) -> RecoveryPoint | None:
-    """Return the point whose name is or starts with the requested one, or None if there are none. Raises UserError."""
-    own = (await vault.call(LIST, ListRequest(request.name))).points
-    parts = await _list_parts(vault, request.name, own[-1].created_at if own else -math.inf)
-    if own and parts and request.point == LATEST:
-        raise UserError(
-            f"latest is ambiguous, because the backup {parts[-1].name} has newer data of the volume {request.name}",
-            fix=f"give {parts[-1].point} for that data, or {own[-1].point} for the newest point of {request.name}",
-        )
+async def list_named(vault: VaultAccess, name: str) -> Inventory:
+    """Return the points that ``name`` means, oldest first: those of its backup, and then its part of other backups."""
+    inventory = await vault.call(LIST, ListRequest(name))
+    own = inventory.points
+    parts = await _list_parts(vault, name, own[-1].created_at if own else -math.inf)
     labels = {each.point for each in own}
-    if not (points := [*own, *(each for each in parts if each.point not in labels)]):
+    return replace(inventory, points=(*own, *(each for each in parts if each.point not in labels)))
+
+
+class FoundPoint(NamedTuple):
+    """A recovery point, and the vault that has it. ``site`` is the name of that vault."""
+
+    vault: VaultAccess
+    site: str
+    point: RecoveryPoint
+
+
+async def find_point(
+    vaults: Sequence[VaultAccess], request: PromoteRequest, destinations: Collection[tuple[str, str]] = ()
+) -> FoundPoint | None:
+    """Return the point whose name is or starts with the requested one, or None if there are none. Raises UserError.
+
+    ``destinations`` has the name and the vault of each running backup. If several vaults have the name, ``latest`` must
+    be the newest point of all, and belong to such a backup. Only the full name of a point needs no reply from all.
+    """
+    name = request.name
+    listed: list[tuple[VaultAccess, Inventory]] = []
+    errors = []
+    for vault in vaults:
+        try:
+            listed.append((vault, await list_named(vault, name)))
+        except UserError as error:
+            errors.append(error)
+    candidates = [FoundPoint(vault, each.site, point) for vault, each in listed for point in each.points]
+    if errors and not any(each.point.point == request.point for each in candidates):
+        raise errors[0]
+    if not candidates:
         return None
-    point = choose_point(points, request.name, request.point)
-    if not point.volumes:
-        raise explain_damage(point, point.problem)
-    return point
+    if request.point == LATEST:
+        latest = [FoundPoint(vault, each.site, _choose_latest(each, name)) for vault, each in listed if each.points]
+        found = _choose_vault(latest, name, destinations)
+    else:
+        point = select_point([each.point for each in candidates], name, request.point)
+        found = next(each for each in candidates if each.point is point)
+    if not found.point.volumes:
+        raise explain_damage(found.point, found.point.problem)
+    return found
+
+
+def _choose_latest(inventory: Inventory, name: str) -> RecoveryPoint:
+    newest = inventory.points[-1]
+    if newest.name != name and (own := [each for each in inventory.points if each.name == name]):
+        raise UserError(
+            f"latest is ambiguous, because the backup {newest.name} has newer data of the volume {name}",
+            fix=f"give {newest.point} for that data, or {own[-1].point} for the newest point of {name}",
+        )
+    return choose_latest(inventory.points)
+
+
+def _choose_vault(latest: Sequence[FoundPoint], name: str, destinations: Collection[tuple[str, str]]) -> FoundPoint:
+    newest = max(latest, key=lambda each: each.point.created_at)
+    if len(latest) == 1 or (newest.point.name, newest.site) in destinations:
+        return newest
+    points = " or ".join(f"{each.point.point} (from {each.point.site}, at {each.site})" for each in latest)
+    raise UserError(f"latest is ambiguous, because several vaults have points of {name}", fix=f"give {points} instead")
 
 
 def choose_point(points: Sequence[RecoveryPoint], name: str, wanted: str) -> RecoveryPoint:
@@ -90,6 +141,9 @@ def select_point(points: Sequence[RecoveryPoint], name: str, wanted: str) -> Rec
         )
     found = [points[-1]] if wanted == LATEST else [each for each in points if each.point == wanted]
     found = found or [each for each in points if wanted and each.point.startswith(wanted)]
+    if len(found) > 1 and len({each.point for each in found}) == 1:
+        problem = f"several vaults or backups have a recovery point {found[0].point} of {name}"
+        raise UserError(problem, fix="give the name of the backup, and its vault with --vault TOKEN")
     if len(found) != 1:
         examples = ", ".join(each.point for each in (found or points)[-_MAX_SUGGESTIONS:])
         raise UserError(

@@ -21,6 +21,7 @@ from target.management.backup.scheduler import BackupJob, describe_source, find_
 from target.management.backup.transport import VaultClient
 from target.management.backup.vault_service import VaultService
 from target.management.commands.catalog_change import CatalogChange, changing_catalog
+from target.management.commands.recovery_points import list_named
 from target.management.commands.snapshots import list_snapshots, report_while
 from target.management.commands.volume.facts import open_volume
 from target.management.execution.context import Context, handles, step
@@ -381,14 +382,14 @@ def connect(context: Context, name: str | None, token: str | None) -> list[Abstr
 
 @handles(BACKUP_LIST)
 async def list_backups(context: Context, request: BackupListRequest) -> BackupList:
-    """Return the backups with the newest recovery point of each, or one backup with all of its points."""
+    """Return the backups with the newest recovery point of each, or all points of one backup or volume."""
     name = request.name and check_backup_name(request.name)
     errors: list[str] = []
 
     async def list_points(connection: AbstractContextManager[VaultAccess]) -> list[ListedPoint]:
         try:
             with connection as vault:
-                found = await vault.call(LIST, ListRequest(name))
+                found = await (list_named(vault, name) if name else vault.call(LIST, ListRequest()))
         except UserError as error:
             errors.append(str(error))
             return []

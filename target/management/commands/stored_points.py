@@ -9,7 +9,7 @@ from storage_model.errors import UserError
 from target.backup.copier import Copier
 from target.backup.transfer import verify_points
 from target.backup.vault import Vault
-from target.management.commands.recovery_points import describe_point, select_point
+from target.management.commands.recovery_points import describe_point, list_named, select_point, select_volumes
 from target.management.commands.schedules import connect, explain_no_backup, require_vault
 from target.management.commands.snapshots import report_while
 from target.management.execution.context import Context, handles
@@ -44,8 +44,13 @@ async def verify_backups(context: Context, request: BackupListRequest) -> Verify
 
 
 async def _list_backups(vault: VaultAccess, name: str | None) -> list[tuple[RecoveryPoint, ...]]:
-    names = [each.name for each in (await vault.call(LIST, ListRequest())).points] if name is None else [name]
-    return list(filter(None, [(await vault.call(LIST, ListRequest(each))).points for each in names]))
+    """Return the points that ``name`` means, or else all, with one tuple for each backup."""
+    if name is None:
+        names = [each.name for each in (await vault.call(LIST, ListRequest())).points]
+        return list(filter(None, [(await vault.call(LIST, ListRequest(each))).points for each in names]))
+    points = (await list_named(vault, name)).points
+    names = list(dict.fromkeys(each.name for each in points))
+    return [tuple(each for each in points if each.name == backup) for backup in names]
 
 
 async def _verify(context: Context, vault: VaultAccess, points: tuple[RecoveryPoint, ...]) -> list[RecoveryPoint]:
@@ -53,8 +58,9 @@ async def _verify(context: Context, vault: VaultAccess, points: tuple[RecoveryPo
     copier = Copier()
     work = verify_points(vault, points, copier)
     await report_while(context, work, lambda: Progress(f"verifying {name}", copier.done_bytes, copier.total_bytes))
-    ids = {each.id for each in points}
-    return [each for each in (await vault.call(LIST, ListRequest(name))).points if each.id in ids]
+    volumes = {each.id: [shape.name for shape in each.volumes] for each in points}
+    present = (await vault.call(LIST, ListRequest(name))).points
+    return [select_volumes(each, volumes[each.id]) for each in present if each.id in volumes]
 
 
 @handles(BACKUP_DELETE)

@@ -236,6 +236,9 @@ class BackupRestoreResult(Message, frozen=True):
     """The ways in which the ``added`` volumes differ from those of the point."""
     replicate_commands: tuple[str, ...] = ()
     """For each ``added`` volume, the command that replicates it again."""
+    vault: str = ""
+    """The site that has ``point``, "directory" for a copy of a vault, or "" after an abort."""
+    is_promotion: bool = False
 
 
 class VerifyResult(Message, frozen=True):

@@ -84,9 +84,11 @@ async def test_command_for_a_member_names_the_backup_of_its_group(installation: 
     berlin = installation.sites.berlin
     oslo = installation.oslo
     await installation.add_backup()
-    for site, verb in ((berlin, "run"), (berlin, "list"), (berlin, "remove")):
+    (point,) = (await berlin.manage("backup list", name="db"))["points"]
+    assert (point["name"], [each["name"] for each in point["volumes"]]) == ("shop", ["db"])
+    for verb in ("run", "remove"):
         with pytest.raises(UserError, match="volume db is backed up with its group shop"):
-            await site.manage(f"backup {verb}", name="db")
+            await berlin.manage(f"backup {verb}", name="db")
     with pytest.raises(UserError, match="oslo only receives the backups of shop"):
         await oslo.manage("backup run", name="shop")
 

@@ -10,6 +10,8 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from contextvars import Context
 from itertools import count
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 from unittest.mock import patch
 
@@ -26,11 +28,12 @@ from target.array.snapshots import point_source
 from target.management.commands import backup_in_place, restored_volumes
 from target.management.commands.damaged_volumes import take_over
 from target.management.execution import space
+from target.management.setup.commands import SiteOptions, init_vault
 from target.volumes.file_volume import FileVolume
 from tests.simulation.event_loop import Process
 from tests.simulation.management.invocations import NODE
 from tests.simulation.management.state_disk import Image, read_image
-from tests.simulation.management.world import MACHINES, START_SECONDS, VAULT, World
+from tests.simulation.management.world import MACHINES, START_SECONDS, VAULT, Site, World
 from tests.support.pair_of_arrays import BLOCK, read_cdb, write_cdb
 
 Scenario = Callable[[World], Coroutine[Any, Any, None]]
@@ -42,6 +45,7 @@ _TIMEOUT_SECONDS = 5.0
 _HOUR_SECONDS = 3600
 _GOOD = b"g" * _SIZE_BYTES
 _BAD = b"b" * _SIZE_BYTES
+_NEW = b"n" * _SIZE_BYTES
 
 
 def scenario(function: Scenario) -> Scenario:
@@ -440,6 +444,53 @@ async def restore_names_the_writes_to_a_promotion_until_that_is_removed(world: W
     await _expect_loss(world, f"backup restore solo latest --vault {token}", loss)
     await world.must("volume remove solo --erase --force", VAULT)
     await world.must(f"backup restore solo latest --vault {token}")
+
+
+async def _promote_group(world: World) -> None:
+    """Back up the group shop, which has the volumes a and b, stop its site, and promote it."""
+    for name in "ab":
+        await world.must(f"volume add {name} 1M --local --group shop")
+    await _back_up(world, "shop", "a", "b")
+    await world.sites["berlin"].stop()
+    assert "(vault oslo) is promoted" in await world.must("backup promote shop", VAULT)
+    await asyncio.sleep(_SETTLE_SECONDS)
+
+
+async def _back_up_promotion(world: World) -> None:
+    """Write to the promoted volume b, and back up its group to the new vault rome."""
+    with TemporaryDirectory() as directory, patch("os.fsync"):  # no simulated machine runs the setup
+        init_vault(Path(directory), SiteOptions("rome", MACHINES["rome"]), None, None)
+        image = read_image(Path(directory))
+    world.machines["rome"] = Site(world, "rome", world.machines[VAULT].disk.root.parent, image)
+    await world.machines["rome"].start_and_wait()
+    await _fill(world, "b", _NEW, VAULT)
+    token = (await _query(world, "backup vault", "rome"))["token"]
+    await world.must(f"backup add shop {token} --every 52w", VAULT)
+    await asyncio.sleep(START_SECONDS)
+
+
+@scenario
+async def volume_has_the_same_points_at_all_vaults_in_list_verify_and_restore(world: World) -> None:
+    await _promote_group(world)
+    await _back_up_promotion(world)
+    await world.must("volume remove b --erase --force", VAULT)
+    assert "(vault rome) restored" in await world.must("backup restore b latest", VAULT)
+    assert await _has(world, "b", _NEW, VAULT)
+    old, new = (await _query(world, "backup list b", VAULT))["points"]
+    assert [old["vault"], new["vault"]] == [VAULT, "rome"]
+    assert [each["id"] for each in (await _query(world, "backup verify b", VAULT))["points"]] == [old["id"], new["id"]]
+    await world.must(f"backup restore b {new['point']} --as new", VAULT)
+    assert await _has(world, "new", _NEW, VAULT)
+
+    await world.machines["rome"].stop()
+    await _expect_refusal(world, "backup restore b latest --as other", "vault rome", VAULT)
+    await world.must(f"backup restore b {old['point']} --as old", VAULT)
+    assert await _has(world, "old", _GOOD, VAULT)
+
+    await world.machines["rome"].start_and_wait()
+    await world.sites["berlin"].start_and_wait()
+    await world.must("backup run shop")
+    await _expect_refusal(world, "backup restore b latest --as other", "several vaults have points of b", VAULT)
 
 
 @scenario

@@ -22,8 +22,8 @@ async def test_latest_is_refused_while_a_group_has_newer_data_of_the_volume() ->
     bench.clock = count(1.8e9, 60).__next__
 
     async def find(wanted: str) -> str | None:
-        point = await find_point(bench.vault, PromoteRequest(name="v", point=wanted))
-        return point.id if point else None
+        found = await find_point([bench.vault], PromoteRequest(name="v", point=wanted))
+        return found.point.id if found else None
 
     own = await send(bench, "v")
     part = await send(bench, "shop")
