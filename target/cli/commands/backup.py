@@ -132,6 +132,12 @@ def _add_delete_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--all", action="store_true", help="delete all points, and the data of an unfinished transfer")
 
 
+def _add_remove_arguments(parser: argparse.ArgumentParser) -> None:
+    _add_name(parser)
+    text = "at a vault: stop expecting the backup that it receives, and continue any that it sends"
+    parser.add_argument("--received", action="store_true", help=text)
+
+
 def _add_vault_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--keep", metavar="RETENTION", help=KEEP_HELP)
     parser.add_argument("--hold", metavar="INTERVAL", help="how long a point from pairvol backup run is held")
@@ -304,7 +310,9 @@ COMMANDS = [
         sites=SiteRule.ANY,
     ),
     array_command(BACKUP_DELETE, "delete recovery points at the vault", _format_deleted, _add_delete_arguments),
-    array_command(BACKUP_REMOVE, "end the backups, and keep the recovery points", _format_schedule, _add_name),
+    array_command(
+        BACKUP_REMOVE, "end the backups, and keep the recovery points", _format_schedule, _add_remove_arguments
+    ),
     array_command(
         BACKUP_HOLD, "keep a recovery point at the vault until it is released", _format_hold, _add_hold_arguments
     ),

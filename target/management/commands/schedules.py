@@ -39,6 +39,7 @@ from target.model.management.backup import (
     BackupAddRequest,
     BackupList,
     BackupListRequest,
+    BackupRemoveRequest,
     BackupRequest,
     ListedPoint,
     ScheduleKind,
@@ -245,26 +246,32 @@ def _parse_backup(context: Context, request: BackupAddRequest, old: BackupSchedu
 
 
 @handles(BACKUP_REMOVE)
-async def remove_backup(context: Context, request: BackupRequest) -> ScheduleResult:
+async def remove_backup(context: Context, request: BackupRemoveRequest) -> ScheduleResult:
     """End the backups of a volume or group, or stop expecting them. The recovery points stay."""
     name = check_backup_name(request.name)
     service = context.scheduler.vault_service
     entry = name_entry(BACKUP, name)
+    if request.received:
+        async with context.this_site():
+            await _stop_expecting(context, name)
+        context.scheduler.update()
+        return ScheduleResult(name, None)
+    notes = []
     async with changing_catalog(context, needs_peer=False) as change:
         recovered = [each.name for each in find_served(context.array, name) if each.config.needs_backup]
         if name in change.catalog.backups:
-            loss = Loss(
-                LossKind.REDUNDANCY, f"later writes to {name} do not reach {change.catalog.backups[name].vault}"
-            )
+            vault = change.catalog.backups[name].vault
+            loss = Loss(LossKind.REDUNDANCY, f"later writes to {name} do not reach {vault}")
+            job = context.scheduler.backups.get(name)
+            suffix = job.inventory.suffix if job and job.inventory else ""
+            notes.append(f"so that {vault} expects no more, run there: pairvol backup remove {name}{suffix} --received")
             await context.present(Plan((f"end the backups of {name}, and keep its recovery points",), (loss,)))
             await change.commit(lambda catalog: catalog.with_backup(name, None), entry)
         elif entry in change.catalog.overridden:
             await context.present(Plan((f"accept that the backups of {name} have ended",)))
             await change.commit(lambda catalog: catalog, entry)
         elif service is not None and name in service.vault.list_points():
-            require_vault(context)
-            await context.present(Plan((f"expect no further backups of {name}, and keep its recovery points",)))
-            await service.vault.retire(name)
+            await _stop_expecting(context, name)
         elif recovered:
             await context.present(Plan((f"stop warning that {name} has no backup",)))
         elif _lacks_backup(context, name):
@@ -273,7 +280,16 @@ async def remove_backup(context: Context, request: BackupRequest) -> ScheduleRes
             raise explain_no_backup(context, name, "backup", "see pairvol backup list")
         for volume in recovered:
             await open_volume(context, volume).clear_needs_backup()
-    return _describe(change, ScheduleKind.BACKUP, name)
+    result = _describe(change, ScheduleKind.BACKUP, name)
+    return replace(result, notes=(*result.notes, *notes))
+
+
+async def _stop_expecting(context: Context, name: str) -> None:
+    vault = require_vault(context).vault
+    if name not in vault.list_points():
+        raise explain_no_backup(context, name, "received backup", "see pairvol backup list")
+    await context.present(Plan((f"expect no further backups of {name}, and keep its recovery points",)))
+    await vault.retire(name)
 
 
 def _lacks_backup(context: Context, name: str) -> bool:

@@ -181,7 +181,8 @@ def _report_overdue(site: str, status: ScheduleStatus, now: float) -> Finding:
             interval = format_interval(status.announced_seconds)
             command = f"pairvol backup expect {status.name} --every {interval} --force"
             fixes.append(Fix(f"If you have raised its interval to {interval}, run at {site}", command))
-        fixes.append(Fix(f"If its backups have ended, run at {site}", f"pairvol backup remove {status.name}"))
+        command = f"pairvol backup remove {status.name} --received"
+        fixes.append(Fix(f"If the backups from its source have ended, run at {site}", command))
     elif not status.is_active:
         detail += "; the schedule runs only at a primary site that serves hosts"
     elif status.total_bytes is not None:

@@ -129,6 +129,12 @@ class BackupRequest(Request, frozen=True):
     name: str
 
 
+class BackupRemoveRequest(BackupRequest, frozen=True):
+    """``received`` selects the backup that this vault receives, also if the site sends one of the same name."""
+
+    received: bool = False
+
+
 class BackupAddRequest(BackupRequest, frozen=True):
     """A new backup, or new settings. A setting that is None keeps its value."""
 
@@ -278,7 +284,7 @@ SNAPSHOT_SCHEDULES = CommandSpec("snapshot schedule list", Request, ScheduleList
 BACKUP_ADD = CommandSpec("backup add", BackupAddRequest, ScheduleResult)
 BACKUP_RUN = CommandSpec("backup run", BackupRequest, RecoveryPoint)
 BACKUP_LIST = CommandSpec("backup list", BackupListRequest, BackupList, is_read_only=True)
-BACKUP_REMOVE = CommandSpec("backup remove", BackupRequest, ScheduleResult)
+BACKUP_REMOVE = CommandSpec("backup remove", BackupRemoveRequest, ScheduleResult)
 BACKUP_RESTORE = CommandSpec("backup restore", BackupRestoreRequest, BackupRestoreResult)
 BACKUP_PROMOTE = CommandSpec("backup promote", PromoteRequest, BackupRestoreResult)
 BACKUP_VERIFY = CommandSpec("backup verify", BackupListRequest, VerifyResult)

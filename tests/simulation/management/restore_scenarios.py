@@ -494,6 +494,18 @@ async def volume_has_the_same_points_at_all_vaults_in_list_verify_and_restore(wo
 
 
 @scenario
+async def advice_for_an_overdue_source_keeps_the_backup_that_the_vault_sends(world: World) -> None:
+    await _promote_group(world)
+    await _back_up_promotion(world)
+    await world.must("backup expect shop --every 1s", VAULT)
+    await asyncio.sleep(2 * _SETTLE_SECONDS)
+    await world.must((await _list_advice(world, VAULT))[-1].removeprefix("pairvol "), VAULT)
+    assert not await _list_advice(world, VAULT)
+    await world.must("backup run shop", VAULT)
+    assert "run there: pairvol backup remove shop --received" in await world.must("backup remove shop --force", VAULT)
+
+
+@scenario
 async def resumed_restore_waits_for_space_instead_of_losing_snapshots(world: World) -> None:
     await _back_up(world, "solo")
     await world.must("snapshot create solo mine")

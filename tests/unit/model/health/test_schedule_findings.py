@@ -57,7 +57,9 @@ def test_failure_at_the_inactive_site_matters_only_if_it_could_take_over() -> No
 
 
 def test_vault_advises_to_stop_expecting_an_overdue_backup() -> None:
-    assert [each.command for each in evaluate(VAULT, now=1e6).findings[0].fixes] == ["pairvol backup remove shop"]
+    assert [each.command for each in evaluate(VAULT, now=1e6).findings[0].fixes] == [
+        "pairvol backup remove shop --received"
+    ]
 
 
 def test_full_vault_threatens_transfers_and_not_its_points() -> None:
