@@ -120,7 +120,7 @@ class Vault:
     """The ``VaultAccess`` at ``site``. ``clock`` returns the Unix time, and ``new_id`` random hex digits.
 
     ``list_pins`` returns the name of a local volume that depends on a point, by the ID of that point. Such a point is
-    never deleted. ``list_promoted`` returns the local volumes that were promoted from a backup. The coroutines raise
+    never deleted. ``list_promoted`` returns ``Inventory.promoted`` for a backup. The coroutines raise
     UserError or VolumeError.
     """
 
@@ -132,7 +132,7 @@ class Vault:
         clock: Callable[[], float],
         new_id: Callable[[], str],
         list_pins: Callable[[], Mapping[str, str]] = dict,
-        list_promoted: Callable[[str], tuple[str, ...]] = lambda name: (),
+        list_promoted: Callable[[str], dict[str, str]] = lambda name: {},
     ) -> None:
         self._site = site
         self._files = files
@@ -217,6 +217,9 @@ class Vault:
             return Inventory(self._site, self._clock(), tuple(each[-1] for each in self.list_points().values()))
         if name in self.unreadable:
             raise UserError(f"it cannot read {name}: {self.unreadable[name]}", fix="correct that, and restart it")
+        return self.get_inventory(name)
+
+    def get_inventory(self, name: str) -> Inventory:
         transfer = self._backups[name].transfer if name in self._backups else None
         sending_site = transfer.request.site if transfer else None
         points = tuple(self._list_points_of(name))

@@ -75,6 +75,8 @@ class VolumeRecord(Stored, frozen=True):
     """The recovery point of a new volume, until its store has all data. A vault never deletes such a point."""
     promoted_from: str = ""
     """The backup at this vault whose volume of the same name it succeeds, or ""."""
+    promoted_after: str = ""
+    """The ID of the point that was the newest of that backup at the promotion."""
 
 
 class PeerRecord(Stored, frozen=True):

@@ -194,7 +194,7 @@ class Installation:
 
     def is_inevitable(self, finding: dict[str, Any]) -> bool:
         """Return True if no command can remove ``finding``, so that the recovery ends without that."""
-        return False
+        return bool(finding["kind"] == "backup_promoted")  # the cell checks the volumes at both places
 
     # Setup
 

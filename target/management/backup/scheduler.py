@@ -39,7 +39,7 @@ from target.management.setup.vault_settings import load_settings
 from target.model.backup.lineage import Mark, continue_line, list_newer, shows_rollback
 from target.model.backup.periods import find_period
 from target.model.backup.protocol import LIST, Inventory, ListRequest, Provenance, RecoveryPoint, VolumeShape
-from target.model.management.backup import NewerPoint, ScheduleKind, ScheduleStatus
+from target.model.management.backup import NewerPoint, Promotion, ScheduleKind, ScheduleStatus
 from target.model.management.catalog import (
     BACKUP,
     SCHEDULE,
@@ -395,6 +395,7 @@ class BackupJob(_Job[BackupSchedule]):
             newest_at=time.time() - (inventory.now - intact[-1].created_at) if intact else None,
             damaged_point=next((each.point for each in reversed(points) if each.problem), ""),
             newer=self.find_newer(inventory) if self._status.is_active or self._is_alone else None,
+            promotion=Promotion.of(inventory) if inventory.promoted else None,
         )
         return provenance
 

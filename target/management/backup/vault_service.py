@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from functools import partial
 
 from storage_model.errors import UserError
+from storage_model.options.token import VaultToken
 from storage_model.process.locations import SECRETS_DIRECTORY, VAULT_DIRECTORY
 from storage_model.volume import VolumeError
 from target.array.array import Array
@@ -19,7 +20,7 @@ from target.backup.vault import Vault
 from target.management.backup.transport import VaultServer
 from target.management.setup.vault_settings import CERTIFICATE_FILE, VaultSettings, save_settings
 from target.model.health.facts import DamagedBackup, VaultFacts
-from target.model.management.backup import NewerPoint, ScheduleKind, ScheduleStatus
+from target.model.management.backup import NewerPoint, Promotion, ScheduleKind, ScheduleStatus
 from target.network.key_pair import KeyPair
 from target.network.tls import create_context, read_pem
 from target.runtime.background_tasks import BackgroundTasks
@@ -32,6 +33,8 @@ class VaultService:
 
     def __init__(self, array: Array, reloader: Reloader, settings: VaultSettings) -> None:
         self.settings = settings
+        self._array = array
+        self._reloader = reloader
         self._store = reloader.files
         self._site = array.config.site_name
         self._started_at = time.time()
@@ -39,8 +42,7 @@ class VaultService:
         self._tasks = BackgroundTasks("vault")
         new_id = partial(secrets.token_hex, 16)
         list_pins = partial(_list_pins, reloader)
-        list_promoted = partial(_list_promoted, reloader)
-        self.vault = Vault(self._site, self._files, settings.rules, time.time, new_id, list_pins, list_promoted)
+        self.vault = Vault(self._site, self._files, settings.rules, time.time, new_id, list_pins, self._list_promoted)
         array.storage.vault = self.vault
         self.scrubber = Scrubber(self.vault, time.time)
         path = str(self._store.state_dir / SECRETS_DIRECTORY / CERTIFICATE_FILE)
@@ -51,6 +53,13 @@ class VaultService:
         self._server = VaultServer(self.vault.handlers, tls)
         self.sources: dict[str, SourceAccess] = {}
         self._admit_sources()
+
+    def _list_promoted(self, backup: str) -> dict[str, str]:
+        """Return ``Inventory.promoted``. It is empty if this site itself sends the promoted volumes to its vault."""
+        volumes = self._reloader.record.volumes.items()
+        promoted = {name: each.promoted_after for name, each in volumes if each.promoted_from == backup}
+        sent = self._array.remote.catalog.backups.get(backup) if promoted else None
+        return {} if sent and VaultToken.decode(sent.token).fingerprint == self.settings.fingerprint else promoted
 
     def _admit_sources(self) -> None:
         sources = self.settings.sources
@@ -102,6 +111,7 @@ class VaultService:
             first_interval, received_bytes = transfers.get(name, (0, 0))
             if every_seconds := self.vault.find_interval(name) if points else first_interval:
                 intact = (each.created_at for each in reversed(points) if each.satisfies_schedule)
+                inventory = self.vault.get_inventory(name)
                 yield ScheduleStatus(
                     ScheduleKind.VAULT,
                     name,
@@ -111,13 +121,10 @@ class VaultService:
                     done_bytes=received_bytes,
                     announced_seconds=points[-1].every_seconds if points else 0,
                     newer=next((NewerPoint.of(each, self._site) for each in reversed(points) if each.unresolved), None),
+                    promotion=Promotion.of(inventory) if inventory.has_outlived_promotion else None,
                 )
 
 
 def _list_pins(reloader: Reloader) -> dict[str, str]:
     """Return a volume of this site that needs a recovery point, by the ID of that point."""
     return {each.source_point.id: name for name, each in reloader.record.volumes.items() if each.source_point}
-
-
-def _list_promoted(reloader: Reloader, backup: str) -> tuple[str, ...]:
-    return tuple(name for name, each in reloader.record.volumes.items() if each.promoted_from == backup)

@@ -101,6 +101,7 @@ async def find_point(
     if request.point == LATEST:
         latest = [FoundPoint(vault, each.site, _choose_latest(each, name)) for vault, each in listed if each.points]
         found = _choose_vault(latest, name, destinations)
+        await _check_no_promotion(found)
     else:
         point = select_point([each.point for each in candidates], name, request.point)
         found = next(each for each in candidates if each.point is point)
@@ -125,6 +126,19 @@ def _choose_vault(latest: Sequence[FoundPoint], name: str, destinations: Collect
         return newest
     points = " or ".join(f"{each.point.point} (from {each.point.site}, at {each.site})" for each in latest)
     raise UserError(f"latest is ambiguous, because several vaults have points of {name}", fix=f"give {points} instead")
+
+
+async def _check_no_promotion(latest: FoundPoint) -> None:
+    """Raise UserError if the vault serves the backup of ``latest``, and its old source has continued as well."""
+    point = latest.point
+    inventory = await latest.vault.call(LIST, ListRequest(point.name))
+    if inventory.has_outlived_promotion:
+        before = [each.point for each in inventory.points if each.id in inventory.promoted.values()][-1:]
+        raise UserError(
+            f"latest is ambiguous, because {point.name} was promoted at {latest.site}, and {inventory.last_site} has"
+            f" sent points since, which lack the writes at {latest.site}",
+            fix=f"give {' or '.join(dict.fromkeys([*before, point.point]))} instead",
+        )
 
 
 def choose_point(points: Sequence[RecoveryPoint], name: str, wanted: str) -> RecoveryPoint:

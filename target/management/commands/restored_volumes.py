@@ -134,6 +134,7 @@ async def plan_new_volumes(
     records: dict[str, VolumeRecord] = {}
     needs: dict[str, tuple[SpaceNeed, ...]] = {}
     notes: list[str] = []
+    newest_id = await _find_newest_id(vault, point) if use is PointUse.BACKING else ""
     for name, shape in shapes.items():
         group = _choose_group(context, point, shape, request.new_name, notes)
         _check_name_is_free(context, name, group)
@@ -149,6 +150,7 @@ async def plan_new_volumes(
             needs_backup=request.new_name is None,
             source_point=source,
             promoted_from=point.name if use is PointUse.BACKING else "",
+            promoted_after=newest_id,
         )
         check_volume(name, records[name])  # its settings come from another machine
         needs[name] = () if source.is_backing else await _list_copy_needs(context, vault, point, shape, store)
@@ -162,6 +164,11 @@ async def plan_new_volumes(
     if use is PointUse.COPY and request.new_name is None:
         plan += await plan_beside_promotion(context, vault, point)
     return NewVolumes(point, shapes, records, plan).with_notes(notes)
+
+
+async def _find_newest_id(vault: VaultAccess, point: RecoveryPoint) -> str:
+    """Return the ID of the newest point of the backup that has ``point``."""
+    return (point, *(await vault.call(LIST, ListRequest(point.name))).points)[-1].id
 
 
 def _choose_group(

@@ -130,8 +130,16 @@ class Inventory(Message, frozen=True):
     """The site that has begun a transfer of the requested name since the last of ``points``."""
     suffix: Annotated[str, Meta(pattern=r"\A(@[A-Za-z0-9_.-]{1,63})?\Z")] = ""
     """The ``@SOURCE`` that the names of these backups have for the vault's administrator."""
-    promoted: tuple[_Name, ...] = ()
-    """The volumes of the requested name that the vault serves itself. No point has their writes."""
+    promoted: dict[_Name, _Id] = field(default_factory=dict)
+    """The volumes of the requested name that the vault serves itself, each with the newest point at its promotion.
+
+    No point has their writes.
+    """
+
+    @property
+    def has_outlived_promotion(self) -> bool:
+        """True if the source has sent a point since the last promotion, so that the data has two successors."""
+        return bool(self.promoted and self.points) and self.points[-1].id not in self.promoted.values()
 
     @property
     def last_site(self) -> str:

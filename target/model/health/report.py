@@ -87,6 +87,7 @@ class Kind(StrEnum):
     STALE_LUN_MAPPING = "stale_lun_mapping"
     DISK_SLOW = "disk_slow"
     LOW_SPACE = "low_space"
+    BACKUP_PROMOTED = "backup_promoted"
     SCHEDULE_FAILED = "schedule_failed"
     SCHEDULE_OVERDUE = "schedule_overdue"
     SNAPSHOT_EVICTED = "snapshot_evicted"

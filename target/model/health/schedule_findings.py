@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from target.model.backup.periods import format_age, format_interval
 from target.model.health.facts import DamagedBackup, SiteFacts
-from target.model.health.report import Finding, Fix, Kind, ScheduleSummary
+from target.model.health.report import Finding, Fix, Kind, ScheduleSummary, list_names
 from target.model.management.backup import ScheduleKind, ScheduleStatus
 
 GRACE_SECONDS = 30.0
@@ -45,6 +45,8 @@ def check_schedules(sites: Sequence[SiteFacts], now: float) -> Iterator[Finding]
         may_run_unseen = not status.is_active and len(reports) == 1
         if not status.has_volumes and not may_run_unseen:
             continue  # that is a conflict
+        if promoted := next((each for each in reports if each.status.promotion), None):
+            yield _report_promotion(*promoted)
         if failed := next((each for each in reports if each.status.problem and each.status.has_volumes), None):
             yield _report_failure(*failed)
         if _is_overdue(status, now) and not (may_run_unseen and status.kind is ScheduleKind.SNAPSHOT):
@@ -162,6 +164,22 @@ def _report_newer(site: str, status: ScheduleStatus) -> Finding:
     elif status.is_active:
         fixes.append(Fix(f"If the data at {site} is the one to keep", f"pairvol backup run {status.name}"))
     return Finding(Kind.BACKUP_NEWER, status.name, newer.describe(site), site=site, fixes=tuple(fixes))
+
+
+def _report_promotion(site: str, status: ScheduleStatus) -> Finding:
+    promotion = status.promotion
+    assert promotion is not None
+    name = status.name
+    vault = promotion.vault
+    text = f"its backup was promoted, and vault {vault} serves {list_names(promotion.volumes)} too"
+    condition = f"If the data at {vault} is the one to keep, stop the hosts of {site}, and run at {site}"
+    fix = Fix(condition, f"pairvol backup remove {name} --force")
+    if status.kind is ScheduleKind.VAULT:
+        text = f"its backup was promoted at {vault}, but {promotion.site or 'its source'} has sent a point since"
+        condition = f"If the data at {vault} is the one to keep, and the old sites are off, run at {vault}"
+        fix = Fix(condition, f"pairvol backup remove {name} --received")
+    detail = "the writes at the two places cannot be merged, so choose one (see recovery.md)"
+    return Finding(Kind.BACKUP_PROMOTED, name, text, detail, site=site, fixes=(fix,))
 
 
 def _report_eviction(site: str, status: ScheduleStatus) -> Finding:

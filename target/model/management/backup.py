@@ -5,7 +5,7 @@ from enum import StrEnum
 from storage_model.formats import Message
 from storage_model.options.sizes import format_bytes
 from target.model.backup.periods import format_timing
-from target.model.backup.protocol import RecoveryPoint
+from target.model.backup.protocol import Inventory, RecoveryPoint
 from target.model.management.command import CommandSpec, Request
 from target.model.management.snapshot import RestoreResult
 from target.model.management.volumes import VolumeResult
@@ -52,6 +52,18 @@ class NewerPoint(Message, frozen=True):
         return f"pairvol backup restore {self.name} {self.point}"
 
 
+class Promotion(Message, frozen=True):
+    """The ``volumes`` of a backup that its ``vault`` serves itself. ``site`` has sent the newest point."""
+
+    vault: str
+    volumes: tuple[str, ...]
+    site: str
+
+    @staticmethod
+    def of(inventory: Inventory) -> "Promotion":
+        return Promotion(inventory.site, tuple(inventory.promoted), inventory.last_site)
+
+
 class ScheduleStatus(Message, frozen=True):
     """The state at one site of the schedule of the volume or group ``name``. Times are Unix times of that site."""
 
@@ -86,11 +98,13 @@ class ScheduleStatus(Message, frozen=True):
     """At a vault, the interval that the source has stated last."""
     newer: NewerPoint | None = None
     """The last point before an unresolved break in the history."""
+    promotion: Promotion | None = None
+    """The promotion of the backup. A vault reports it only if a point has arrived since."""
 
     @property
     def has_vault_finding(self) -> bool:
         """True if health reports something that may end at the vault."""
-        return bool(self.damaged_point or self.newer)
+        return bool(self.damaged_point or self.newer or self.promotion)
 
     def describe(self) -> str:
         """Return the settings and the current activity."""

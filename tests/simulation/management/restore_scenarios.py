@@ -505,6 +505,41 @@ async def advice_for_an_overdue_source_keeps_the_backup_that_the_vault_sends(wor
     assert "run there: pairvol backup remove shop --received" in await world.must("backup remove shop --force", VAULT)
 
 
+async def _list_kinds(world: World, site: str) -> set[str]:
+    return {each["kind"] for each in (await _query(world, "health", site))["findings"]}
+
+
+@scenario
+async def old_site_and_vault_report_a_promotion_until_it_is_removed(world: World) -> None:
+    await _promote_group(world)
+    await world.sites["berlin"].start_and_wait()
+    await asyncio.sleep(START_SECONDS)
+    assert "backup_promoted" in await _list_kinds(world, "berlin") - await _list_kinds(world, VAULT)
+    point = (await _query(world, "backup run shop"))["point"]
+    await asyncio.sleep(START_SECONDS)
+    assert "backup_promoted" in await _list_kinds(world, VAULT)
+    for line, site in (("restore shop latest --force", VAULT), ("restore a latest --as copy", "berlin")):
+        await _expect_refusal(world, f"backup {line}", "shop was promoted at oslo, and berlin has sent points", site)
+    await world.must(f"backup restore a {point} --as copy", VAULT)
+    assert await _has(world, "copy", _BAD, VAULT)
+    for name in "ab":
+        await world.must(f"volume remove {name} --erase --force", VAULT)
+    await asyncio.sleep(_SETTLE_SECONDS)
+    assert "backup_promoted" not in await _list_kinds(world, "berlin") | await _list_kinds(world, VAULT)
+    await world.must("backup restore shop latest --force")
+
+
+@scenario
+async def promoted_group_can_be_backed_up_to_its_own_vault(world: World) -> None:
+    await _promote_group(world)
+    token = (await _query(world, "backup vault", VAULT))["token"]
+    await world.must(f"backup add shop {token} --every 52w --force", VAULT)
+    await world.must("backup run shop", VAULT)
+    await asyncio.sleep(_SETTLE_SECONDS)
+    assert "backup_promoted" not in await _list_kinds(world, VAULT)
+    await world.must("backup restore shop latest --force", VAULT)
+
+
 @scenario
 async def resumed_restore_waits_for_space_instead_of_losing_snapshots(world: World) -> None:
     await _back_up(world, "solo")

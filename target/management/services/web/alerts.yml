@@ -101,7 +101,7 @@ groups:
           summary: "Snapshot {{ $labels.snapshot }} of {{ $labels.scope }} at {{ $labels.instance }} is invalid"
           description: "Its data is lost; the volume is unaffected. pairvol health gives the cause and the command."
       - alert: PairvolBackupAtRisk
-        expr: pairvol_health_findings{kind=~"schedule_failed|schedule_overdue|backup_damaged|backup_missing"} > 0
+        expr: pairvol_health_findings{kind=~"schedule_failed|schedule_overdue|backup_damaged|backup_missing|backup_promoted"} > 0
         for: 5m
         labels: {severity: warning}
         annotations:
