@@ -317,6 +317,7 @@ class BackupJob(_Job[BackupSchedule]):
         self._is_requested = False
         self._newest: RecoveryPoint | None = None
         self._observed: list[tuple[str, DataState | None]] = []
+        self._identities: list[tuple[str, bool]] = []
         self.inventory: Inventory | None = None
         """The latest reply of the vault."""
 
@@ -325,6 +326,11 @@ class BackupJob(_Job[BackupSchedule]):
         self._marks.set(self.name, observe(self._marks.get(self.name), members))
         for volume in members:
             volume.has_foreign_writes = False
+        if (identities := [(each.wwid, each.unit.is_restoring) for each in members]) != self._identities:
+            self._identities = identities
+            self._error = None  # like the comparison, it concerns other data
+            self._status = replace(self._status, newer=self._find_reported_newer())
+            self._look_again()
         observed = [(each.wwid, each.control.replica.current.data if each.control else None) for each in members]
         if observed != self._observed and not self._is_running:
             self._observed = observed
@@ -394,10 +400,14 @@ class BackupJob(_Job[BackupSchedule]):
             self._status,
             newest_at=time.time() - (inventory.now - intact[-1].created_at) if intact else None,
             damaged_point=next((each.point for each in reversed(points) if each.problem), ""),
-            newer=self.find_newer(inventory) if self._status.is_active or self._is_alone else None,
+            newer=self._find_reported_newer(),
             promotion=Promotion.of(inventory) if inventory.promoted else None,
         )
         return provenance
+
+    def _find_reported_newer(self) -> NewerPoint | None:
+        is_responsible = self._status.is_active or self._is_alone
+        return self.find_newer(self.inventory) if self.inventory and is_responsible else None
 
     @property
     def _is_alone(self) -> bool:

@@ -309,6 +309,8 @@ async def run_restore(context: Context, source: RestoreSource, *, keeps_wwids: b
 
     restore = context.array.restores.start(source, prepare, keeps_wwids=keeps_wwids)
     await report_while(context, restore.wait(), lambda: restore.progress)
+    if context.array.config.state_dir is not None:
+        context.scheduler.update()  # so that health no longer advises this restore
     if restore.total_bytes is None:
         raise UserError(f"{restore.label} was not restored: an earlier restore was ending", fix="repeat the command")
     return restore.written_bytes

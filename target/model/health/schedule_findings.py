@@ -159,10 +159,12 @@ def _report_newer(site: str, status: ScheduleStatus) -> Finding:
         fixes = [Fix(f"If the later data is the one to keep, run at {site}", release)]
         return Finding(Kind.BACKUP_NEWER, status.name, text, detail, site=site, fixes=tuple(fixes))
     fixes = [Fix(f"If {site} lacks data that the point has, run at {site}", f"{newer.restore_command} --force")]
+    keep = f"If the data at {site} is the one to keep"
     if newer.is_held:
-        fixes.append(Fix(f"If the data at {site} is the one to keep, run at {newer.vault}", release))
+        fixes.append(Fix(f"{keep}, run at {newer.vault}", release))
     elif status.is_active:
-        fixes.append(Fix(f"If the data at {site} is the one to keep", f"pairvol backup run {status.name}"))
+        fixes.append(Fix(f"{keep}, first back it up", f"pairvol backup run {status.name}"))
+        fixes.append(Fix(f"{keep}, then run at {newer.vault}", release))
     return Finding(Kind.BACKUP_NEWER, status.name, newer.describe(site), site=site, fixes=tuple(fixes))
 
 

@@ -540,6 +540,35 @@ async def promoted_group_can_be_backed_up_to_its_own_vault(world: World) -> None
     await world.must("backup restore shop latest --force", VAULT)
 
 
+async def _accept_other_disk(world: World) -> None:
+    await _back_up(world, "solo")
+    await _lose_file(world, "berlin", "solo")
+    (world.sites["berlin"].disk.root / "solo.img").write_bytes(_NEW)
+    await world.must("config reload")
+    await world.must("volume accept solo --force")
+
+
+@scenario
+async def health_does_not_advise_the_restore_that_has_just_ended(world: World) -> None:
+    await _accept_other_disk(world)
+    await world.must("backup run solo")
+    await asyncio.sleep(START_SECONDS)
+    restore = next(each for each in await _list_advice(world) if "backup restore" in each)
+    await world.must(restore.removeprefix("pairvol "))
+    assert not await _list_kinds(world, "berlin") & {"backup_newer", "schedule_failed"}
+
+
+@scenario
+async def advice_to_keep_the_data_of_the_site_ends_the_finding(world: World) -> None:
+    await _accept_other_disk(world)
+    await asyncio.sleep(_SETTLE_SECONDS)
+    _, *keep = await _list_advice(world)
+    for command, site in zip(keep, ("berlin", VAULT), strict=True):
+        await world.must(command.removeprefix("pairvol "), site)
+    await asyncio.sleep(_SETTLE_SECONDS)
+    assert not await _list_advice(world) and not await _list_advice(world, VAULT)
+
+
 @scenario
 async def resumed_restore_waits_for_space_instead_of_losing_snapshots(world: World) -> None:
     await _back_up(world, "solo")
