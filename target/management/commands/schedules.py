@@ -1,7 +1,7 @@
 """The commands that change and list schedules: ``snapshot schedule``, and most of ``backup``. [IO]"""
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from pathlib import Path
@@ -28,6 +28,7 @@ from target.management.execution.context import Context, handles, step
 from target.model.backup.periods import DAY_SECONDS, format_timing, parse_interval, parse_time_of_day
 from target.model.backup.protocol import LIST, ListRequest, RecoveryPoint, VaultAccess
 from target.model.backup.retention import parse_retention
+from target.model.health.report import list_names
 from target.model.management.backup import (
     BACKUP_ADD,
     BACKUP_LIST,
@@ -221,7 +222,20 @@ async def add_backup(context: Context, request: BackupAddRequest) -> ScheduleRes
     if old is not None and backup.every_seconds > old.every_seconds:
         note = f"{backup.vault} warns after the shorter interval, until pairvol backup expect is run there"
         result = replace(result, notes=(*result.notes, note))
-    return result
+    return replace(result, notes=(*result.notes, *_describe_omitted(context, name)))
+
+
+def _describe_omitted(context: Context, name: str) -> Iterator[str]:
+    """Yield a note if the backup ``name`` has only a part of a group, and no backup has the rest."""
+    groups = context.array.volumes.groups
+    backed_up = {each.volume for other in context.catalog.version.catalog.backups for each in groups.select(other)}
+    included = {each.volume for each in groups.select(name)}
+    for group in groups.by_name.values():
+        if included.intersection(group.volumes) and (rest := [each for each in group.volumes if each not in backed_up]):
+            yield (
+                f"no backup has {list_names(rest)} of group {group.name}; for points at which all of its volumes are"
+                f" consistent, remove this backup, and add one of {group.name}"
+            )
 
 
 def _is_own_vault(context: Context, token: str) -> bool:

@@ -570,6 +570,15 @@ async def advice_to_keep_the_data_of_the_site_ends_the_finding(world: World) -> 
 
 
 @scenario
+async def backup_of_one_member_names_the_rest_of_its_group(world: World) -> None:
+    token = await world.start_vault()
+    for name in "ab":
+        await world.must(f"volume add {name} 1M --local --group shop")
+    assert "note: no backup has b of group shop" in await world.must(f"backup add a {token}")
+    assert "note:" not in await world.must(f"backup add b {token}")
+
+
+@scenario
 async def resumed_restore_waits_for_space_instead_of_losing_snapshots(world: World) -> None:
     await _back_up(world, "solo")
     await world.must("snapshot create solo mine")
