@@ -96,6 +96,8 @@ class RestoreSize(Message, frozen=True):
     """The size of the changed regions that have data now."""
     copied_bytes: Unsigned = 0
     """The part of ``overwritten_bytes`` that is first copied to a newer snapshot."""
+    is_compared: bool = True
+    """False if the volume could not be read, so that ``changed_bytes`` counts all data."""
 
 
 class RestoreIntent(Stored, frozen=True):

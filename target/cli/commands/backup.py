@@ -198,6 +198,8 @@ def _format_list(result: BackupList) -> Iterator[str]:
         rows.append((each.name, each.point, *figures, each.site, each.vault, volumes, _format_kept(each), state))
     if result.points:
         yield from format_table(rows)
+        if result.is_summary:
+            yield "This is the newest point of each backup. For all points, run: pairvol backup list NAME"
     elif not result.errors:
         yield "no recovery points" + (" yet" if result.schedules else "; see pairvol backup add --help")
     schedules = (replace(each, problem="") if each.problem in result.errors else each for each in result.schedules)
@@ -232,10 +234,10 @@ def _format_added(result: BackupRestoreResult, point: str) -> str:
         *(f"  volume {each.name}: LUN {each.lun}, WWID {each.wwid}" for each in result.added),
         *(f"note: {each}" for each in result.notes),
         f"Give them to a host with: pairvol host add HOST {options}",
-        "If this is the only site, add a second with: pairvol site token, and then pairvol witness set TOKEN",
-        "With two sites, replicate them with:",
-        *(f"  {each}" for each in result.replicate_commands),
     ]
+    if not result.has_second_site:
+        lines.append("Add a second site with: pairvol site token, and then pairvol witness set TOKEN")
+    lines += ["Replicate them with:", *(f"  {each}" for each in result.replicate_commands)]
     if result.needs_backup:
         lines.append("Health warns while they have no backup. Add one with: pairvol backup add NAME TOKEN")
     return "\n".join(lines)
@@ -245,9 +247,9 @@ def _format_verified(result: VerifyResult) -> str:
     damaged = [each for each in result.points if each.problem]
     lines = [f"recovery point {each.point} of {each.name} is damaged: {each.problem}" for each in damaged]
     lines.append(f"{len(result.points) - len(damaged)} of {len(result.points)} recovery points are intact")
-    sites = {each.name: each.site for each in result.points if each.volumes}  # of the newest points
-    for name in dict.fromkeys(each.name for each in damaged if each.damaged):
-        fix = suggest_repair(name, sites[name])
+    newest = {each.name: each for each in result.points if each.volumes}
+    for point in (each for each in newest.values() if each.damaged):  # the source has no data that only older ones have
+        fix = suggest_repair(point.name, point.site)
         lines.append(f"{fix.condition}: {fix.command}")
     return "\n".join(lines)
 

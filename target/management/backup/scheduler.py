@@ -38,7 +38,15 @@ from target.management.reconcile.shared_catalog import SharedCatalog
 from target.management.setup.vault_settings import load_settings
 from target.model.backup.lineage import Mark, continue_line, list_newer, shows_rollback
 from target.model.backup.periods import find_period
-from target.model.backup.protocol import LIST, Inventory, ListRequest, Provenance, RecoveryPoint, VolumeShape
+from target.model.backup.protocol import (
+    LIST,
+    Inventory,
+    ListRequest,
+    Provenance,
+    RecoveryPoint,
+    VolumeShape,
+    is_repairable,
+)
 from target.model.management.backup import NewerPoint, Promotion, ScheduleKind, ScheduleStatus
 from target.model.management.catalog import (
     BACKUP,
@@ -400,6 +408,7 @@ class BackupJob(_Job[BackupSchedule]):
             self._status,
             newest_at=time.time() - (inventory.now - intact[-1].created_at) if intact else None,
             damaged_point=next((each.point for each in reversed(points) if each.problem), ""),
+            is_repairable=is_repairable(points),
             newer=self._find_reported_newer(),
             promotion=Promotion.of(inventory) if inventory.promoted else None,
         )

@@ -19,6 +19,7 @@ from target.backup.source_access import SourceAccess
 from target.backup.vault import Vault
 from target.management.backup.transport import VaultServer
 from target.management.setup.vault_settings import CERTIFICATE_FILE, VaultSettings, save_settings
+from target.model.backup.protocol import is_repairable
 from target.model.health.facts import DamagedBackup, VaultFacts
 from target.model.management.backup import NewerPoint, Promotion, ScheduleKind, ScheduleStatus
 from target.network.key_pair import KeyPair
@@ -90,7 +91,8 @@ class VaultService:
         for name, points in self.vault.list_points().items():
             if found := [each for each in points if each.problem]:
                 site = next((each.site for each in reversed(points) if each.volumes), "")
-                damaged.append(DamagedBackup(name, tuple(each.point for each in found), found[-1].problem, site))
+                labels = tuple(each.point for each in found)
+                damaged.append(DamagedBackup(name, labels, found[-1].problem, site, is_repairable(points)))
         return VaultFacts(tuple(damaged), tuple(self.vault.list_unreadable_policies()))
 
     async def change(self, settings: VaultSettings) -> None:

@@ -316,14 +316,15 @@ async def _measure(
     if served is None or volume.name in repair.stores:
         scan = measure_data(VaultImage(vault, point.name, point.id, shape.name), shape.size_bytes)
         data_bytes = await report_while(context, scan, lambda: f"measuring {describe_point(point)}")
-        return RestoreSize(changed_bytes=data_bytes, growth_bytes=data_bytes)
+        return RestoreSize(changed_bytes=data_bytes, growth_bytes=data_bytes, is_compared=False)
     await served.check_responds()
     copier = Copier()
     is_compared = volume.name not in repair.rewritten
     image = VolumeImage(get_size(context.array, volume), served.filter)
     work = measure_point_restore(vault, point, shape.name, image, copier, is_compared=is_compared)
     text = f"comparing {volume.name} with {describe_point(point)}"
-    return await report_while(context, work, lambda: Progress(text, copier.done_bytes, shape.size_bytes))
+    size = await report_while(context, work, lambda: Progress(text, copier.done_bytes, shape.size_bytes))
+    return replace(size, is_compared=is_compared)
 
 
 async def _plan_snapshots(

@@ -153,18 +153,26 @@ def select_point(points: Sequence[RecoveryPoint], name: str, wanted: str) -> Rec
             f"latest is ambiguous, because the history of {name} breaks after {ends[-1].point}",
             fix=f"give a point from pairvol backup list {name}, such as {ends[-1].point} or {points[-1].point}",
         )
+    wanted = wanted.replace(" ", "T", 1) if wanted[:1].isdigit() else wanted  # as other output shows a time
     found = [points[-1]] if wanted == LATEST else [each for each in points if each.point == wanted]
     found = found or [each for each in points if wanted and each.point.startswith(wanted)]
     if len(found) > 1 and len({each.point for each in found}) == 1:
         problem = f"several vaults or backups have a recovery point {found[0].point} of {name}"
         raise UserError(problem, fix="give the name of the backup, and its vault with --vault TOKEN")
     if len(found) != 1:
-        examples = ", ".join(each.point for each in (found or points)[-_MAX_SUGGESTIONS:])
+        examples = ", ".join(each.point for each in found[-_MAX_SUGGESTIONS:] or _list_nearest(points, wanted))
         raise UserError(
             f"{wanted[:40]!r} matches {len(found) or 'no'} recovery points of {name}",
             fix=f"give {LATEST}, or one from pairvol backup list {name}, such as {examples}",
         )
     return found[0]
+
+
+def _list_nearest(points: Sequence[RecoveryPoint], wanted: str) -> Sequence[RecoveryPoint]:
+    """Return the points around the time ``wanted``, or the newest ones if it is a word."""
+    ordered = sorted(points, key=lambda each: each.point)
+    end = max(_MAX_SUGGESTIONS, sum(each.point < wanted for each in ordered) + 1)
+    return ordered[:end][-_MAX_SUGGESTIONS:]
 
 
 async def hold_for_restore(

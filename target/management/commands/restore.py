@@ -192,6 +192,8 @@ async def plan_rollback(
     """Plan to return the volumes in ``sizes`` to the state ``label``. The caller adds the space at this site."""
     changed_bytes = sum(each.changed_bytes for each in sizes.values())
     amount = f" ({format_bytes(changed_bytes) if changed_bytes else 'none so far'})"
+    if not all(each.is_compared for each in sizes.values()):
+        amount = " (if there were any)"
     hosts = _find_hosts(context, list(sizes))
     peer = await _query_peer(context, pairs, sizes)
     array = context.array

@@ -488,6 +488,7 @@ async def _describe(
         tuple(added),
         needs_backup=any(each.needs_backup for name, each in context.record.volumes.items() if name in shapes),
         notes=notes,
+        has_second_site=context.array.peer is not None,
         replicate_commands=tuple(_format_replicate_command(each, shapes[each.name]) for each in added),
     )
 

@@ -433,7 +433,8 @@ async def list_backups(context: Context, request: BackupListRequest) -> BackupLi
     statuses = [each for each in statuses if name in (None, each.name)]
     if name is not None and not (any(lists) or statuses or errors):
         raise explain_no_backup(context, name, "recovery point", "omit the name to list all backups")
-    return BackupList(tuple(statuses), tuple(each for points in lists for each in points), tuple(errors))
+    points = tuple(each for points in lists for each in points)
+    return BackupList(tuple(statuses), points, tuple(errors), is_summary=name is None)
 
 
 def require_vault(context: Context) -> VaultService:

@@ -167,7 +167,8 @@ class Policy(Stored, frozen=True):
                 unresolved[end.position] = Reason("held as the last point before a break", None)
             elif since and points[end.position].contents.get(end.volume) != "":
                 resolved[end.position] = Reason(
-                    f"held as the last point of an earlier {end.volume}", since + hold_seconds
+                    f"held as the last point before {end.volume} was restored, replaced or removed",
+                    since + hold_seconds,
                 )
         now = find_confirmed_time([each.created_at for each in points]) if points else 0
         for holds in (manual, unresolved, resolved, restored):

@@ -3,6 +3,7 @@
 Data is addressed in regions of 64 KiB. The last region of a volume is padded with zeros.
 """
 
+from collections.abc import Sequence
 from itertools import pairwise
 from typing import Annotated, Protocol, TypeAlias
 
@@ -116,6 +117,11 @@ class RecoveryPoint(Message, frozen=True):
     def satisfies_schedule(self) -> bool:
         """True if the point counts as the backup of its period."""
         return not self.problem or self.is_as_sent
+
+
+def is_repairable(points: Sequence[RecoveryPoint]) -> bool:
+    """Return True if the newest of ``points`` is damaged. A transfer cannot repair data that only older ones have."""
+    return bool(points and points[-1].problem)
 
 
 class Inventory(Message, frozen=True):

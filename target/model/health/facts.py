@@ -292,6 +292,8 @@ class DamagedBackup(Message, frozen=True):
     problem: str
     source_site: str = ""
     """The site that has sent the newest readable point, or "" if it is unknown."""
+    is_repairable: bool = True
+    """False if the newest point is intact, because the source then no longer has the lost data."""
 
 
 class VaultFacts(Message, frozen=True):

@@ -54,8 +54,9 @@ def check_schedules(sites: Sequence[SiteFacts], now: float) -> Iterator[Finding]
         yield from (_report_eviction(*each) for each in reports if each.status.evicted)
         if newer := next((each for each in reports if each.status.newer), None):
             yield _report_newer(*newer)
-        if point := max(each.status.damaged_point for each in reports):
-            yield _report_damage(status.vault, DamagedBackup(status.name, (point,), "", site))
+        if (last := max((each.status for each in reports), key=lambda each: each.damaged_point)).damaged_point:
+            damage = DamagedBackup(status.name, (last.damaged_point,), "", site, last.is_repairable)
+            yield _report_damage(status.vault, damage)
     for facts in sites:
         for damage in facts.vault.damaged if facts.vault else ():
             finding = _report_damage(facts.name, damage)
@@ -76,10 +77,8 @@ def _report_damage(vault: str, damage: DamagedBackup) -> Finding:
     text = f"recovery point {damage.points[-1]} at {vault} is damaged"
     if earlier := len(damage.points) - 1:
         text += f", and so {'is one earlier point' if earlier == 1 else f'are {earlier} earlier points'}"
-    fixes = (
-        suggest_repair(name, damage.source_site),
-        Fix("To find all damaged points and blocks", f"pairvol backup verify {name}"),
-    )
+    repairs = [suggest_repair(name, damage.source_site)] if damage.is_repairable else []
+    fixes = (*repairs, Fix("To find all damaged points and blocks", f"pairvol backup verify {name}"))
     return Finding(Kind.BACKUP_DAMAGED, name, text, damage.problem, fixes=fixes)
 
 

@@ -94,6 +94,8 @@ class ScheduleStatus(Message, frozen=True):
     """The number of valid snapshots of the schedule at this site."""
     damaged_point: str = ""
     """The newest recovery point that the vault has reported to this source as damaged."""
+    is_repairable: bool = True
+    """False if the newest recovery point is intact."""
     announced_seconds: int = 0
     """At a vault, the interval that the source has stated last."""
     newer: NewerPoint | None = None
@@ -242,6 +244,8 @@ class BackupList(ScheduleList, frozen=True):
 
     points: tuple[ListedPoint, ...]
     errors: tuple[str, ...]
+    is_summary: bool = False
+    """True if ``points`` has only the newest of each backup."""
 
 
 class BackupRestoreResult(Message, frozen=True):
@@ -259,6 +263,7 @@ class BackupRestoreResult(Message, frozen=True):
     vault: str = ""
     """The site that has ``point``, "directory" for a copy of a vault, or "" after an abort."""
     is_promotion: bool = False
+    has_second_site: bool = False
 
 
 class VerifyResult(Message, frozen=True):

@@ -33,8 +33,8 @@ class SpaceNeed(Message, frozen=True):
     """The part of ``size_bytes`` that must stay free, so that snapshots stay valid."""
 
     def format_size(self) -> str:
-        reserve = f" (including a reserve of {format_bytes(self.reserve_bytes)})" if self.reserve_bytes else ""
-        return format_bytes(self.size_bytes) + reserve
+        reserve = f" plus a reserve of {format_bytes(self.reserve_bytes)}" if self.reserve_bytes else ""
+        return format_bytes(max(0, self.size_bytes - self.reserve_bytes)) + reserve
 
 
 class Plan(Message, frozen=True):

@@ -51,7 +51,7 @@ async def test_restore_of_discarded_data_is_refused_unless_it_leaves_the_reserve
     await volume.filter.unmap(0, 8 * MIB)
     await run(site, "create", "two")  # its copies of the holes take no space
     set_space(monkeypatch, 7 * MIB - 1, MIB)
-    with pytest.raises(UserError, match=r"not enough space .* needs 7\.0 MiB \(including a reserve of 1\.0 MiB\)"):
+    with pytest.raises(UserError, match=r"not enough space .* needs 6\.0 MiB plus a reserve of 1\.0 MiB"):
         await run(site, "restore", force=True)
     assert not volume.unit.is_restoring and volume.unit.identity.linux_wwid == wwid
     set_space(monkeypatch, 7 * MIB, MIB)

@@ -293,7 +293,8 @@ async def last_point_before_a_restore_that_keeps_the_wwid_is_held(world: World) 
         world.skip_time(_HOUR_SECONDS)
         await asyncio.sleep(START_SECONDS)
     points = await _list_points(world, "log")
-    assert [points.get(each) for each in held] == 2 * ["held as the last point of an earlier log"], points
+    reason = "held as the last point before log was restored, replaced or removed"
+    assert [points.get(each) for each in held] == [reason, reason], points
     assert len(points) == 3 and not await _list_advice(world)
 
 
@@ -576,6 +577,16 @@ async def backup_of_one_member_names_the_rest_of_its_group(world: World) -> None
         await world.must(f"volume add {name} 1M --local --group shop")
     assert "note: no backup has b of group shop" in await world.must(f"backup add a {token}")
     assert "note:" not in await world.must(f"backup add b {token}")
+
+
+@scenario
+async def output_states_only_what_the_site_knows(world: World) -> None:
+    await _back_up(world, "solo")
+    assert "newest point of each backup" in await world.must("backup list")
+    assert "newest point of each backup" not in await world.must("backup list solo")
+    assert "site token" not in await world.must("backup restore solo latest --as copy")
+    await _lose_file(world, "berlin", "solo")
+    await _expect_loss(world, "backup restore solo latest", "are lost (if there were any)")
 
 
 @scenario

@@ -41,3 +41,10 @@ def test_latest_after_a_break_is_held_as_it_is_restored_and_is_never_deleted() -
     with pytest.raises(UserError, match=r"ambiguous.*such as 1 or 2"):
         select_point([good, empty], "v", LATEST)
     assert select_point([replace(good, unresolved=()), empty], "v", LATEST) == empty
+
+
+def test_time_may_have_a_space_and_an_unknown_one_is_answered_with_its_neighbours() -> None:
+    points = [RecoveryPoint("v", f"2026-12-30T0{hour}:00", "", "berlin", hour, 0, (SHAPE,), "") for hour in range(9)]
+    assert select_point(points, "v", "2026-12-30 04") == points[4]
+    with pytest.raises(UserError, match=r"such as \S*T02:00, \S*T03:00, \S*T04:00$"):
+        select_point(points, "v", "2026-12-30 03:30")

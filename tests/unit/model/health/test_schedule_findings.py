@@ -82,5 +82,11 @@ def test_vault_advises_the_repair_at_the_source_and_with_the_name_that_it_has_th
     assert repair.condition.endswith("run at rome (source acme)") and repair.command == "pairvol backup run shop"
 
 
+def test_vault_advises_no_transfer_for_damage_that_the_newest_point_does_not_share() -> None:
+    damage = DamagedBackup("shop", ("1",), "64.0 KiB are lost", "rome", is_repairable=False)
+    (finding,) = evaluate_health(SiteFacts("oslo", "3", vault=VaultFacts((damage,))), None, {}, 0).findings
+    assert [each.command for each in finding.fixes] == ["pairvol backup verify shop", "pairvol backup delete shop 1"]
+
+
 def test_masked_initiator_sees_no_schedule() -> None:
     assert not SiteFacts("berlin", "1", schedules=(BACKUP,)).restrict_to([]).schedules
