@@ -14,6 +14,7 @@ from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.link_frames import MAX_READ_LENGTH, Answer, Frame, FrameType
 from storage_model.volume import Buffer, InTransition, MediumFailure, VolumeError
 from target.replication.data_path.p_vol import describe_mirror_failure
+from target.replication.data_path.snapshot_reads import SnapshotReads
 from target.replication.link.interface import LinkDown
 from target.replication.replica.replica import Replica
 from target.snapshots.snapshot_volume import SnapshotVolume
@@ -28,7 +29,10 @@ _PAGE_OFFSET_MASK: Final = _PAGE_BYTES - 1
 class ReadRepair:
     """Read repair for one replica, used while the pair is in PAIR."""
 
-    def __init__(self, replica: Replica, read_local: Callable[[int, int], Awaitable[Buffer]]) -> None:
+    def __init__(
+        self, replica: Replica, read_local: Callable[[int, int], Awaitable[Buffer]], snapshot_reads: SnapshotReads
+    ) -> None:
+        self._snapshot_reads = snapshot_reads
         self._read_local = read_local
         self._replica = replica
         self._has_logged = False
@@ -98,7 +102,8 @@ class ReadRepair:
                     replica.sites.peer,
                     start,
                 )
-                await self._repair_peer(start, data)
+                with self._snapshot_reads.sharing_lock(offset_bytes, length_bytes):  # for the peer's copy-before-write
+                    await self._repair_peer(start, data)
 
     def _has_mismatch(self, offset_bytes: int, length_bytes: int) -> bool:
         return bool(intersect_extents(self._replica.record.mismatches, ((offset_bytes, offset_bytes + length_bytes),)))

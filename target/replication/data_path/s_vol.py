@@ -73,7 +73,7 @@ class SecondaryVolume:
         self.awaited_writes = AwaitedWrites(replica)
         self.atomic_writes = AtomicWrites(replica)
         self.snapshot_reads = SnapshotReads(replica)
-        self.read_repair = ReadRepair(replica, self.atomic_writes.read)
+        self.read_repair = ReadRepair(replica, self.atomic_writes.read, self.snapshot_reads)
 
     def try_apply_write(self, frame: Frame) -> bool:
         """Apply the peer's write frame to the S-VOL without blocking, and return True on success.

@@ -4,12 +4,15 @@ A snapshot shares a region with its replica until that is first written. The pee
 sync, and no write to it is in flight:
 
 - The P-VOL sends a write that needs a copy to a snapshot only after that copy, so the S-VOL still has the old data.
-- The P-VOL holds its range lock until the S-VOL has applied a write, so it answers only for an unlocked range. The old
-  data of a bad block of the S-VOL is therefore lost if a host's write to that very block is the first to find it.
+- The P-VOL holds its range lock until the S-VOL has applied a write, so it answers only for an unlocked range, or
+  for one that a verify has locked to repair it. The old data of a bad block of the S-VOL is therefore lost if a host's
+  write to that very block is the first to find it.
 """
 
 import logging
 from asyncio import FIRST_COMPLETED, Lock, Task, create_task, wait
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.pair.extents import intersect_extents
@@ -34,6 +37,16 @@ class SnapshotReads:
         self._lock = Lock()
         self._request: Task[Buffer | None] | None = None
         self._has_logged = False
+        self._shared: list[range] = []  # bytes; at most one for each comparison in flight
+
+    @contextmanager
+    def sharing_lock(self, offset_bytes: int, length_bytes: int) -> Iterator[None]:
+        """At the P-VOL, answer reads inside a range that the caller has locked, and whose data it does not change."""
+        self._shared.append(shared := range(offset_bytes, offset_bytes + length_bytes))
+        try:
+            yield
+        finally:
+            self._shared.remove(shared)
 
     async def read_from_peer(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
         """Return a part of one region from the peer, or None unless it is equal there. This takes no gate or lock."""
@@ -90,12 +103,16 @@ class SnapshotReads:
         replica = self._replica
         extent = frame.offset_bytes, frame.length_bytes
         refusal = Frame(FrameType.ANSWER, flags=Answer.REFUSED)
+        last_byte = frame.offset_bytes + frame.length_bytes - 1
+        shared = next((each for each in self._shared if frame.offset_bytes in each and last_byte in each), None)
+        held = [extent] if shared is None else []
 
         def is_current() -> bool:
             is_source = frame.epoch == replica.record.committed.epoch and replica.role is PairRole.P_VOL
-            return is_source and self._is_in_sync(*extent)
+            is_locked = shared is None or any(each is shared for each in self._shared)
+            return is_source and is_locked and self._is_in_sync(*extent)
 
-        if not (0 < frame.length_bytes <= REGION_BYTES and is_current() and replica.range_lock.try_acquire([extent])):
+        if not (0 < frame.length_bytes <= REGION_BYTES and is_current() and replica.range_lock.try_acquire(held)):
             return refusal
         try:
             data = await replica.watched_disk.read(*extent)
@@ -103,4 +120,4 @@ class SnapshotReads:
         except VolumeError:
             return Frame(FrameType.ANSWER, flags=Answer.MEDIUM_FAILURE)
         finally:
-            replica.range_lock.release([extent])
+            replica.range_lock.release(held)

@@ -65,3 +65,15 @@ async def test_verify_continues_after_a_block_that_is_bad_at_both_sites(pair: Pa
     assert f"at offset {REGION_BYTES}" in progress.abort_reason
     assert progress.compared == REGIONS - 1
     assert pair.a.replica.record.mismatches == ((LAST_OFFSET, LAST_OFFSET + REGION_BYTES),)
+
+
+@pytest.mark.parametrize("name", ["a", "b"])
+async def test_verify_keeps_the_snapshot_of_the_bad_blocks_that_it_repairs(pair: Pair, name: str) -> None:
+    site = pair.site(name)
+    volume = site.identity.volume_name
+    number = await site.array.snapshots.create([volume], volume, "before")
+    site.disk.volume.unreadable.update((BAD_OFFSET, BAD_OFFSET + 2 * PAGE_BYTES))
+    pair.a.control.verify()
+    await pair.quiet()
+    assert not site.disk.volume.unreadable
+    assert bytes(await site.array.snapshots.get_snapshots(volume).read(number, BAD_OFFSET, BLOCK)) == block("good")
