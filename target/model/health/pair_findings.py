@@ -112,8 +112,11 @@ def _check_unpaired(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
         yield view.report(Kind.NOT_CREATED, text)
 
 
-def suggest_resync(view: VolumeView, condition: str = "", source: str = "") -> tuple[Fix, ...]:
-    """Return the resync of the volume's group from each reasonable source, or only from the site ``source``."""
+def suggest_resync(view: VolumeView, condition: str = "", source: str = "", loss: str = "") -> tuple[Fix, ...]:
+    """Return the resync of the volume's group from each reasonable source, or only from the site ``source``.
+
+    ``loss`` names the data that the resync discards.
+    """
     assert view.status is not None
     if view.have_both_taken_over:
         return ()
@@ -122,7 +125,8 @@ def suggest_resync(view: VolumeView, condition: str = "", source: str = "") -> t
     fixes = []
     for choice in list_resync_choices(view.status, view.group):
         if source in ("", choice.site):
-            warning = "" if choice.tear is None else f", although {choice.tear.text}"
+            warning = f" and lose {loss}" if loss else ""
+            warning += "" if choice.tear is None else f", although {choice.tear.text}"
             fixes.append(Fix(f"{start} keep the data of {choice.site}{warning}", choice.command))
     return tuple(fixes)
 
@@ -166,7 +170,11 @@ def _check_suspects(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
         fixes: tuple[Fix, ...] = (Fix(f"If you are sure that the store has the right data, at {site}", accept),)
         if volume.differing_offset is not None:
             text += f", and now differs from {other} at offset {volume.differing_offset}"
-            fixes = (*suggest_resync(view, source=other), *fixes)
+            is_other_stale = view.has(StatusFlag.PEER_STALE if site == view.site else StatusFlag.STALE)
+            loss = ""
+            if is_other_stale or view.is_split_brain or status.state is not PairState.PSUE:
+                loss = f"{'the' if is_other_stale else 'any'} acknowledged writes that only {site} has"
+            fixes = (*suggest_resync(view, source=other, loss=loss), *fixes)
         detail = f"it is not used until it has proved equal to an intact replica at {other}"
         yield view.report(Kind.SUSPECT, text, detail, *fixes, site=site)
 

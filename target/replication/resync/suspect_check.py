@@ -2,7 +2,8 @@
 
 The suspect replica drives it, in either role, and changes no data. It needs no lock: a region is dirty before a host
 writes it, no dirty bit is cleared within a suspended epoch, and both arrays check their bits after they have read.
-Dirty regions differ anyway, so only the content samples vouch for them.
+Dirty regions differ anyway, so only the content samples vouch for them. Unreadable regions and known mismatches
+say nothing about the time in which the store was missing, so they are left to the verify that follows.
 """
 
 import logging
@@ -10,11 +11,11 @@ from collections.abc import Callable
 
 from storage_model.pair.digests import SPAN_REGIONS
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from storage_model.pair.extents import find_gaps
+from storage_model.pair.extents import find_gaps, intersect_extents
 from storage_model.pair.record import SUSPENDED_STATES
 from storage_model.protocol.copy_frames import DigestFlag
 from storage_model.volume import VolumeError
-from target.replication.data_path.comparison import find_differences
+from target.replication.data_path.comparison import compare_regions
 from target.replication.data_path.holes import find_common_holes
 from target.replication.link.interface import LinkDown
 from target.replication.replica.replica import Replica
@@ -24,6 +25,8 @@ from target.runtime.background_tasks import gather_all
 log = logging.getLogger("pairvol.pair")
 
 RETRY_SECONDS = 1.0
+MAX_UNREADABLE_REGIONS = 64
+"""The number of unreadable regions above which the comparison proves nothing. Half of the volume is too much too."""
 
 
 class SuspectCheck:
@@ -33,15 +36,17 @@ class SuspectCheck:
         self._replica = replica
         self._on_cleared = on_cleared
         self.differing_offset: int | None = None
-        """The byte offset of a region that differs from the peer or is unreadable. An operator must then decide."""
+        """The byte offset of a region that differs from the peer. An operator must then decide."""
+        self._unreadable_regions = 0
 
     async def run(self) -> None:
-        """Compare the replicas as soon as that is possible. Return at a difference, or if the suspicion has ended."""
+        """Compare the replicas as soon as that is possible. Return with the result, or if the suspicion has ended."""
         replica = self._replica
-        while replica.record.is_suspect and self.differing_offset is None:
+        while replica.record.is_suspect:
             await replica.group.changes.wait_until(lambda: self._can_compare or not replica.record.is_suspect)
             try:
                 await self._compare()
+                return
             except (LinkDown, VolumeError) as error:
                 log.debug("pair %s: comparison of the suspect replica interrupted: %s", replica.identity.name, error)
                 await replica.copy.throttle.sleep(RETRY_SECONDS)
@@ -58,12 +63,19 @@ class SuspectCheck:
         is_damaged = record.rolled_back or record.disk_failed
         return self._replica.is_connected and record.state in SUSPENDED_STATES and not is_damaged
 
+    @property
+    def _is_inconclusive(self) -> bool:
+        return self._unreadable_regions > min(MAX_UNREADABLE_REGIONS, self._replica.dirty.bitmap.region_count // 2)
+
     async def _compare(self) -> None:
+        self._unreadable_regions = 0
         replica = self._replica
         committed = replica.record.committed
         position = 0
         differing: list[int] = []
-        while replica.record.is_suspect and position < committed.size_bytes and not differing:
+        while (
+            replica.record.is_suspect and position < committed.size_bytes and not (differing or self._is_inconclusive)
+        ):
             holes, end = await find_common_holes(
                 replica, replica.volume, position, committed.size_bytes, DigestFlag.SUSPENDED
             )
@@ -83,8 +95,16 @@ class SuspectCheck:
                 differing[0],
             )
             return
+        if self._is_inconclusive:
+            log.error(
+                "pair %s: the store that was missing cannot be compared with %s: many bad blocks; see pairvol health",
+                replica.identity.name,
+                replica.sites.peer,
+            )
+            return
         await self.clear(f"it equals the replica at {replica.sites.peer}")
-        await replica.hooks.end_doubt()
+        if not (self._unreadable_regions or replica.record.mismatches):
+            await replica.hooks.end_doubt()
 
     async def _compare_range(self, start: int, end: int) -> list[int]:
         """Return the byte offsets of the first regions that differ between the bytes ``start`` and ``end``."""
@@ -95,9 +115,22 @@ class SuspectCheck:
 
         async def compare(span: int) -> None:
             regions = range(max(first, span), min(stop, span + SPAN_REGIONS))
-            differing.extend(await find_differences(self._replica, regions, DigestFlag.SUSPENDED))
+            differing.extend(await self._find_differences(regions))
 
-        while spans and self._replica.record.is_suspect and not differing:
+        while spans and self._replica.record.is_suspect and not (differing or self._is_inconclusive):
             await gather_all(map(compare, spans[:MAX_COMPARISONS_IN_FLIGHT]))
             spans = spans[MAX_COMPARISONS_IN_FLIGHT:]
         return sorted(differing)
+
+    async def _find_differences(self, regions: range) -> list[int]:
+        """Return the byte offsets of those ``regions`` that newly differ, and count the unreadable ones."""
+        found = await compare_regions(self._replica, regions, DigestFlag.SUSPENDED)
+        differing = [each for each in found.differing if each not in found.unreadable]
+        for offset in found.unreadable:  # one bad block fails the read of several regions
+            if self._is_inconclusive:
+                break
+            again = await compare_regions(self._replica, [offset // REGION_BYTES], DigestFlag.SUSPENDED)
+            self._unreadable_regions += len(again.unreadable)
+            differing += () if again.unreadable else again.differing
+        mismatches = self._replica.record.mismatches
+        return [each for each in differing if not intersect_extents(mismatches, ((each, each + REGION_BYTES),))]

@@ -248,6 +248,25 @@ async def test_primary_that_was_missing_and_differs_serves_no_host_until_a_resyn
 
 
 @pytest.mark.slow
+async def test_advice_to_overwrite_a_suspect_primary_names_the_loss_of_its_writes(sites: ManagedSites) -> None:
+    async def is_reported() -> bool:
+        return all(["differs from paris" in await find_suspicion(site) for site in (sites.berlin, sites.paris)])
+
+    await sites.berlin.stop()  # first, so that no region stays dirty
+    await sites.paris.stop()
+    await sites.berlin.start()
+    await scribble(sites.berlin, "db", MIB - 4096, 4096)
+    await return_late_with_a_difference(sites.berlin)
+    await sites.berlin.cli("config", "reload")
+    await sites.paris.start()
+    await wait_until(is_reported, within=SECONDS, what="the difference")
+    for site in (sites.berlin, sites.paris):
+        assert "lose the acknowledged writes that only berlin has" in " ".join(
+            (await site.cli("health")).output.split()
+        )
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["volume accept db", "pair takeover db"])
 async def test_primary_that_was_missing_serves_without_its_peer_only_if_confirmed(
     sites: ManagedSites, command: str

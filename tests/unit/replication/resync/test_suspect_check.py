@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator
 from dataclasses import replace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -9,7 +10,7 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import fence_record
 from storage_model.pair.states import PairState, PairVerb, Refusal, Side
 from storage_model.volume import NotReady
-from tests.support.two_sites.array import BLOCK, Site, block, no_delay
+from tests.support.two_sites.array import BLOCK, REGIONS, Site, block, no_delay
 from tests.support.two_sites.pairs import Pair, refusal
 
 LBA = 3 * REGION_BYTES // BLOCK
@@ -83,3 +84,48 @@ async def test_fenced_p_vol_fetches_only_from_an_equal_s_vol(pair: Pair, text: s
     await pair.connect()
     await pair.quiet()
     assert pair.a.replica.state is state
+
+
+@pytest.mark.parametrize("cause", ["bad block here", "bad block at the peer", "mismatch"])
+async def test_region_that_cannot_be_compared_is_no_difference_but_keeps_the_doubt(
+    pair: Pair, cause: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await pair.disconnect()
+    assert await pair.a.write(0, "unmirrored")
+    await pair.a.replica.dirty.save_exact()
+    await return_late(pair.a, "good")
+    if cause == "mismatch":
+        await pair.b.disk.volume.write(LBA * BLOCK, block("other"))
+        await pair.a.replica.save_mismatches(lambda record: ((LBA * BLOCK, LBA * BLOCK + REGION_BYTES),))
+    else:
+        (pair.a if cause == "bad block here" else pair.b).disk.volume.unreadable.add(LBA * BLOCK)
+    monkeypatch.setattr(pair.a.replica, "hooks", replace(pair.a.replica.hooks, end_doubt=(end_doubt := AsyncMock())))
+    await pair.connect()
+    await pair.quiet()
+    assert (await pair.a.read(0), pair.b.stored(0)) == ("unmirrored", "unmirrored")
+    end_doubt.assert_not_called()
+
+
+async def test_bad_block_hides_no_difference_in_the_next_region(pair: Pair) -> None:
+    assert await pair.a.write(LBA - 8, "bad")  # the last page of the previous region
+    await pair.a.control.pair.p_vol.checkpoint()
+    await pair.a.replica.dirty.save_exact()
+    await return_late(pair.a, "older")
+    pair.b.disk.volume.unreadable.add((LBA - 8) * BLOCK)
+    await pair.connect()
+    await pair.quiet()
+    assert pair.a.control.suspect_check.differing_offset == LBA * BLOCK
+
+
+async def test_unreadable_peer_does_not_clear_a_suspect_replica(pair: Pair) -> None:
+    offsets = range(0, REGIONS * REGION_BYTES, REGION_BYTES)
+    for offset in offsets:
+        assert await pair.a.write(offset // BLOCK, "good")
+    await pair.a.control.pair.p_vol.checkpoint()
+    await pair.a.replica.dirty.save_exact()
+    await return_late(pair.a, "older")
+    pair.b.disk.volume.unreadable.update(offsets)
+    await pair.connect()
+    await pair.quiet()
+    assert pair.a.replica.record.is_suspect
+    assert pair.a.control.suspect_check.differing_offset is None
