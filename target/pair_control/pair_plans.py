@@ -58,7 +58,8 @@ def plan_change(command: PairControlOut, status: PairStatus, usage: PairUsage) -
             return Plan((action,), tuple(_list_lost_images(name, s_vol)) if is_writable else ())
         case PairOut.DELETE:
             action = f"end the replication of {name}; both sites keep their data, {s_vol.site} under another WWID"
-            return Plan((action,), (*_list_lost_hosts(status, s_vol, p_vol), *_list_lost_images(name, p_vol, s_vol)))
+            losses = (*_list_lost_hosts(status, s_vol, p_vol), *_list_lost_images(name, p_vol, s_vol))
+            return Plan((action,), (*losses, *_list_suspicions(status, p_vol)))
     is_swap = command.service_action is PairOut.SWAP_RESYNC
     is_s_vol_kept = is_swap and command.good_side is Side.NONE and s_vol.usage.has_own_writes
     source, target = (s_vol, p_vol) if command.good_side is Side.S_VOL or is_s_vol_kept else (p_vol, s_vol)

@@ -40,6 +40,7 @@ from target.replication.control.pair import (
     check_not_busy,
     check_pairable,
     find_resync_objection,
+    is_suspect,
 )
 from target.replication.control.votes import Votes
 from target.replication.link.interface import LinkDown
@@ -332,6 +333,8 @@ class Requests:
             self._find_leader(epochs)
             raise PairRefused(Refusal.BUSY)
         self._check_not_reserved(change, epochs)
+        for name, value in epochs.items():
+            _check_delete_confirmed(self._replicas[name], value, change.request)
         if not all(self._replicas[name].is_connected for name in epochs):
             if change.replica.is_standalone and change.request.verb is PairVerb.DELETE:
                 change.check_precondition()
@@ -540,6 +543,15 @@ def _check_resync_confirmed(replica: Replica, value: PairEpoch, request: PairReq
     is_exempt = refusal is Refusal.MISMATCHED and request.claim is not None  # a cluster must be able to win its quorum
     if refusal is not None and not is_exempt:
         raise PairRefused(refusal)
+
+
+def _check_delete_confirmed(replica: Replica, value: PairEpoch, request: PairRequest) -> None:
+    """Raise PairRefused if an unforced delete would leave the pair's WWID to a suspect replica."""
+    if request.verb is not PairVerb.DELETE or request.force:
+        return
+    holder = value.wwid_holder or replica.record.committed.p_serial
+    if is_suspect(replica, is_local=holder == replica.identity.serial):
+        raise PairRefused(Refusal.SUSPECT)
 
 
 def _may_restore(request: PairRequest) -> bool:

@@ -248,6 +248,21 @@ async def test_primary_that_was_missing_and_differs_serves_no_host_until_a_resyn
 
 
 @pytest.mark.slow
+async def test_volume_with_a_suspect_primary_can_be_removed_but_not_unpaired_unasked(sites: ManagedSites) -> None:
+    async def is_reported() -> bool:
+        return "differs from paris" in await find_suspicion(sites.paris)
+
+    await sites.berlin.stop()  # first, so that no region stays dirty
+    await sites.paris.stop()
+    await return_late_with_a_difference(sites.berlin)
+    await sites.berlin.cli("config", "reload")
+    await sites.paris.start()
+    await wait_until(is_reported, within=SECONDS, what="the difference")
+    assert "is trusted although" in (await sites.berlin.cli("cci", "pairsplit", "-S", "db")).error
+    assert (await sites.berlin.cli("volume", "remove", "db", "--force")).status == 0
+
+
+@pytest.mark.slow
 async def test_advice_to_overwrite_a_suspect_primary_names_the_loss_of_its_writes(sites: ManagedSites) -> None:
     async def is_reported() -> bool:
         return all(["differs from paris" in await find_suspicion(site) for site in (sites.berlin, sites.paris)])

@@ -129,3 +129,13 @@ async def test_unreadable_peer_does_not_clear_a_suspect_replica(pair: Pair) -> N
     await pair.quiet()
     assert pair.a.replica.record.is_suspect
     assert pair.a.control.suspect_check.differing_offset is None
+
+
+@pytest.mark.parametrize("name", ["a", "b"])
+async def test_delete_that_leaves_the_wwid_to_a_suspect_replica_needs_force(pair: Pair, name: str) -> None:
+    await return_late(pair.a, "older")
+    await pair.connect()
+    await pair.quiet()
+    assert await refusal(pair.site(name).do(PairVerb.DELETE)) is Refusal.SUSPECT
+    await pair.site(name).do(PairVerb.DELETE, force=True)
+    assert await pair.a.read(LBA) == "older"
