@@ -457,7 +457,7 @@ class HealthMonitor:
             is_current=offline is None and (control is None or control.replica.current.data is DataState.UP_TO_DATE),
             mismatch=mismatch,
             is_suspect=control is not None and control.replica.record.is_suspect and not control.replica.is_rolled_back,
-            differing_offset=None if control is None else control.suspect_check.differing_offset,
+            differing_offset=None if control is None else control.replica.peer.differing_offset,
             verification=self._volumes.verifications.get(pair),
             peer_size_bytes=advertised.size_bytes if advertised else None,
             growth_problem="" if control is None else control.growth.problem,

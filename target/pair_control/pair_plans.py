@@ -71,6 +71,9 @@ def plan_change(command: PairControlOut, status: PairStatus, usage: PairUsage) -
         writes = f"{'the' if target.is_known else 'any'} writes to {name} that only {target.site} has"
         plan += Plan(losses=(Loss(LossKind.DATA, f"{writes} are discarded"),))
     plan += Plan(losses=tuple(_list_suspicions(status, source)))
+    if target.usage.has_suspect_snapshots:
+        text = f"the snapshots of {name} at {target.site} may become invalid, because they share the data that differs"
+        plan += Plan(losses=(Loss(LossKind.SNAPSHOTS, text),))
     if status.mismatches and (command.good_side is not Side.NONE or not is_swap):
         regions = f"the regions of {name} in which a verify has found different data"
         plan += Plan(losses=(Loss(LossKind.DATA, f"{regions} are overwritten at {target.site}"),))

@@ -35,6 +35,8 @@ class ReplicaUsage(Message, frozen=True):
     wwid: str = ""
     stale_hosts: tuple[str, ...] = ()
     """The hosts that are rejected until ``host reattach``."""
+    has_suspect_snapshots: bool = False
+    """True if the replica has snapshots, and has proved different from the peer since its store was missing."""
 
 
 class PairUsage(Message, frozen=True):

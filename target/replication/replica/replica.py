@@ -480,6 +480,11 @@ class Replica:
         return self.state is PairState.PSUS or self.record.effective_fence is FenceLevel.NEVER
 
     @property
+    def has_proved_different(self) -> bool:
+        """True if this replica is suspect, and its comparison with the peer has found a difference."""
+        return self.record.is_suspect and self.peer.differing_offset is not None
+
+    @property
     def has_unsynced_data(self) -> bool:
         """True if the dirty bitmap shows that this replica may have data that the peer lacks.
 

@@ -151,6 +151,14 @@ def _as_restored(records: RecordsByPair) -> RecordsByPair:
 
 def describe_inconsistency(replica: Replica) -> str:
     """Return the reason why no snapshot may be taken of ``replica`` now, or "" if it is an image of a point in time."""
+    suspicion = "its store was missing, and has not proved equal to the peer" if replica.record.is_suspect else ""
+    return _describe_known_inconsistency(replica) or suspicion
+
+
+def _describe_known_inconsistency(replica: Replica) -> str:
+    """Like :func:`describe_inconsistency`, but ignore a mere suspicion: a doubtful resync image is better than none."""
+    if replica.has_proved_different:
+        return "its store was missing, and differs from the peer"
     if replica.record.is_restoring:
         return "the restore of its resync image has not finished"
     if is_partly_overwritten(replica.record, replica.identity.serial):
@@ -317,7 +325,7 @@ class ResyncImages:
 
         def lacks_image(replica: Replica) -> bool:
             has_image = replica.record.image and replica.identity.name not in assigned
-            return replica.role is not PairRole.SMPL and not has_image and not describe_inconsistency(replica)
+            return replica.role is not PairRole.SMPL and not has_image and not _describe_known_inconsistency(replica)
 
         def belongs_with(replica: Replica, target: Replica) -> bool:
             if (value := epochs.get(replica.identity.name)) is not None:

@@ -35,8 +35,6 @@ class SuspectCheck:
     def __init__(self, replica: Replica, on_cleared: Callable[[], None]) -> None:
         self._replica = replica
         self._on_cleared = on_cleared
-        self.differing_offset: int | None = None
-        """The byte offset of a region that differs from the peer. An operator must then decide."""
         self._unreadable_regions = 0
 
     async def run(self) -> None:
@@ -87,7 +85,7 @@ class SuspectCheck:
         if replica.record.committed != committed or not self._can_compare:
             raise LinkDown("the pair changed during the comparison")
         if differing:
-            self.differing_offset = differing[0]
+            replica.peer.note_difference(differing[0])
             log.error(
                 "pair %s: the store that was missing differs from %s at byte %d; see pairvol health",
                 replica.identity.name,

@@ -9,7 +9,9 @@ import pytest
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import fence_record
 from storage_model.pair.states import PairState, PairVerb, Refusal, Side
+from storage_model.snapshot import SnapshotState
 from storage_model.volume import NotReady
+from target.replication.resync.images import describe_inconsistency
 from tests.support.two_sites.array import BLOCK, REGIONS, Site, block, no_delay
 from tests.support.two_sites.pairs import Pair, refusal
 
@@ -55,7 +57,7 @@ async def test_differing_p_vol_waits_for_an_operator(pair: Pair, text: str) -> N
     await return_late(pair.a, text)
     await pair.connect()
     await pair.quiet()
-    assert pair.a.control.suspect_check.differing_offset == LBA * BLOCK
+    assert pair.a.replica.peer.differing_offset == LBA * BLOCK
     with pytest.raises(NotReady):
         await pair.a.read(LBA)
     assert await refusal(pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL)) is Refusal.SUSPECT
@@ -114,7 +116,7 @@ async def test_bad_block_hides_no_difference_in_the_next_region(pair: Pair) -> N
     pair.b.disk.volume.unreadable.add((LBA - 8) * BLOCK)
     await pair.connect()
     await pair.quiet()
-    assert pair.a.control.suspect_check.differing_offset == LBA * BLOCK
+    assert pair.a.replica.peer.differing_offset == LBA * BLOCK
 
 
 async def test_unreadable_peer_does_not_clear_a_suspect_replica(pair: Pair) -> None:
@@ -128,7 +130,7 @@ async def test_unreadable_peer_does_not_clear_a_suspect_replica(pair: Pair) -> N
     await pair.connect()
     await pair.quiet()
     assert pair.a.replica.record.is_suspect
-    assert pair.a.control.suspect_check.differing_offset is None
+    assert pair.a.replica.peer.differing_offset is None
 
 
 @pytest.mark.parametrize("name", ["a", "b"])
@@ -139,3 +141,20 @@ async def test_delete_that_leaves_the_wwid_to_a_suspect_replica_needs_force(pair
     assert await refusal(pair.site(name).do(PairVerb.DELETE)) is Refusal.SUSPECT
     await pair.site(name).do(PairVerb.DELETE, force=True)
     assert await pair.a.read(LBA) == "older"
+
+
+@pytest.mark.parametrize(("source", "state"), [(Side.S_VOL, SnapshotState.INVALID), (Side.P_VOL, SnapshotState.VALID)])
+async def test_resync_to_a_differing_replica_invalidates_its_snapshots(
+    pair: Pair, source: Side, state: SnapshotState
+) -> None:
+    volume = pair.a.identity.volume_name
+    await pair.a.array.snapshots.create([volume], volume, "before")
+    await return_late(pair.a, "older")
+    assert "was missing" in describe_inconsistency(pair.a.replica)
+    await pair.connect()
+    await pair.quiet()
+    await pair.a.do(PairVerb.RECOVER, good_side=source, is_repair=True)
+    await pair.until(PairState.PAIR)
+    await pair.quiet()
+    assert [each.state for each in pair.a.array.snapshots.list_records()] == [state]
+    assert not describe_inconsistency(pair.a.replica)
