@@ -52,7 +52,7 @@ class AccessCase(Enum):
     ISOLATED = "failover-ready replica, while its array cannot write to the state directory"
     ROLLED_BACK = "rolled-back replica, or the active/active S-VOL of one"
     RESTORING = "replica whose resync image is being restored after a forced takeover"
-    SUSPECT = "replica whose store was missing, until it is compared with the peer or accepted"
+    SUSPECT = "replica whose store was missing, until it is compared or accepted"
 
 
 class Verdict(Enum):

@@ -151,14 +151,17 @@ def _as_restored(records: RecordsByPair) -> RecordsByPair:
 
 def describe_inconsistency(replica: Replica) -> str:
     """Return the reason why no snapshot may be taken of ``replica`` now, or "" if it is an image of a point in time."""
-    suspicion = "its store was missing, and has not proved equal to the peer" if replica.record.is_suspect else ""
-    return _describe_known_inconsistency(replica) or suspicion
+    if reason := _describe_known_inconsistency(replica):
+        return reason
+    if replica.record.is_suspect:
+        return f"its store was missing, and has not proved equal to the replica at {replica.sites.peer}"
+    return ""
 
 
 def _describe_known_inconsistency(replica: Replica) -> str:
     """Like :func:`describe_inconsistency`, but ignore a mere suspicion: a doubtful resync image is better than none."""
     if replica.has_proved_different:
-        return "its store was missing, and differs from the peer"
+        return f"its store was missing, and differs from the replica at {replica.sites.peer}"
     if replica.record.is_restoring:
         return "the restore of its resync image has not finished"
     if is_partly_overwritten(replica.record, replica.identity.serial):
