@@ -83,6 +83,7 @@ class Fencers:
                 if judge(outcome) in (Verdict.GOOD, Verdict.CONFLICT):
                     return outcome
                 if judge(outcome) is Verdict.RESCAN:
-                    path.replace_disk(DATA)
+                    path.drop_disk(DATA)
+                    path.reattach_when_idle(DATA)
                 self._journal.note(self._nodes[array].name, "PR command fails:", outcome.status, outcome.sense.hex())
             await asyncio.sleep(_RETRY_SECONDS)

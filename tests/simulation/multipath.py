@@ -100,6 +100,7 @@ class HostPath:
     """The number of commands without a response, by pair."""
     failed_until: float = 0.0
     _session: IscsiSession | None = None
+    _dropped: set[str] = field(default_factory=set)
 
     async def open(self, pair: str) -> tuple[IscsiSession, str]:
         """Return the session and the pair's WWID, which is read again after each login. Raises SessionError."""
@@ -116,10 +117,15 @@ class HostPath:
             wwids[pair] = bytes(outcome.data_in[4:]).decode()
         return session, wwids[pair]
 
-    def replace_disk(self, pair: str) -> None:
-        """Drop the pair's disk, whose WWID has changed, and have the host reattached once no command uses that disk."""
+    def drop_disk(self, pair: str) -> None:
+        """Drop the pair's disk, whose WWID has changed."""
         self.wwids.pop(pair, None)
-        if not self.in_flight[pair]:
+        self._dropped.add(pair)
+
+    def reattach_when_idle(self, pair: str) -> None:
+        """Have the host reattached if it has dropped the pair's disk, and no command uses that disk any more."""
+        if pair in self._dropped and not self.in_flight[pair]:
+            self._dropped.remove(pair)
             self.reattach(LUNS[pair])
 
 
@@ -311,7 +317,8 @@ class MultipathHost(HostMachine):
         if verdict is Verdict.GOOD and command.kind is Kind.WRITE:
             self._durability.on_write_acknowledged(mirrored, fua=_has_fua(value))
         if verdict is Verdict.RESCAN:
-            path.replace_disk(command.pair)
+            path.drop_disk(command.pair)
+        path.reattach_when_idle(command.pair)
         if outcome is None and may_change_path:
             await asyncio.sleep(HOST_PATH_TIMEOUT_SECONDS)  # open-iscsi's replacement_timeout
             # A write that is stuck in the host's own shim or SAN can arrive at any time, at any array.

@@ -2,10 +2,11 @@
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from unittest.mock import patch
 
 import pytest
 
-from storage_model.volume import VolumeError
+from storage_model.volume import MediumFailure, VolumeError
 from target.replication.replica.replica import Replica
 from tests.simulation.active_active import ActiveActiveCluster
 from tests.simulation.features import DATA, LOG, Features
@@ -96,8 +97,9 @@ def test_replica_whose_flush_fails_during_the_save_of_pair_needs_no_image(monkey
                 return await save_copy_done(replica, epoch)
             monkeypatch.undo()
             await replica.volume.write(0, await replica.volume.read(0, replica.volume.block_length))
-            target.disk.flush_fails = True
-            with suppress(VolumeError):
+            # Only this volume fails, because the other one of the group may be flushing too.
+            failing = patch.object(target.disk.volumes[DATA], "_may_fail", side_effect=MediumFailure("simulated"))
+            with failing, suppress(VolumeError):
                 await replica.volume.flush()
             is_in_pair = await save_copy_done(replica, epoch)
             await replica.handle_disk_error(VolumeError("simulated"))
