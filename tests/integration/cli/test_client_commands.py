@@ -150,7 +150,9 @@ async def test_verify_finds_corruption_and_resync_repairs_it(tmp_path: Path) -> 
             "state": "ended", "compared_bytes": 4 << 20, "differing_bytes": 64 << 10, "busy_bytes": 0,
         }  # fmt: skip
         assert (await cli(b, "volume", "verify", "data0"))[:2] == (status, verified)
-        assert [(await cli(a, "pair", verb, "data0"))[0] for verb in ("split", "resync")] == [0, 0]
+        assert (await cli(a, "pair", "split", "data0"))[0] == 0
+        assert (await cli(a, "pair", "resync", "data0"))[0] == 2  # it would overwrite the mismatch
+        assert (await cli(a, "pair", "resync", "data0", "--force"))[0] == 0
         await arrays.a.until(0, PairState.PAIR)
         assert arrays.equal()
         assert (await cli(a, "volume", "verify", "data0"))[0] == 0
