@@ -147,7 +147,8 @@ async def test_resync_from_the_secondary_discards_writes_to_the_primary_only_wit
     await sites.succeed(site, "split db")
     assert await sites.write("berlin")
     assert "the writes to db that only berlin has are discarded" in await sites.refuse(site, "resync db --from paris")
-    assert await sites.succeed(site, "resync db --from paris --force --wait") == both("in sync", "berlin")
+    output = await sites.succeed(site, "resync db --from paris --force --wait")
+    assert output.startswith(both("in sync", "berlin") + "  volume db: the WWID has changed")
     assert sites.list_writers() == [[], []]
 
 
@@ -251,7 +252,7 @@ async def test_takeover_needs_force_only_without_the_peer(sites: Sites) -> None:
     loss = "any writes to db that only paris has are missing at berlin"
     error = await sites.refuse("berlin", "takeover db")
     assert loss in error and error.endswith(NEEDS_FORCE)
-    assert f"LOSS: {loss}\n" in await sites.plan("berlin", "takeover db --force")
+    assert f"LOSS: {loss}; none is on record" in await sites.plan("berlin", "takeover db --force")
     assert not await sites.write("berlin")
     await sites.succeed("berlin", "takeover db --force")
     assert await sites.write("berlin") and await sites.write("berlin", LOG)

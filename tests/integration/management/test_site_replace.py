@@ -251,7 +251,7 @@ async def has_retirement(sites: ManagedSites) -> bool:
         (identity,) = metadata.execute("SELECT identity FROM retired_peer").fetchone()
     client = Etcd(parse_witness("test", {"endpoints": [sites.witness.direct_url]}).endpoints)
     try:
-        return await client.read(f"pairvol/mark/{identity}") is not None
+        return "retired by" in str(await client.read(f"pairvol/mark/{identity}"))
     finally:
         await client.close()
 

@@ -286,7 +286,7 @@ async def test_full_provisioning_needs_space_for_holes_and_leaves_the_reserve_of
     await site.run("volume add", name="full", size="1M", full=True)
     device = site.state.stat().st_dev
     monkeypatch.setattr(space, "_measure", lambda path: (device, 7 * MIB))
-    with pytest.raises(UserError, match=r"needs 6\.0 MiB plus a reserve of 2\.0 MiB"):
+    with pytest.raises(UserError, match=r"needs 8\.0 MiB"):
         await site.run("volume add", name="new", size="9M", file=str(sparse), full=True)
     monkeypatch.setattr(SideFileDirectory, "_measure", lambda self: (7 * MIB, 2 * MIB))
     await site.run("snapshot create", name="db", snapshot="nightly")
