@@ -14,7 +14,7 @@ from target.harness.processes import free_port
 from target.harness.waiting import WaitTimeout, wait_until
 from target.management.backup.scheduler import TICK_SECONDS
 from tests.matrix.advice import has_option, is_success, recover, run_confirmed
-from tests.matrix.checks import check_data, check_healthy_volume, check_logs, check_replicas, check_snapshots
+from tests.matrix.checks import check_data, check_healthy_volume, check_logs, check_replicas, check_snapshots, reattach
 from tests.matrix.commands import INVOCATIONS, Invocation, Scope
 from tests.matrix.installation import PAIRED, Installation, Kind, Property, Violation, Volume
 from tests.matrix.states import STATES, MovedAway, State
@@ -237,6 +237,8 @@ class _Trial:
         state = self._state
         db = self._installation.db
         if self._has_succeeded and self._invocation.effect is not None and not state.stops_peer:
+            if installation.confirmed and state.is_db_usable:
+                await reattach(installation, db)  # a takeover can change the WWID
             self._check(await self._has_effect(self._site), Property.TRUTHFUL, "success, but no effect")
         if not state.is_db_usable:
             return

@@ -13,7 +13,7 @@ async def check_data(installation: Installation, volume: Volume, *, may_change_w
     """Check the WWID and the data on each active path. The host adopts an announced WWID."""
     is_announced = may_change_wwid or (volume is installation.db and installation.confirmed)
     if is_announced:
-        await _reattach(installation, volume)
+        await reattach(installation, volume)
     found = {site: await volume.host.find_path(site, volume.lun) for site in installation.running_sites}
     paths = {site: path for site, path in found.items() if path is not None}
     wwids = [path.wwid for path in paths.values()]
@@ -33,7 +33,7 @@ async def check_data(installation: Installation, volume: Volume, *, may_change_w
             installation.check(not difference, Property.NO_LOSS, f"{volume.name} at {site.site}: {difference}")
 
 
-async def _reattach(installation: Installation, volume: Volume) -> None:
+async def reattach(installation: Installation, volume: Volume) -> None:
     """Reattach the host at each site that lists the LUN, but rejects the host there."""
     for site in installation.running_sites:
         if await volume.host.is_rejected(site, volume.lun):
