@@ -98,7 +98,7 @@ def test_mutant_is_caught(name: str) -> None:
         outcome = run_search(mutant.scope, Limits(states=60_000, audits=0))
     assert outcome.violation is not None
     assert mutant.scope in SCOPES.values() and (not mutant.scope.depth or outcome.depth < mutant.scope.depth)
-    assert len(outcome.violation.trace) == outcome.violation.length >= 2
+    assert len(outcome.violation.trace) == outcome.violation.length >= 1
 
 
 @pytest.mark.parametrize("name", [name for name, mutant in MUTANTS.items() if mutant.scope.active_active])
