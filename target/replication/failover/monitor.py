@@ -297,6 +297,8 @@ async def flush_when_idle(replicas: ReplicaGroup, sleep: Callable[[float], Await
     """Until cancelled, flush each failover-ready replica whose writes have stopped, which records it as clean."""
     while True:
         await sleep(IDLE_FLUSH_SECONDS)
+        if replicas.is_isolated:  # the saves would compete with those that end the isolation
+            continue
         idle = [each for each in replicas.values() if each.saving.clean.poll_idle()]
         for replica in idle:
             replica.saving.clean.enable()
