@@ -3,9 +3,9 @@
 from typing import Any
 
 from storage_model.pair.dirty_bitmap import DirtyBitmap
-from target.backup import receiver, transfer, vault
+from target.backup import receiver, vault
 from target.backup.archive import Archive
-from target.backup.images import VolumeImage
+from target.backup.images import SalvagedSnapshotImage
 from target.backup.packs import Packs
 from target.model.backup.retention import Retention
 from target.snapshots.array_snapshots import ArraySnapshots
@@ -18,7 +18,7 @@ def _omitted(original: Method) -> Method:
 
 
 def _live_volume(original: Method) -> Method:
-    return lambda size_bytes, chain, number: VolumeImage(size_bytes, chain._base)
+    return lambda self, offset_bytes, length_bytes: self.chain._base.read(offset_bytes, length_bytes)
 
 
 def _earlier_changes_cleared(original: Method) -> Method:
@@ -64,7 +64,7 @@ def _newest_retained(original: Method) -> Method:
 
 
 BACKUP_MUTANTS: dict[str, tuple[Patch, ...]] = {
-    "backup-of-live-volumes": ((transfer, "SnapshotImage", _live_volume),),
+    "backup-of-live-volumes": ((SalvagedSnapshotImage, "_read_range", _live_volume),),
     "fast-path-untracked": ((ChangeTracker, "record_writes", _omitted),),
     "restore-keeps-tracker": ((ArraySnapshots, "open_for_restore", lambda original: ArraySnapshots.get_snapshots),),
     "failed-transfer-clears-changes": ((ChangeTracker, "checkpoint", _earlier_changes_cleared),),
