@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-from contextlib import suppress
 
 from storage_model.volume import VolumeError
 from target.scsi.unit.attachments import Attachments
@@ -55,8 +54,10 @@ class AttachmentStore:
     async def flush(self) -> None:
         """Wait until the changes that no transaction has taken yet are saved, for at most FLUSH_TIMEOUT_SECONDS."""
         if self._changed and self._save_task is not None:
-            with suppress(TimeoutError):
-                await asyncio.wait_for(self._saved.wait(), FLUSH_TIMEOUT_SECONDS)
+            # A logout starts outside a task, where wait_for() fails from Python 3.12 on.
+            saved = asyncio.ensure_future(self._saved.wait())
+            await asyncio.wait([saved], timeout=FLUSH_TIMEOUT_SECONDS)
+            saved.cancel()
 
     async def stop(self) -> None:
         """Wait until all pending changes are saved."""
