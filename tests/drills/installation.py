@@ -24,7 +24,7 @@ HOT_REGIONS = range(12)
 """The regions that the host keeps rewriting."""
 COLD_REGION = 14
 """A region that the host has written only once, and whose data no other region has."""
-_BACKUP_SECONDS = 18.0
+BACKUP_SECONDS = 18.0
 """The time in which a backup that is due has arrived, even if its earlier attempts have failed."""
 _LATE_INTERVALS = 3
 
@@ -168,7 +168,7 @@ class Shop(Installation, ABC):
         await self.work(range(COLD_REGION, COLD_REGION + 1))
         await self.must(berlin, f"snapshot schedule {GROUP} --every 1h --keep 24")
         await self.must(berlin, f"backup add {GROUP} {self.token} --every 5min")
-        assert await self._wait_for_point(_BACKUP_SECONDS), "the first recovery point has not arrived"
+        assert await self._wait_for_point(BACKUP_SECONDS), "the first recovery point has not arrived"
 
     async def work(self, regions: range = HOT_REGIONS) -> None:
         """Write new data to both volumes. Raises WaitTimeout."""
@@ -184,7 +184,7 @@ class Shop(Installation, ABC):
         assert await self.pass_time(period_seconds), "the scheduled recovery point has not arrived"
         return self.newest_point
 
-    async def pass_time(self, period_seconds: int, within_seconds: float = _BACKUP_SECONDS) -> bool:
+    async def pass_time(self, period_seconds: int, within_seconds: float = BACKUP_SECONDS) -> bool:
         """Skip to the start of the next period. Return True as soon as the vault has a point from it."""
         self.skip_time(period_seconds - self.read_clock() % period_seconds)
         self.log(f"the next period of {period_seconds} s begins")

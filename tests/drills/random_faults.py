@@ -21,9 +21,9 @@ from storage_model.options.token import VaultToken
 from target.backup.copier import Copier
 from target.backup.transfer import download
 from target.management.backup import transport
-from target.management.backup.transport import VaultClient
+from target.management.backup.transport import SILENCE_TIMEOUT_SECONDS, VaultClient
 from target.model.backup.protocol import LIST, ListRequest, RecoveryPoint
-from tests.drills.installation import GROUP, Administrator
+from tests.drills.installation import BACKUP_SECONDS, GROUP, Administrator
 from tests.drills.machines import SimulatedShop
 from tests.drills.stores import Store
 from tests.matrix.advice import recover, run_confirmed, take_over
@@ -282,7 +282,8 @@ class _Run:
     async def _check_end(self) -> None:
         """Check the volumes and every point. The next scheduled point must have the present data."""
         number = await self._check_volumes()
-        if not await self._shop.pass_time(INTERVAL_SECONDS):
+        # A request that was sent into a cut network first has to time out.
+        if not await self._shop.pass_time(INTERVAL_SECONDS, SILENCE_TIMEOUT_SECONDS + BACKUP_SECONDS):
             raise Violation(Property.BACKED_UP, "HEALTHY, but the backups do not continue")
         with VaultClient(VaultToken.decode(self._shop.token)) as vault:
             numbers = [await self._download_and_identify(vault, point) for point in await self._list_points()]
