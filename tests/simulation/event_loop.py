@@ -228,7 +228,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
             return await self._start_tls(protocol_factory(), options["sock"], options["ssl"], is_server=False)
         return await self._connect(protocol_factory, host, port)
 
-    async def connect_accepted_socket(  # type: ignore[override]
+    async def connect_accepted_socket(  # type: ignore[override]  # it takes a simulated socket
         self, protocol_factory: Callable[[], asyncio.BaseProtocol], sock: "ConnectedSocket", *, ssl: SSLContext
     ) -> Any:
         return await self._start_tls(protocol_factory(), sock, ssl, is_server=True)

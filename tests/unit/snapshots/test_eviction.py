@@ -25,7 +25,7 @@ class SmallDisk(Bench):
                 raise SpaceExhausted("the disk is full")
 
         clock = asyncio.get_running_loop().time
-        self.store.check_space = check_space  # type: ignore[method-assign]
+        self.store.check_space = check_space  # type: ignore[method-assign]  # a fake for this instance only
         self.snapshots = ArraySnapshots(
             self.catalog, clock, asyncio.sleep, free_space=lambda *need: self.eviction.free_space(*need)
         )

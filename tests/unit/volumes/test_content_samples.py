@@ -55,7 +55,7 @@ async def test_power_loss_after_writes_and_unmaps_raises_no_alarm(seed: int) -> 
     bench = Bench()
     for _ in range(30):
         first = random.randrange(4)
-        steps = (lambda: bench.write(random.randrange(4)), lambda: bench.unmap(first, 4), bench.update)  # noqa: B023
+        steps = (lambda: bench.write(random.randrange(4)), lambda: bench.unmap(first, 4), bench.update)  # noqa: B023 (called in this iteration)
         await asyncio.gather(*(random.choice(steps)() for _ in range(3)))
         bench.disk.power_cut(lambda: random.random() < 0.5)
         assert not await bench.looks_zeroed()
