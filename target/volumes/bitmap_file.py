@@ -20,6 +20,8 @@ from target.volumes.file_system import sync_parent_directory
 _RECOVERY_HINT = (
     "nothing was changed. If you delete this file, all regions become dirty and the next resync is a full copy"
 )
+_ZERO_WRITE_BYTES = 4096
+"""The size of each write that extends a file. Larger ones make Linux cache it in large folios, which sync slowly."""
 
 
 class BitmapFile:
@@ -65,7 +67,7 @@ class BitmapFile:
         new = self._path.with_name(self._path.name + ".new")
         file = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         try:
-            os.posix_fallocate(file, 0, bitmap.page_count * PAGE_BYTES)
+            _extend(file, bitmap.page_count * PAGE_BYTES)
             _write_pages(file, {page: bitmap.page_bytes(page) for page in bitmap.used_pages})
             os.fsync(file)
         finally:
@@ -78,7 +80,7 @@ class BitmapFile:
         length = DirtyBitmap(size_bytes).page_count * PAGE_BYTES
         try:
             if os.fstat(self._file).st_size < length:
-                os.posix_fallocate(self._file, 0, length)
+                _extend(self._file, length)
                 os.fsync(self._file)
         except OSError as error:
             raise UserError(
@@ -107,6 +109,18 @@ class BitmapFile:
         self._thread.shut_down()
         if self._file >= 0:
             os.close(self._file)
+
+
+def _extend(descriptor: int, length_bytes: int) -> None:
+    """Extend a file to ``length_bytes`` with clean pages.
+
+    The zeros are written, because the first save to a block that is only allocated must also sync the file system's
+    metadata, which takes twice as long.
+    """
+    start = os.fstat(descriptor).st_size
+    os.posix_fallocate(descriptor, 0, length_bytes)
+    for offset in range(start, length_bytes, _ZERO_WRITE_BYTES):
+        os.pwrite(descriptor, bytes(min(_ZERO_WRITE_BYTES, length_bytes - offset)), offset)
 
 
 def _write_pages(descriptor: int, pages: Mapping[int, bytes]) -> None:

@@ -92,6 +92,24 @@ def test_new_file_is_clean_full_sized_and_private(path: Path) -> None:
     assert path.stat().st_mode & 0o777 == 0o600
 
 
+def test_every_page_of_a_new_or_extended_file_is_written_once(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first save to a block that was never written is slow."""
+    written: list[int] = []
+    pwrite = os.pwrite
+
+    def recording_pwrite(descriptor: int, data: bytes, offset: int) -> int:
+        written.extend(range(offset, offset + len(data), PAGE_BYTES))
+        return pwrite(descriptor, data, offset)
+
+    monkeypatch.setattr(os, "pwrite", recording_pwrite)
+    file = BitmapFile(path)
+    file.load(DirtyBitmap(SIZE), paired=False)
+    file.reserve(10 * SIZE)
+    file.close()
+    assert written == list(range(0, 25 * PAGE_BYTES, PAGE_BYTES))
+    assert path.read_bytes() == bytes(25 * PAGE_BYTES)
+
+
 @pytest.mark.parametrize("saved", [None, b""])
 def test_missing_file_of_a_pair_makes_all_regions_dirty_at_every_start(path: Path, saved: bytes | None) -> None:
     if saved is not None:
