@@ -41,7 +41,7 @@ _IGNORED_ATTRIBUTES = {
     "DirtyRegions": frozenset(
         "_last_ticket _saved_ticket _unsaved_pages _was_rewritten _was_written _writes _flushing_writes".split()
     ),
-    "ActiveExtents": frozenset({"recent", "_changed", "_misses"}),
+    "ActiveExtents": frozenset({"recent", "_changed", "_missed_zones", "_missed_extents"}),
     "_CheckedPortal": frozenset(
         "receive_buffer _tasks _limits _unauthenticated_log _session_log _conflict_log _last_refusals".split()
     ),

@@ -73,7 +73,11 @@ _LIMITS: tuple[tuple[tuple[Any, str, float], ...], ...] = (
         (dirty_regions, "MAX_CHECKPOINT_WRITES", 8),
     ),
     ((active_extents, "EXTENT_REGIONS", 2), (active_extents, "MISSES_PER_DOUBLING", 2)),
-    ((active_extents, "EXTENT_REGIONS", 1), (active_extents, "MAX_ACTIVE_EXTENTS", 2)),
+    (
+        (active_extents, "EXTENT_REGIONS", 1),
+        (active_extents, "MAX_ACTIVE_EXTENTS", 2),
+        (active_extents, "MAX_FIRST_MISS_EXTENTS", 1),
+    ),
     ((target.array.peer, "WRITE_INTENT_PERIOD_SECONDS", 0.3), (active_extents, "MAX_UNUSED_PERIODS", 1)),
     ((copy_task, "CHECKPOINT_SECONDS", 0.0), (copy_task, "FLUSH_REGIONS", 1), (copy_task, "MAX_UNFLUSHED_REGIONS", 1)),
     ((copy_task, "CHUNK_REGIONS", 1), (copy_task, "BUSY_CHUNK_REGIONS", 1)),

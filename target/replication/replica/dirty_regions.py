@@ -197,16 +197,16 @@ class DirtyRegions:
         return True
 
     async def _activate(self, regions: Collection[int]) -> None:
-        """Activate the extents of ``regions``, and save.
+        """Record a miss in each extent of ``regions``, which may activate it, and save.
 
-        The regions are already dirty in memory, so they stay in the file even if an extent is deactivated meanwhile.
+        The regions are already dirty in memory, so the file gets them even if their extent is not active at the save.
         """
         extent_count = -(-self._out_of_sync.region_count // self._extent_regions)
         for region in self._sample_extents(regions):
             extent = region // self._extent_regions
             if self._excluded.clear(region):
                 self._extents.deactivate([extent])  # the file lacks this region of the extent
-            self._extents.activate(extent, extent_count)
+            self._extents.record_miss(extent, extent_count)
         await self.save()
 
     def exclude_mismatches(self, mismatches: Extents) -> None:

@@ -8,14 +8,17 @@ import re
 import struct
 from dataclasses import dataclass, field
 from pathlib import Path
+from random import Random
 
 import pytest
 
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.configuration import PairSpec
+from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
+from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
 from target.harness.waiting import wait_until
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, write_cdb
 
@@ -179,3 +182,31 @@ async def test_write_intent_log_is_empty_once_idle_and_after_a_clean_stop(tmp_pa
         await arrays.a.write(0, 0, record(0, 2))
         await arrays.a.stop()
         assert is_log_empty()
+
+
+@pytest.mark.slow
+async def test_resync_after_scattered_writes_to_4_tib_and_a_crash_compares_little(tmp_path: Path) -> None:
+    """The last write reaches only the P-VOL, so the resync must still find its region."""
+    *lbas, last_lba = Random(1).sample(range((4 << 40) // BLOCK), 240)
+
+    async with pair_of_arrays(tmp_path, PairSpec("data", size="4TiB")) as arrays:
+
+        async def write(lba: int) -> None:
+            cdb = encode_block_cdb(OperationCode.WRITE_16, lba, 1)
+            assert (await arrays.a.execute(0, cdb, record(lba, 1))).status == 0
+
+        await arrays.create()
+        for lba in lbas:
+            await write(lba)
+        await arrays.b.kill()
+        await write(last_lba)
+        await arrays.a.kill()
+        await arrays.b.start()
+        await arrays.a.start()
+        await arrays.a.until(0, PairState.PAIR, within=120)
+        compared_bytes = int(re.findall(r"comparing (\d+) dirty regions", arrays.a.log)[-1]) * REGION_BYTES
+        print(f"the resync compared {compared_bytes / (1 << 30):.1f} GiB")
+        assert compared_bytes < 5 << 30
+        for lba in (*lbas, last_lba):
+            outcome = await arrays.b.execute(0, encode_block_cdb(OperationCode.READ_16, lba, 1), b"", BLOCK)
+            assert outcome.data_in == record(lba, 1)

@@ -9,11 +9,12 @@ import pytest
 
 from storage_model.pair.dirty_bitmap import PAGE_REGIONS, REGION_BYTES, DirtyBitmap
 from target.replication.replica import active_extents
-from target.replication.replica.active_extents import EXTENT_REGIONS, MAX_UNUSED_PERIODS
+from target.replication.replica.active_extents import EXTENT_REGIONS, MAX_FIRST_MISS_EXTENTS, MAX_UNUSED_PERIODS
 from target.replication.replica.dirty_regions import DirtyRegions
 from tests.support.bitmap_store import BitmapStore
 
 SIZE = 32 << 30
+LARGE_SIZE = 4 << 40
 
 
 @pytest.fixture
@@ -61,6 +62,49 @@ async def test_rare_misses_activate_one_extent_each(dirty: DirtyRegions, store: 
         if extent in (120, 260):
             dirty.end_period()
     assert len(store.restarted(SIZE)) == 20 * EXTENT_REGIONS
+
+
+async def write_randomly(dirty: DirtyRegions, count: int, span_bytes: int) -> list[int]:
+    """Write ``count`` random regions within the first ``span_bytes``, and return them."""
+    regions = Random(1).choices(range(span_bytes // REGION_BYTES), k=count)
+    for region in regions:
+        await write(dirty, region)
+    return regions
+
+
+@pytest.mark.parametrize(("count", "max_gib"), [(240, 5), (2000, 8)])
+async def test_crash_after_scattered_writes_to_4_tib_leaves_little_to_compare(
+    store: BitmapStore, count: int, max_gib: int
+) -> None:
+    written = await write_randomly(DirtyRegions(DirtyBitmap(LARGE_SIZE), store), count, LARGE_SIZE)
+    restarted = store.restarted(LARGE_SIZE)
+    assert all(map(restarted.is_out_of_sync, written))
+    assert len(restarted) * REGION_BYTES < max_gib << 30
+
+
+async def test_busy_zone_rarely_waits_for_a_save_after_scattered_writes(store: BitmapStore) -> None:
+    dirty = DirtyRegions(DirtyBitmap(LARGE_SIZE), store)
+    await write_randomly(dirty, 240, LARGE_SIZE)
+    await write_randomly(dirty, 5000, SIZE)
+    assert store.saves <= 240 + 60
+
+
+@pytest.mark.parametrize("is_mirrored", [True, False])
+async def test_isolated_miss_stores_only_its_region_and_the_second_activates_the_extent(
+    store: BitmapStore, is_mirrored: bool
+) -> None:
+    dirty = DirtyRegions(DirtyBitmap(LARGE_SIZE), store)
+    await write_randomly(dirty, 2 * MAX_FIRST_MISS_EXTENTS, LARGE_SIZE // 2)
+    before = len(store.restarted(LARGE_SIZE))
+    begin = dirty.begin_write if is_mirrored else dirty.mark_out_of_sync
+    last = dirty.bitmap.region_count - 1
+    await begin([last])
+    restarted = store.restarted(LARGE_SIZE)
+    assert restarted.is_out_of_sync(last) and len(restarted) == before + 1
+    assert not dirty.try_begin_write([last - 1])
+    await begin([last - 1])
+    assert len(store.restarted(LARGE_SIZE)) == before + EXTENT_REGIONS
+    assert dirty.try_begin_write([last - 2])
 
 
 async def test_unused_extent_is_replaced_by_its_dirty_regions(dirty: DirtyRegions, store: BitmapStore) -> None:
@@ -180,17 +224,17 @@ async def test_save_exact_waits_for_a_removal_that_is_already_being_saved(
 async def test_long_range_is_checked_once_per_extent(
     dirty: DirtyRegions, store: BitmapStore, monkeypatch: pytest.MonkeyPatch, is_mirrored: bool
 ) -> None:
-    activate = active_extents.ActiveExtents.activate
-    activated: list[int] = []
+    record_miss = active_extents.ActiveExtents.record_miss
+    missed: list[int] = []
 
     def record(extents: active_extents.ActiveExtents, extent: int, extent_count: int) -> None:
-        activated.append(extent)
-        activate(extents, extent, extent_count)
+        missed.append(extent)
+        record_miss(extents, extent, extent_count)
 
-    monkeypatch.setattr(active_extents.ActiveExtents, "activate", record)
+    monkeypatch.setattr(active_extents.ActiveExtents, "record_miss", record)
     regions = range(EXTENT_REGIONS - 1, 3 * EXTENT_REGIONS + 1)
     await (dirty.begin_write if is_mirrored else dirty.mark_out_of_sync)(regions)
-    assert len(activated) <= 5 and stored(store) == list(range(4 * EXTENT_REGIONS))
+    assert len(missed) <= 5 and stored(store) == list(range(4 * EXTENT_REGIONS))
     assert not dirty.try_begin_write(range(3 * EXTENT_REGIONS + 5, 4 * EXTENT_REGIONS + 1))
 
 
