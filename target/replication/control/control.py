@@ -190,10 +190,10 @@ class PairControl:
 
     @property
     def local_access(self) -> tuple[bool, bool]:
-        """Whether a read, and whether a write, may be able to complete without the peer."""
+        """Whether a read, and whether a write, may be able to complete without waiting."""
         replica = self.replica
         can_read = not replica.is_active_active or replica.can_read_by_lease
-        return can_read, not (replica.is_mirror_source or replica.forwards_writes)
+        return can_read, not (replica.is_mirror_source or replica.forwards_writes or replica.can_write_alone)
 
     def check_current(self, access: MediumAccess) -> None:
         """Raise a path failure if the local replica is known not to be current."""

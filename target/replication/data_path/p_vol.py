@@ -158,7 +158,7 @@ class PrimaryVolume:
             replica.range_lock.release(held)
 
     def submit_writes(self, writes: Writes, done: _Done, *, fua: bool = False, kept: KeptData | None = None) -> bool:
-        """Start mirrored writes (``BatchVolume``). The caller must not hold the host write gate.
+        """Start writes (``BatchVolume``), mirrored or not. The caller must not hold the host write gate.
 
         Return False if they would have to wait for a pair change or a range lock, or if they overlap each other. While
         other I/O is in flight, small batches of one event-loop iteration are combined.
@@ -170,7 +170,7 @@ class PrimaryVolume:
         for offset, data in writes:
             extents.append((offset, size := len(data)))
             length += size
-        can_start = replica.is_mirror_source and replica.is_stable and not gate.close_count
+        can_start = (replica.is_mirror_source or replica.can_write_alone) and replica.is_stable and not gate.close_count
         if not (can_start and len(writes) <= MAX_WRITES_PER_FRAME and replica.range_lock.try_acquire(extents)):
             return False
         batch = _Batch(writes, extents, length, _FUA if fua else 0, kept)
@@ -361,7 +361,7 @@ class PrimaryVolume:
         """
         replica = self._replica
         dirty = self._replica.dirty
-        regions = _list_regions(batch.extents)
+        regions = list_regions(batch.extents)
         if not dirty.try_begin_write(regions):
             await dirty.begin_write(regions)
         dirty.count_written(batch.length_bytes)
@@ -423,7 +423,7 @@ class PrimaryVolume:
             await self.admit_unmirrored_write()
         elif replica.state is PairState.PSUS:
             await self._mark_peer_stale()
-        await replica.dirty.mark_out_of_sync(_list_regions(batch.extents))
+        await replica.dirty.mark_out_of_sync(list_regions(batch.extents))
         await self._write_local(batch)
 
     async def admit_unmirrored_write(self) -> None:
@@ -553,7 +553,7 @@ def describe_mirror_failure(reply: Frame | LinkDown, sites: SiteNames) -> str:
     return "" if reply.flags == _DONE else f"{sites.peer} failed a mirrored write ({reply.answer_name})"
 
 
-def _list_regions(extents: Extents) -> Collection[int]:
+def list_regions(extents: Extents) -> Collection[int]:
     """Return the regions that ``extents`` touch, possibly with duplicates."""
     if len(extents) == 1 and extents[0][1] > REGION_BYTES:  # an unmap can have millions of regions
         ((offset, length),) = extents

@@ -155,10 +155,13 @@ class PairedVolume:
     def submit_writes(
         self, writes: Sequence[tuple[int, Buffer]], done: Callable[[Exception | None], None], *, fua: bool = False
     ) -> bool:
-        """Start replicated writes: a P-VOL mirrors them to the peer, and an active/active S-VOL forwards them."""
+        """Start writes. A P-VOL mirrors them, an active/active S-VOL forwards them, or they stay local if suspended."""
         replica = self._replica
+        if not (replica.is_mirror_source or replica.forwards_writes):
+            local = self._primary if replica.role is _P_VOL else self._secondary
+            return replica.can_write_alone and local.submit_writes(writes, done, fua=fua)
         length = sum(map(len, map(_DATA, writes)))
-        if not (replica.is_mirror_source or replica.forwards_writes) or not replica.link.scheduler.try_admit(length):
+        if not replica.link.scheduler.try_admit(length):
             return False
         writer = self._secondary.forwarded_writes if replica.forwards_writes else self._primary
         if writer.submit_writes(writes, done, fua=fua):

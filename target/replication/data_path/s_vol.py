@@ -2,7 +2,7 @@
 
 import logging
 from asyncio import Lock
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
 from operator import not_
@@ -29,11 +29,13 @@ from target.replication.data_path.forwarded_writes import ForwardedWrites
 from target.replication.data_path.holes import answer_holes, is_hole
 from target.replication.data_path.host_access import write_rejection
 from target.replication.data_path.in_doubt_writes import AwaitedWrites
-from target.replication.data_path.p_vol import MAX_CONCURRENT_FLUSHES, MAX_FLUSH_GROUP_SIZE
+from target.replication.data_path.p_vol import MAX_CONCURRENT_FLUSHES, MAX_FLUSH_GROUP_SIZE, list_regions
 from target.replication.data_path.read_repair import ReadRepair
 from target.replication.data_path.snapshot_reads import SnapshotReads
 from target.replication.link.interface import LinkDown
 from target.replication.replica.replica import Replica
+from target.runtime import eager
+from target.runtime.background_tasks import RunningTasks
 from target.runtime.batching import Batcher
 from target.snapshots.snapshot_volume import has_snapshots
 from target.volumes.zeroing import write_zeros
@@ -74,6 +76,7 @@ class SecondaryVolume:
         self.atomic_writes = AtomicWrites(replica)
         self.snapshot_reads = SnapshotReads(replica)
         self.read_repair = ReadRepair(replica, self.atomic_writes.read, self.snapshot_reads)
+        self._tasks = RunningTasks()
 
     def try_apply_write(self, frame: Frame) -> bool:
         """Apply the peer's write frame to the S-VOL without blocking, and return True on success.
@@ -397,6 +400,29 @@ class SecondaryVolume:
         if replica.hooks.has_peer_paths():
             raise write_rejection(replica)
         return group
+
+    def submit_writes(self, writes: Writes, done: Callable[[Exception | None], None], *, fua: bool = False) -> bool:
+        """Start hosts' writes to an S-VOL that was split read-write (``BatchVolume``).
+
+        Return False if they would have to wait for a pair change or a range lock, or if they overlap each other.
+        """
+        replica = self._replica
+        extents = [(offset, len(data)) for offset, data in writes]
+        can_start = replica.allows_all_access and replica.is_stable and not replica.host_gate.close_count
+        if not (can_start and replica.range_lock.try_acquire(extents)):
+            return False
+
+        async def write_batch() -> None:
+            try:
+                await replica.dirty.mark_out_of_sync(list_regions(extents))
+                await replica.watched_disk.write(writes, fua=fua)
+            finally:
+                replica.range_lock.release(extents)
+                replica.host_gate.leave()
+
+        replica.host_gate.enter_nowait()
+        eager.run(write_batch(), self._tasks, done)
+        return True
 
     async def write(
         self,

@@ -56,6 +56,7 @@ log = logging.getLogger("pairvol.pair")
 _FETCH = ReadMode.FETCH
 _FORWARD = WriteMode.FORWARD
 _BLOCK = WriteMode.BLOCK
+_LOCAL = WriteMode.LOCAL
 _ROLLED_BACK = DataState.ROLLED_BACK
 _S_VOL = PairRole.S_VOL
 
@@ -246,7 +247,7 @@ class Replica:
 
         Fast-path writes need it.
         """
-        is_writable = self.forwards_writes if now.role is PairRole.S_VOL else now.write is not WriteMode.BLOCK
+        is_writable = self.forwards_writes or now.write in (WriteMode.LOCAL, WriteMode.MIRROR)
         is_usable = not (self.is_rolled_back or self.record.is_restoring or self.record.is_suspect)
         self.allows_all_access = is_writable and is_usable and not self.identity.is_won_by_claim
         """True if the pair's state lets every host read and write, so that commands skip the access check."""
@@ -494,6 +495,14 @@ class Replica:
         if self.role is not PairRole.P_VOL or self.current.write is not WriteMode.LOCAL:
             return False
         return self.state is PairState.PSUS or self.record.effective_fence is FenceLevel.NEVER
+
+    @property
+    def can_write_alone(self) -> bool:
+        """True for a suspended replica whose hosts may write on the fast path.
+
+        A P-VOL must first have admitted one write on the general path, which records that the S-VOL is stale.
+        """
+        return self.current.write is _LOCAL and (self.role is _S_VOL or self.identity.serial in self.record.ahead)
 
     @property
     def has_proved_different(self) -> bool:

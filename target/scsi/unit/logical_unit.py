@@ -174,7 +174,7 @@ class PairCoordinator(UnitCoordinator, Protocol):
 
     @property
     def local_access(self) -> tuple[bool, bool]:
-        """Whether a read, and whether a write, may be able to complete without the peer."""
+        """Whether a read, and whether a write, may be able to complete without waiting."""
         ...
 
     def check_current(self, access: MediumAccess) -> None:
