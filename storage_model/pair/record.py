@@ -245,9 +245,10 @@ class PairRecord(Stored, frozen=True):
     It may have returned with other data, so it serves no host, and only an operator can make it a resync source.
     """
     needs_rewrite: bool = False
-    """True if ``disk_failed`` listed an array in an earlier epoch, and no copy has reached PAIR since.
+    """True if a resync copies the out-of-sync regions without comparing them, until a copy has reached PAIR.
 
-    The lost data may be readable from a cache, so a resync must write even the regions that compare equal.
+    That is necessary if ``disk_failed`` listed an array in an earlier epoch, because the lost data may be readable from
+    a cache. It is faster if the pair or a replica's store is new, because hardly any region is equal then.
     """
     image: int = 0
     """The snapshot number of the local replica's resync image, or 0 (``storage_model.pair.resync_image``)."""
@@ -438,6 +439,11 @@ def with_rolled_back(record: PairRecord, serial: str) -> PairRecord:
     return replace(record, rolled_back=tuple(sorted({*record.rolled_back, serial})))
 
 
+def with_new_store(record: PairRecord, serial: str) -> PairRecord:
+    """Return ``record`` noting that the rolled-back replica at ``serial`` has a new store, not worth comparing."""
+    return replace(record, needs_rewrite=True) if serial in record.rolled_back else record
+
+
 def with_disk_failed(record: PairRecord, serials: Collection[str]) -> PairRecord:
     """Return a copy of ``record`` noting that the disks of the arrays ``serials`` have lost acknowledged writes.
 
@@ -487,7 +493,8 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
     keeps_p_vol = value.p_serial == record.committed.p_serial
     writers = (value.superseded, value.p_serial if keeps_p_vol and not record.is_peer_ahead_assumed else "")
     ahead = (each for each in record.ahead if stays_suspended and (not value.superseded or each in writers))
-    has_lost_writes = record.needs_rewrite or bool(record.disk_failed)
+    has_new_replica = record.state is PairState.SMPL or bool(value.empty_at)
+    needs_rewrite = record.needs_rewrite or bool(record.disk_failed) or has_new_replica
     pending = record.pending_restore if stays_suspended and keeps_p_vol else None
     stays_larger = value.state in SUSPENDED_STATES and value.size_bytes < record.grown_bytes
     return PairRecord(
@@ -496,7 +503,7 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
         was_in_sync=_starts_in_sync(record, value),
         rolled_back=rolled_back,
         disk_failed=_remaining_disk_failures(record, value),
-        needs_rewrite=has_lost_writes and value.state not in (PairState.SMPL, PairState.PAIR),
+        needs_rewrite=needs_rewrite and value.state not in (PairState.SMPL, PairState.PAIR),
         # A handover requires that the new P-VOL has every acknowledged write, so neither replica is stale.
         ahead=() if is_handover(record.committed, value) else tuple(ahead),
         suspended_at=record.suspended_at if is_psue else 0,

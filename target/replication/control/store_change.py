@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 
 from storage_model.errors import UserError
-from storage_model.pair.record import PairRecord, PairRefused
+from storage_model.pair.record import PairRecord, PairRefused, with_new_store
 from storage_model.pair.replica_state import is_copy_target
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal, Side
@@ -121,6 +121,10 @@ def check_settled(replica: Replica) -> None:
 async def start_rebuild(control: PairControl, sleep: Callable[[float], Awaitable[None]], *, force: bool) -> None:
     """Start the full resync to the rolled-back local replica, and resume the rest of its group. Raises UserError."""
     replica = control.replica
+    name = replica.identity.name
+    await replica.group.save(
+        lambda records: {name: with_new_store(records[name], control.serial)}, (name,), must_be_durable=False
+    )
     deadline = replica.peer.clock() + _REBUILD_TIMEOUT_SECONDS
     while replica.is_rolled_back:
         source = Side.S_VOL if replica.role is PairRole.P_VOL else Side.P_VOL
@@ -130,8 +134,7 @@ async def start_rebuild(control: PairControl, sleep: Callable[[float], Awaitable
         except PairRefused as refused:
             if refused.refusal not in _TRANSIENT_REFUSALS or replica.peer.clock() > deadline:
                 raise UserError(
-                    f"pair {replica.identity.name} has its new store, but the resync did not start:"
-                    f" {refused.describe(replica.sites)}",
+                    f"pair {name} has its new store, but the resync did not start: {refused.describe(replica.sites)}",
                     fix="see pairvol health, then repeat the command",
                 ) from None
             await sleep(_RETRY_SECONDS)

@@ -9,6 +9,8 @@ pages that count as clean. There are two defences:
 
 - An array that knows of such a failure refuses the comparison, and the resync copies every out-of-sync region.
 - The crash may have come before the failure was recorded. The target therefore drops its clean pages before it reads.
+
+An array also refuses the comparison if its store is new, because reading both replicas would save no copying.
 """
 
 import logging
@@ -49,7 +51,7 @@ MAX_INLINE_BYTES = 256 << 10
 
 def should_compare(replica: Replica) -> bool:
     """Return True if the resync that the P-VOL ``replica`` is starting should compare regions before it copies them."""
-    return replica.dirty.has_coarse_bits and _can_trust_reads(replica)
+    return replica.dirty.has_coarse_bits and _can_compare(replica)
 
 
 def is_comparing(replica: Replica) -> bool:
@@ -57,8 +59,8 @@ def is_comparing(replica: Replica) -> bool:
     return replica.state is PairState.COPY and replica.copy.comparison_epoch == replica.record.committed.epoch
 
 
-def _can_trust_reads(replica: Replica) -> bool:
-    """Return False if a disk of the pair has lost writes that no completed resync has rewritten since."""
+def _can_compare(replica: Replica) -> bool:
+    """Return False if a store of the pair is new or has lost writes, and no resync has completed since."""
     record = replica.record
     return not (record.needs_rewrite or record.disk_failed or replica.has_lost_writes)
 
@@ -88,11 +90,11 @@ async def compare_regions(replica: Replica, regions: Sequence[int], flags: Diges
     answer = replica.link.request(replica.make_frame(FrameType.DIGEST, offset, 0, flags, mask))
     local = await _read_digests(replica, regions, flags)
     reply = await answer
-    if DigestFlag.RESYNC in flags and (reply.flags == Answer.REFUSED or not _can_trust_reads(replica)):
+    if DigestFlag.RESYNC in flags and (reply.flags == Answer.REFUSED or not _can_compare(replica)):
         if is_comparing(replica):
             log.info(
-                "pair %s: comparison by checksum stopped: a disk has lost writes; the resync copies every"
-                " out-of-sync region",
+                "pair %s: comparison by checksum stopped: a store is new or has lost writes; the resync copies"
+                " every out-of-sync region",
                 replica.identity.name,
             )
         replica.copy.set_comparison_epoch(None)
@@ -138,7 +140,7 @@ async def answer_digests(replica: Replica, frame: Frame) -> Frame:
     """Answer a DIGEST frame. Raises RemoteProtocolError or VolumeError."""
     flags = DigestFlag(frame.flags)
     digests = await _read_digests(replica, decode_regions(frame, replica.size_bytes), flags)
-    if DigestFlag.RESYNC in flags and not _can_trust_reads(replica):
+    if DigestFlag.RESYNC in flags and not _can_compare(replica):
         return Frame(FrameType.ANSWER, flags=Answer.REFUSED)
     return Frame(FrameType.ANSWER, payload=digests)
 

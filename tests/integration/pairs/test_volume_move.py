@@ -3,6 +3,7 @@
 import asyncio
 import os
 import random
+import re
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -110,6 +111,7 @@ async def test_both_replicas_of_a_group_member_are_replaced_under_io(tmp_path: P
         assert not (await replace(a, b))["is_changed"]
         assert "snapshot before of volume data: valid -> invalid: the backing store of the volume was replaced" in a.log
         assert [path.name for path in a.state.glob("data*.snapshots")] == []
+        assert not re.search(r"by [1-9]\d* bytes of checksums", a.log + b.log)
         assert "Traceback" not in a.log + b.log
 
 

@@ -10,11 +10,12 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairState, PairVerb, Side
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.volume import Buffer, NotReady
+from target.replication.control.store_change import locked_for_store_change, start_rebuild
 from target.replication.replica import throttle
 from target.replication.replica.throttle import CopyProgress
 from target.replication.resync import copy_task
 from tests.support.fake_disk import FakeDisk
-from tests.support.two_sites.array import BLOCK, REGIONS, Site
+from tests.support.two_sites.array import BLOCK, REGIONS, Site, sleep
 from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import Pair
 
@@ -299,6 +300,35 @@ async def test_target_that_has_lost_writes_gets_every_region(pair: CrashedPair, 
         await pair.restart(pair.a)
     assert copied_bytes(await pair.resync()) == SIZE - REGION_BYTES
     assert not pair.target.disk.record.needs_rewrite
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+async def test_new_store_is_copied_without_comparison(pair: CrashedPair, is_interrupted: bool) -> None:
+    await pair.crash()
+    async with locked_for_store_change(pair.target.control, force=True):
+        await pair.target.disk.volume.unmap(0, SIZE)
+    await pair.restart(pair.target)
+    if is_interrupted:
+        pair.hold_copy()
+    await start_rebuild(pair.target.control, sleep, force=False)
+    if is_interrupted:
+        await pair.restart(pair.b)
+        await pair.restart(pair.a)
+        await pair.begin_resync()
+    progress = await pair.end_resync()
+    assert (progress.digest_bytes, copied_bytes(progress)) == (0, SIZE - REGION_BYTES)
+    await pair.crash([BLOCK_BYTES])
+    assert copied_bytes(await pair.resync()) == BLOCK_BYTES, "a later resync must compare again"
+
+
+async def test_interrupted_initial_copy_continues_without_comparison() -> None:
+    async with CrashedPair(Side.P_VOL) as pair:
+        await pair.a.disk.volume.write(0, NEW)
+        pair.hold_copy()
+        await pair.a.do(PairVerb.CREATE)
+        await pair.restart(pair.a)
+        progress = await pair.resync()
+        assert (progress.digest_bytes, copied_bytes(progress)) == (0, REGION_BYTES)
 
 
 @pytest.mark.parametrize(
