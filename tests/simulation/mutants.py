@@ -25,6 +25,7 @@ from target.replication.control.reservations import PairReservations
 from target.replication.control.votes import Votes
 from target.replication.data_path import comparison, host_access
 from target.replication.data_path.p_vol import PrimaryVolume
+from target.replication.data_path.resync_deferral import ResyncDeferral
 from target.replication.data_path.s_vol import SecondaryVolume
 from target.replication.link.generation_exchange import GenerationExchange
 from target.replication.replica.dirty_regions import DirtyRegions
@@ -318,6 +319,10 @@ def _succeeds(original: Method) -> Method:
     return lambda self, extents: True
 
 
+def _even_if_copied(original: Method) -> Method:
+    return lambda self, offset_bytes, data: True
+
+
 def _covered_without_a_save(original: Method) -> Method:
     async def activate(self: Any, regions: Any) -> None:
         _background.append(asyncio.ensure_future(original(self, regions)))
@@ -340,6 +345,7 @@ MUTANTS: dict[str, tuple[Patch, ...]] = {
     "marks-not-durable": ((SimulatedBitmapFile, "save", _not_saved),),
     "marks-forgotten": ((SimulatedBitmapFile, "load", _forgotten),),
     "suspended-writes-unmarked": ((DirtyRegions, "mark_out_of_sync", _unmarked),),
+    "write-to-copied-region-deferred": ((ResyncDeferral, "_will_be_copied", _even_if_copied),),
     "gate-does-not-wait": ((WriteGate, "drain", _not_waiting),),
     "resync-succeeds-in-pair": ((PairControl, "request", _nothing_to_do_in_pair),),
     "flush-of-one-copy": ((PrimaryVolume, "_flush_both", _local_flush),),

@@ -12,7 +12,7 @@ The range lock is held until both replicas have the batch, so they apply overlap
 from asyncio import Lock, create_task
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import groupby
 from operator import not_
@@ -42,6 +42,7 @@ from storage_model.volume import Buffer, MediumFailure, NotReady, SpaceExhausted
 from target.replication.data_path.comparison import copy_differences, find_differences, is_comparing
 from target.replication.data_path.host_access import check_read, check_unmirrored_write, check_write
 from target.replication.data_path.in_doubt_writes import LocalWrite, LocalWrites
+from target.replication.data_path.resync_deferral import ResyncDeferral
 from target.replication.link.interface import LinkDown
 from target.replication.replica.disk_health import DiskStalled
 from target.replication.replica.extent_lock import Extents
@@ -64,6 +65,8 @@ _WRITE = FrameType.WRITE
 _WRITES = FrameType.WRITES
 _FORWARDED = FrameType.FORWARDED
 _FLUSH = FrameType.FLUSH
+_DEFERRED: Final = Frame(FrameType.ANSWER)
+"""The reply that is generated locally for a batch that is left to the resync."""
 
 MAX_BATCH_BYTES: Final = 128 << 10
 """The size up to which the writes of several sessions are combined. The peer applies one batch during the next."""
@@ -103,6 +106,7 @@ class PrimaryVolume:
         self._replica = replica
         self._filter = replica.volume if isinstance(replica.volume, SnapshotVolume) else None
         self.local_writes = LocalWrites(replica)
+        self.deferral = ResyncDeferral(replica)
         self._flushes = Batcher(self._flush_group, MAX_FLUSH_GROUP_SIZE, MAX_CONCURRENT_FLUSHES, is_urgent=not_)
         self._checkpoint_lock = Lock()
         self._is_checkpoint_started = False
@@ -402,6 +406,12 @@ class PrimaryVolume:
     def _send(self, batch: _Batch) -> Awaitable[Frame]:
         """Send ``batch`` to the peer, or only a reference to the data that the peer has kept. Return the reply."""
         replica = self._replica
+        if self.deferral.epoch is not None and batch.writes:
+            batch = self._omit_deferred(batch)
+            if not batch.writes:
+                reply: eager.EagerFuture[Frame] = eager.EagerFuture()
+                reply.complete(_DEFERRED)
+                return reply
         offset, length = batch.extents[0]
         # While fetching, a dirty bit means that the S-VOL has the valid data, whichever array fails. The S-VOL must
         # therefore write with FUA. The P-VOL need not, because any data that it loses is fetched again.
@@ -416,6 +426,21 @@ class PrimaryVolume:
             return replica.link.request(frame)
         except Exception as error:  # after any error, only the P-VOL gets the writes
             return eager.fail(LinkDown(f"cannot send a mirrored write: {error!r}"))
+
+    def _omit_deferred(self, batch: _Batch) -> _Batch:
+        """Return ``batch`` without the writes that are left to the resync, and release their share of the link."""
+        if batch.once is not None or batch.flags & _ATOMIC:
+            return batch  # the S-VOL's array must learn the outcome, or must get all of the data or none
+        writes = self.deferral.select_mirrored(batch.writes)
+        if len(writes) == len(batch.writes) or (writes and batch.kept is not None):
+            return batch  # a FORWARDED frame cannot omit single writes
+        extents = [(offset, len(data)) for offset, data in writes]
+        length = sum(size for _, size in extents)
+        if batch.kept is None:
+            scheduler = self._replica.link.scheduler
+            scheduler.cancel_admission(batch.length_bytes - length)
+            scheduler.admit_waiting()
+        return replace(batch, writes=writes, extents=extents, length_bytes=length)
 
     async def _write_unmirrored(self, batch: _Batch) -> None:
         replica = self._replica

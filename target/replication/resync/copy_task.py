@@ -117,6 +117,7 @@ class CopyTask:
         except (LinkDown, VolumeError) as error:
             await replica.suspend(f"the copy failed: {error}")
         await self._run_pass()
+        self._primary.deferral.stop()  # a region with an unreadable block can stay out of sync for days
         while self._has_skipped and self._is_unfinished:
             await self._flush(is_checkpoint=True)
             await self._wait_for_retry(delay)

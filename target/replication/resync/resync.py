@@ -79,6 +79,7 @@ class Resync:
         replica = self._replica
         size_bytes = max(value.size_bytes, replica.record.grown_bytes) or replica.volume.size_bytes
         replica.dirty.resize(size_bytes)
+        self._primary.deferral.prepare(value)
         if replica.identity.peer_serial in replica.record.rolled_back and value.size_bytes > replica.size_bytes:
             await replica.dirty.reset(marked=True)  # the added range was made equal before the rollback
         role = value.role_at(replica.identity.serial)

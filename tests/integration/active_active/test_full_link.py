@@ -22,7 +22,9 @@ from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays
 MIB = 1 << 20
 LINK_BYTES_PER_SECOND = 5e6
 QUEUE_DEPTH = 32
-VOLUME_MIB = 96
+HOST_MIB = 2 * QUEUE_DEPTH
+"""The part of the volume that hosts write. It stays in sync, or their writes would be left to the resync."""
+VOLUME_MIB = HOST_MIB + 96
 MEASURED_SECONDS = 15.0
 MIN_SHARE = 0.15
 
@@ -53,7 +55,7 @@ async def start_resync(arrays: PairOfArrays) -> None:
     await wait_until(lambda: is_failover_ready(arrays), within=60, what="an arbiter")
     await arrays.a.control(0, PairOut.SPLIT)
     data = os.urandom(MIB)
-    for mebibyte in range(VOLUME_MIB):
+    for mebibyte in range(HOST_MIB, VOLUME_MIB):
         assert (await arrays.a.write(0, mebibyte * MIB // BLOCK, data)).status == ScsiStatus.GOOD
     arrays.cable.bytes_per_second = LINK_BYTES_PER_SECOND
     await arrays.a.control(0, PairOut.RESYNC)

@@ -14,7 +14,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.replication.link.send_window import MIN_WINDOW_BYTES, SendWindow
 from target.replication.resync.copy_task import CopyTask
 from target.scsi.unit.task import ScsiTask, TaskOutcome
-from tests.support.two_sites.array import BLOCK, block
+from tests.support.two_sites.array import BLOCK, REGIONS, block
 from tests.support.two_sites.hosts import execute, write
 from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import ActiveActive
@@ -78,6 +78,7 @@ async def copying(pair: ActiveActive, monkeypatch: pytest.MonkeyPatch) -> None:
     await pair.a.do(PairVerb.CREATE)
     await pair.until(PairState.COPY)
     assert not pair.b.replica.is_failover_ready
+    pair.a.replica.dirty.on_copied(range(REGIONS))  # or writes would be left to the copy
 
 
 async def lu_range_locked(pair: ActiveActive, monkeypatch: pytest.MonkeyPatch) -> None:
