@@ -203,6 +203,14 @@ class DirtyBitmap:
                 break
         return range(first, min(end, limit))
 
+    def get_bits(self, first: int, end: int) -> int:
+        """Return the bits of the regions from ``first``, which is bit 0, to at least ``end``."""
+        page, skipped = divmod(first, PAGE_REGIONS)
+        if end <= (page + 1) * PAGE_REGIONS:
+            return self._pages.get(page, 0) >> skipped
+        pages = range(page, -(-end // PAGE_REGIONS))
+        return int.from_bytes(b"".join(map(self.page_bytes, pages)), "little") >> skipped
+
     def to_bytes(self) -> bytes:
         """Return the bitmap as a whole number of pages."""
         return b"".join(map(self.page_bytes, range(self.page_count)))

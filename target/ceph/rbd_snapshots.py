@@ -97,6 +97,9 @@ class RbdSnapshots:
     def expect_writes(self, regions: DirtyBitmap) -> None:
         """Do nothing, for the same reason."""
 
+    def release(self, number: int, regions: DirtyBitmap) -> None:
+        """Do nothing, because an RBD snapshot always covers the whole image."""
+
     async def open(self, records: Sequence[SnapshotRecord], invalidate: Invalidate) -> None:
         self._record_loss = invalidate
         self._records = {record.number: record for record in records}

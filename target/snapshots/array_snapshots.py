@@ -239,11 +239,13 @@ class ArraySnapshots:
         name: str,
         kind: SnapshotKind = SnapshotKind.USER,
         check: Callable[[], None] = lambda: None,
+        on_active: Callable[[int], None] = lambda number: None,
     ) -> int:
         """Take a crash-consistent snapshot of ``volumes``, and return its number once it is durable.
 
-        ``check`` runs at the snapshot point, and raises to cancel the snapshot. For a resync image, the volumes are
-        not flushed, so a power loss can remove unflushed writes from it.
+        ``check`` runs at the snapshot point, and raises to cancel the snapshot. ``on_active`` is called with the number
+        right after that point. For a resync image, the volumes are not flushed, so a power loss can remove unflushed
+        writes from it.
         """
         records: list[SnapshotRecord] = []
         is_flushed = kind is not SnapshotKind.RESYNC  # also for a transfer, because only a flush reports lost writes
@@ -260,6 +262,7 @@ class ArraySnapshots:
                 filters = [self.volumes[each] for each in volumes]
                 records = [SnapshotRecord(number, each, *fields, self.volumes[each].size_bytes) for each in volumes]
                 pause_seconds = await self._take(records, check)
+                on_active(number)
             if is_flushed:  # it shares unchanged regions with the volume, so they must be durable there
                 await _flush_in_turn(filters)
             await self._change_state(number, SnapshotState.CREATING, SnapshotState.VALID)

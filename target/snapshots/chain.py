@@ -4,6 +4,16 @@ The side files form a chain from the oldest snapshot to the newest. Before a reg
 time since the newest snapshot, its data is copied to that snapshot's side file. The data of a snapshot is therefore in
 the first side file, from its own on, that has the region. If none has it, it is still in the volume.
 
+A TRANSFER snapshot needs less, because its transfer *releases* the regions that it will not read, or has read, and
+because a restart deletes it. ``SnapshotChain._find_needs`` decides for each region:
+
+- If no snapshot needs the region, it is overwritten without a copy. A read of a released region therefore fails.
+- If only transfers need it, the copy is volatile (``target.snapshots.side_file``).
+- If an older snapshot of another kind needs it, the copy is durable, as without a transfer.
+
+The needs of existing snapshots only ever shrink, also across a restart. A region that was skipped, or was volatile, is
+therefore never looked up in that side file, or in a newer one on behalf of an older snapshot.
+
 A block that the volume cannot read is read from its peer. If that fails too, the side file records the region as lost.
 """
 
@@ -132,11 +142,11 @@ class SnapshotChain:
         self._store = store
         self.overlays = Overlays(self, store)
         self._files: list[SideFile] = []
-        self._prepared: dict[int, SideFile] = {}
+        self._inactive: dict[int, SideFile] = {}  # open, but not in the chain: prepared or merged
+        self._unreleased: dict[int, DirtyBitmap] = {}  # for each TRANSFER snapshot, by number
         self._merging: set[int] = set()
         self._receiver: SideFile | None = None  # the newest file that is not being merged
         self._receiver_bits = bytearray()
-        self._newest: list[SideFile] = []  # the receiver and the files after it; their regions need no copy
         self._copies: dict[int, Task[None]] = {}  # by region
         self._open_batch: dict[SideFile, list[int]] = {}  # the regions of the newest copy, until it starts
         self._expected: DirtyBitmap | None = None
@@ -169,7 +179,39 @@ class SnapshotChain:
         """Return the bitmap of the regions from ``first``, which is bit 0, to ``end`` that need a copy."""
         if self._receiver is None or first >= (end := min(end, self._receiver.region_count)):
             return 0
-        return _unite(self._newest, first, end) ^ ((1 << (end - first)) - 1)
+        return self._find_needs(self._files, first, end)[0]
+
+    def _find_needs(self, files: Sequence[SideFile], first: int, end: int) -> tuple[int, int]:
+        """Return the regions that the snapshots of ``files`` read from a newer file, or from the volume.
+
+        ``files`` is the start of the chain. The result is two bitmaps of the regions from ``first``, which is bit 0, to
+        ``end``: all such regions, and those that are still needed after a restart.
+        """
+        missing = (1 << (end - first)) - 1
+        needed = 0
+        for file in reversed(files):
+            missing &= ~file.get_bits(first, end)
+            if file.number in self._merging:
+                continue
+            if (unreleased := self._unreleased.get(file.number)) is not None:
+                needed |= missing & unreleased.get_bits(first, end)
+                continue
+            if file.region_count < end:
+                missing &= (1 << max(file.region_count - first, 0)) - 1
+            return needed | missing, missing  # an older snapshot cannot need more than this one
+        return needed, 0
+
+    def release(self, number: int, regions: DirtyBitmap) -> None:
+        if (unreleased := self._unreleased.get(number)) is not None:
+            unreleased.subtract(regions)
+
+    def _require_unreleased(self, number: int, regions: range) -> None:
+        """Raise SnapshotLost if a snapshot has released any of ``regions``, which may have changed without a copy."""
+        if (unreleased := self._unreleased.get(number)) is None:
+            return
+        if released := ~unreleased.get_bits(regions.start, regions.stop) & ((1 << len(regions)) - 1):
+            start = next(_find_regions(released, regions.start)) * REGION_BYTES
+            raise SnapshotLost(f"volume {self._name}: the snapshot no longer preserves the region at byte {start}")
 
     async def preserve(self, ranges: Sequence[tuple[int, int]]) -> None:
         """Copy the regions of the ranges that are not preserved yet, or wait for their copies.
@@ -251,7 +293,9 @@ class SnapshotChain:
                 if self._open_batch.get(file) is regions:
                     del self._open_batch[file]
                 await self._check_space(file, len(regions) * REGION_BYTES)
-                await file.store(await self._read_base(file, regions))
+                data = await self._read_base(file, regions)
+                store = file.store if self._must_be_durable(file, regions) else file.store_volatile
+                await store(data)
         except SpaceExhausted:
             raise
         except (InTransition, InStandby, NotReady):
@@ -264,6 +308,13 @@ class SnapshotChain:
         finally:
             for region in regions:
                 del self._copies[region]
+
+    def _must_be_durable(self, file: SideFile, regions: list[int]) -> bool:
+        """Return True if a snapshot may read any of ``regions`` from ``file`` after a restart."""
+        if file.kind is not SnapshotKind.TRANSFER:
+            return True
+        files = [each for each in self._files if each.number <= file.number]
+        return any(self._find_needs(files, region, region + 1)[1] for region in regions)
 
     async def _check_space(self, file: SideFile, length_bytes: int) -> None:
         if file.kind is SnapshotKind.TRANSFER:
@@ -351,6 +402,8 @@ class SnapshotChain:
                 raise  # an I/O error may be transient
             return f"the side file of snapshot {record.name} is damaged: {error}"
         self._files.insert(0, file)
+        if record.kind is SnapshotKind.TRANSFER:  # its transfer has ended, and its volatile regions are gone
+            self._unreleased[record.number] = DirtyBitmap(record.size_bytes)
         if record.state is SnapshotState.MERGING:
             self._merging.add(record.number)
         return ""
@@ -372,20 +425,24 @@ class SnapshotChain:
     async def prepare(self, record: SnapshotRecord) -> None:
         await self._store.check_space(REGION_BYTES)
         file = SideFile(await self._store.create(record.number, side_file_bytes(record.size_bytes)), record)
-        self._prepared[record.number] = file
+        self._inactive[record.number] = file
         await file.format()
 
     def activate(self, number: int) -> None:
-        self._files.append(self._prepared.pop(number))
+        file = self._inactive.pop(number)
+        self._files.append(file)
+        if file.kind is SnapshotKind.TRANSFER:
+            self._unreleased[number] = DirtyBitmap.from_ranges(file.size_bytes, [(0, file.size_bytes)])
         self._choose_receiver()
 
     async def measure_merge(self, number: int) -> int:
         if (file := self._find(number)) is None or not (index := self._files.index(file)):
             return 0
-        older = self._files[index - 1]
-        stored, kept = (_unite([each], 0, older.region_count) for each in (file, older))
-        moved = (stored & ~kept).bit_count()
-        freed = (stored & kept).bit_count()
+        end = self._files[index - 1].region_count
+        stored = _unite([file], 0, end)
+        needed, _ = self._find_needs(self._files[:index], 0, end)
+        moved = (stored & needed).bit_count()
+        freed = (stored & ~needed).bit_count()
         return max(0, min(moved, _BATCH_REGIONS) - freed) * REGION_BYTES
 
     async def merge(self, number: int) -> None:
@@ -402,7 +459,7 @@ class SnapshotChain:
         if file in self._files and (index := self._files.index(file)):
             older = self._files[index - 1]
             try:
-                await self._move_regions(file, older)
+                await self._move_regions(file, self._files[:index])
             except VolumeError as error:
                 if older in self._files and not isinstance(error, SideFileDamaged):
                     raise
@@ -410,23 +467,25 @@ class SnapshotChain:
         if file in self._files:
             self._files.remove(file)
             self._merging.discard(file.number)
+            self._inactive[file.number] = file
             self._choose_receiver()
-            await _close(file)
 
-    async def _move_regions(self, source: SideFile, older: SideFile) -> None:
-        """Copy the regions that ``older`` lacks, and free each region in ``source`` as soon as ``older`` has it.
+    async def _move_regions(self, source: SideFile, earlier: Sequence[SideFile]) -> None:
+        """Copy the regions that the ``earlier`` snapshots need to the last of them, and free each one in ``source``.
 
         The merge then needs space for one batch, and may take that from the reserve, if the file system has holes.
         """
+        older = earlier[-1]
         is_freeing = True
         for first, end in _split_scan(older):
             await _yield_unless_first(first)
-            for run in _find_runs(_unite([source], first, end) & older.get_bits(first, end), first):
+            needed, _ = self._find_needs(earlier, first, end)
+            for run in _find_runs(_unite([source], first, end) & ~needed, first):
                 is_freeing = is_freeing and await source.try_free(run)
         for first, end in _split_scan(older):
             await _yield_unless_first(first)
-            missing = _unite([source], first, end) & ~older.get_bits(first, end)
-            for index, batch in enumerate(_find_batches(missing, first)):
+            needed, _ = self._find_needs(earlier, first, end)
+            for index, batch in enumerate(_find_batches(_unite([source], first, end) & needed, first)):
                 await _yield_unless_first(index)
                 data = {each: _cut(await source.read(each), older.region_bytes(each)) for each in batch}
                 if not is_freeing:
@@ -436,10 +495,10 @@ class SnapshotChain:
                     is_freeing = is_freeing and await source.try_free(run)
 
     async def remove(self, number: int) -> None:
-        if number in self._prepared:
-            await _close(self._prepared.pop(number))
         await self.overlays.delete(number)
         await self._store.delete(number)
+        if number in self._inactive:  # only now, because a close would flush the volatile regions
+            await _close(self._inactive.pop(number))
 
     async def invalidate(self, number: int, reason: str) -> None:
         if (file := self._find(number)) is not None:
@@ -496,7 +555,8 @@ class SnapshotChain:
             self._receiver = receiver
             self._expected = None
             self._receiver_bits = bytearray() if receiver is None else receiver.bits
-        self._newest = [] if receiver is None else self._files[self._files.index(receiver) :]
+        numbers = {file.number for file in self._files}
+        self._unreleased = {number: each for number, each in self._unreleased.items() if number in numbers}
         self.on_changed()
 
     def _find(self, number: int) -> SideFile | None:
@@ -513,6 +573,7 @@ class SnapshotChain:
 
     def _locate(self, number: int, region: int) -> SideFile | None:
         """Return the side file with a snapshot's data for a region, or None if the volume still has that data."""
+        self._require_unreleased(number, range(region, region + 1))
         return next((file for file in self._list_files(number) if region in file), None)
 
     def may_be_written(self, number: int, offset_bytes: int) -> bool:
@@ -524,14 +585,20 @@ class SnapshotChain:
     async def read(self, number: int, offset_bytes: int, length_bytes: int) -> Buffer:
         end = offset_bytes + length_bytes
         regions = range(offset_bytes // REGION_BYTES, count_regions(end))
-        is_needed = any(self._locate(number, region) is None for region in regions)
+        is_needed = _unite(self._list_files(number), regions.start, regions.stop).bit_count() < len(regions)
         has_bad_block = False
         try:
-            data = bytearray(await self._base.read(offset_bytes, length_bytes) if is_needed else length_bytes)
+            data = await self._base.read(offset_bytes, length_bytes) if is_needed else bytes(length_bytes)
         except MediumFailure:
-            data = bytearray(length_bytes)
+            data = bytes(length_bytes)
             has_bad_block = True
-        for region in regions:  # a region that is not in a side file now was unchanged during the read
+        # A region that is not in a side file now was unchanged during the read, unless it is released.
+        stored = _unite(self._list_files(number), regions.start, regions.stop)
+        self._require_unreleased(number, regions)
+        if not (stored or has_bad_block):
+            return data
+        data = bytearray(data)
+        for region in regions if has_bad_block else _find_regions(stored, regions.start):
             start = region * REGION_BYTES
             low = max(start, offset_bytes)
             high = min(start + REGION_BYTES, end)
@@ -577,6 +644,7 @@ class SnapshotChain:
         is_changed = bool(changed & 1)
         if not first.is_mapped and (unlike := ~changed if is_changed else changed):
             end = min(end, (region + (unlike & -unlike).bit_length() - 1) * REGION_BYTES)  # at its lowest set bit
+        self._require_unreleased(number, range(region, count_regions(end)))
         return [Extent(offset_bytes, end - offset_bytes, first.is_mapped or is_changed)]
 
     async def list_changes(self, number: int) -> list[tuple[int, int]]:
@@ -584,6 +652,7 @@ class SnapshotChain:
         changes = []
         for first, end in _split_scan(file):
             await _yield_unless_first(first)
+            self._require_unreleased(number, range(first, end))
             runs = _find_runs(_unite(self._list_files(number), first, end), first)
             changes += [locate_run(run, file.size_bytes) for run in runs]
         if file.size_bytes < self._base.size_bytes:
@@ -618,7 +687,7 @@ class SnapshotChain:
         self._is_closed = True
         await gather(*self._copies.values(), *filter(None, [self._unrecorded_loss]), return_exceptions=True)
         await self.overlays.close()
-        for file in (*self._files, *self._prepared.values()):
+        for file in (*self._files, *self._inactive.values()):
             await _close(file)
 
 

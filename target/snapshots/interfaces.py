@@ -27,7 +27,7 @@ class RegionLost(MediumFailure):
 
 
 class SnapshotLost(MediumFailure):
-    """The snapshot that is being read is invalid or has been deleted."""
+    """The snapshot that is being read is invalid or has been deleted, or has released that region."""
 
 
 class SnapshotCatalog(Protocol):
@@ -126,6 +126,10 @@ class VolumeSnapshots(Protocol):
 
     def expect_writes(self, regions: DirtyBitmap) -> None:
         """Note that a resync will overwrite some or all of ``regions`` in ascending order. This is only a hint."""
+        ...
+
+    def release(self, number: int, regions: DirtyBitmap) -> None:
+        """Stop preserving ``regions`` for a TRANSFER snapshot. Reading them from it may then raise ``SnapshotLost``."""
         ...
 
     async def open(self, records: Sequence[SnapshotRecord], invalidate: Invalidate) -> None:

@@ -8,6 +8,9 @@ The file is sparse, and has three areas:
 
 A region is stored in four steps: write its data and entry, flush, set its bit, flush. A bit that is set on disk
 therefore always has its data, and a checksum error is always damage. The device must write a sector atomically.
+
+A *volatile* region is one that no snapshot needs after a restart. Only its data and entry are written. Its bit stays in
+memory, so the file that a restart finds does not have the region.
 """
 
 from asyncio import Lock
@@ -99,19 +102,21 @@ class SideFile:
         self._sector_count, self._entries_at, self._data_at = _find_areas(record.size_bytes)
         self._seed = checksum.crc32c(_IDENTITY.pack(_MAGIC, record.number, record.created_at, record.size_bytes))
         self.bits = bytearray(self._sector_count * _BITMAP_BYTES_PER_SECTOR)
-        """The bitmap of the regions that are durably stored, with the lowest bit first."""
+        """The bitmap of the regions that are stored, durably unless they are volatile, with the lowest bit first."""
+        self._volatile_bits: dict[int, int] = {}  # by sector
+        self._volatile_data_count = 0
         self._unflushed_bits: dict[int, int] = {}  # by sector; those of a failed store remain
         self._data_counts = [0] * self._sector_count
         self._lock = Lock()  # held while a sector of the bitmap or of the entries is updated
 
     def __contains__(self, region: int) -> bool:
-        """Return True if the region is durably stored."""
+        """Return True if the region is stored."""
         return region < self.region_count and bool(self.bits[region >> 3] >> (region & 7) & 1)
 
     @property
     def used_bytes(self) -> int:
         """The size of the stored data."""
-        return sum(self._data_counts) * REGION_BYTES
+        return (sum(self._data_counts) + self._volatile_data_count) * REGION_BYTES
 
     def get_bits(self, first: int, end: int) -> int:
         """Return the part of the bitmap from region ``first``, which is bit 0, to at least region ``end``."""
@@ -150,18 +155,10 @@ class SideFile:
     async def store(self, regions: Mapping[int, Buffer | None]) -> None:
         """Durably add regions, given in ascending order. Concurrent calls share flushes.
 
-        A region that is stored already is replaced, but not atomically. One whose data is None is lost.
+        A region that is stored already is replaced, but not atomically, and must not be volatile. One whose data is
+        None is lost.
         """
-        entries = dict.fromkeys(regions, (_LOST, 0))
-        intact = {region: data for region, data in regions.items() if data is not None}
-        for region, data in intact.items():
-            is_zeros = _ZERO_REGION.startswith(data)
-            entries[region] = (_ZEROS, 0) if is_zeros else (_DATA, checksum.crc32c(data, region & 0xFFFFFFFF))
-        for run in list_runs(region for region, (kind, _) in entries.items() if kind == _DATA):
-            data = intact[run.start] if len(run) == 1 else b"".join(map(intact.__getitem__, run))
-            await self.file.write(self._data_at + run.start * REGION_BYTES, data)  # if it is long, in a worker thread
-        async with self._lock:
-            await self._write_entries(entries)
+        entries = await self._write_regions(regions)
         await self.file.flush()
         async with self._lock:
             for region, (kind, _) in entries.items():
@@ -177,6 +174,28 @@ class SideFile:
             self.bits[region >> 3] |= 1 << (region & 7)
             if unflushed := self._unflushed_bits.pop(index, 0) & ~(1 << bit):
                 self._unflushed_bits[index] = unflushed
+
+    async def store_volatile(self, regions: Mapping[int, Buffer | None]) -> None:
+        """Like :meth:`store`, without a flush, for new regions that no snapshot needs after a restart."""
+        for region, (kind, _) in (await self._write_regions(regions)).items():
+            index, bit = divmod(region, _REGIONS_PER_SECTOR)
+            self._volatile_bits[index] = self._volatile_bits.get(index, 0) | 1 << bit
+            self._volatile_data_count += kind == _DATA
+            self.bits[region >> 3] |= 1 << (region & 7)
+
+    async def _write_regions(self, regions: Mapping[int, Buffer | None]) -> dict[int, tuple[int, int]]:
+        """Write the data and the entries of ``regions``, and return the entries."""
+        entries = dict.fromkeys(regions, (_LOST, 0))
+        intact = {region: data for region, data in regions.items() if data is not None}
+        for region, data in intact.items():
+            is_zeros = _ZERO_REGION.startswith(data)
+            entries[region] = (_ZEROS, 0) if is_zeros else (_DATA, checksum.crc32c(data, region & 0xFFFFFFFF))
+        for run in list_runs(region for region, (kind, _) in entries.items() if kind == _DATA):
+            data = intact[run.start] if len(run) == 1 else b"".join(map(intact.__getitem__, run))
+            await self.file.write(self._data_at + run.start * REGION_BYTES, data)  # if it is long, in a worker thread
+        async with self._lock:
+            await self._write_entries(entries)
+        return entries
 
     async def read(self, region: int) -> Buffer | None:
         """Read and check a stored region. Return None if it is lost."""
@@ -211,8 +230,10 @@ class SideFile:
 
     def _encode_sector(self, index: int) -> bytes:
         bits = bytes(self.bits[index * _BITMAP_BYTES_PER_SECTOR : (index + 1) * _BITMAP_BYTES_PER_SECTOR])
-        if unflushed := self._unflushed_bits.get(index):
-            bits = (int.from_bytes(bits, "little") | unflushed).to_bytes(len(bits), "little")
+        unflushed = self._unflushed_bits.get(index, 0)
+        volatile = self._volatile_bits.get(index, 0)
+        if unflushed or volatile:
+            bits = (int.from_bytes(bits, "little") & ~volatile | unflushed).to_bytes(len(bits), "little")
         count = self._data_counts[index]
         crc = checksum.crc32c(bits, checksum.crc32c(_SECTOR_HEADER.pack(index, count), self._seed))
         return _SECTOR_HEADER.pack(crc, count) + bits

@@ -1,13 +1,14 @@
-"""Random snapshots, deletions and restores under random writes and power losses, compared with copies in memory."""
+"""Random snapshots, transfers, deletions and restores under writes and power losses, compared with copies in memory."""
 
 import asyncio
 from itertools import count
 
 import pytest
 
-from storage_model.pair.dirty_bitmap import REGION_BYTES
-from storage_model.snapshot import SnapshotState
+from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
+from storage_model.snapshot import SnapshotKind, SnapshotState
 from target.snapshots.array_snapshots import ArraySnapshots
+from target.snapshots.interfaces import SnapshotLost
 from target.volumes.memory_volume import MemoryVolume
 from tests.support.fake_disk import FakeDisk
 from tests.support.snapshot_storage import FakeCatalog, FakeSideFiles, Power
@@ -19,7 +20,8 @@ SIZE_BYTES = 3 * REGION_BYTES + 1024
 class World:
     """Two volumes of one array. ``expected`` has the contents of both at each snapshot point."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, transfer_share: float) -> None:
+        self.transfer_share = transfer_share
         self.power = Power(seed)
         self.random = self.power.random
         self.disks = {name: FakeDisk(SIZE_BYTES, delay=self.power.step) for name in NAMES}
@@ -27,18 +29,21 @@ class World:
         self.catalog = FakeCatalog(self.power)
         self.expected: dict[str, dict[str, bytes]] = {}
         self.must_exist: set[str] = set()
+        self.released: dict[tuple[str, str], set[int]] = {}  # the regions, by transfer snapshot and volume
         self.names = map(str, count())
         self.writers: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
         self.snapshots = ArraySnapshots(self.catalog, lambda: 0.0, lambda _: asyncio.sleep(0))
+        self.transfers: dict[str, int] = {}  # the numbers of the running ones, by name
         for name in NAMES:
             await self.snapshots.attach(name, self.disks[name], self.stores[name])
         for name, number in self.list_snapshots(SnapshotState.RESTORING).items():
             await self.restore(name, number)
 
     def list_snapshots(self, state: SnapshotState = SnapshotState.VALID) -> dict[str, int]:
-        return {each.name: each.number for each in self.snapshots.list_records() if each.state is state}
+        lasting = (each for each in self.snapshots.list_records() if each.kind is SnapshotKind.USER)
+        return {each.name: each.number for each in lasting if each.state is state}
 
     def read_disks(self) -> dict[str, bytes]:
         """Read both disks at one instant. ``MemoryVolume.read`` never suspends."""
@@ -53,7 +58,7 @@ class World:
         while self.writers:
             volume = self.snapshots.volumes[self.random.choice(NAMES)]
             offset = self.random.randrange(0, volume.size_bytes, 512)
-            length = min(self.random.choice((512, 4096, REGION_BYTES)), volume.size_bytes - offset)
+            length = min(self.random.choice((512, 4096, REGION_BYTES, 2 * REGION_BYTES)), volume.size_bytes - offset)
             if self.random.random() < 0.2:
                 await volume.unmap(offset, length)
             else:
@@ -66,11 +71,50 @@ class World:
         for volume, data in self.read_disks().items():
             assert data == self.expected[name][volume].ljust(len(data), b"\0")
 
+    async def operate_transfers(self) -> None:
+        """Start a transfer, release some of its regions, or end it."""
+        choice = self.random.random()
+        if choice < 0.3 or not self.transfers:
+            name = next(self.names)
+            self.transfers[name] = await self.snapshots.create(
+                NAMES,
+                "group",
+                name,
+                SnapshotKind.TRANSFER,
+                check=lambda: self.expected.update({name: self.read_disks()}),
+                on_active=lambda number: self.release(name, number),
+            )
+        elif choice < 0.6:
+            self.release(*self.random.choice(list(self.transfers.items())))
+        else:
+            number = self.transfers.pop(self.random.choice(list(self.transfers)))
+            self.snapshots.discard(self.snapshots.list_records(number=number))
+
+    def release(self, name: str, number: int) -> None:
+        for volume, data in self.expected[name].items():
+            regions = DirtyBitmap(len(data))
+            regions.set_each(self.random.sample(range(regions.region_count), self.random.randrange(3)))
+            self.released.setdefault((name, volume), set()).update(regions)
+            self.snapshots.get_snapshots(volume).release(number, regions)
+
+    async def check_transfer(self, name: str, number: int) -> None:
+        for volume, data in self.expected[name].items():
+            chain = self.snapshots.get_snapshots(volume)
+            for region, offset in enumerate(range(0, len(data), REGION_BYTES)):
+                expected = data[offset : offset + REGION_BYTES]
+                if region in self.released[name, volume]:
+                    with pytest.raises(SnapshotLost, match="no longer preserves"):
+                        await chain.read(number, offset, len(expected))
+                else:
+                    assert await chain.read(number, offset, len(expected)) == expected
+
     async def operate(self) -> None:
         self.writers = self.writers or [asyncio.create_task(self.write_forever()) for _ in range(3)]
         valid = self.list_snapshots()
         choice = self.random.random()
-        if choice < 0.4 or not valid:
+        if self.random.random() < self.transfer_share:
+            await self.operate_transfers()
+        elif choice < 0.4 or not valid:
             name = next(self.names)
             await self.snapshots.create(
                 NAMES, "group", name, check=lambda: self.expected.update({name: self.read_disks()})
@@ -94,6 +138,8 @@ class World:
         for name, number in valid.items():
             for volume, data in self.expected[name].items():
                 assert await self.snapshots.get_snapshots(volume).read(number, 0, len(data)) == data
+        for name, number in self.transfers.items():
+            await self.check_transfer(name, number)
 
     async def run_until_power_loss(self, before: set[asyncio.Task]) -> None:
         async def operate_forever() -> None:
@@ -115,8 +161,9 @@ class World:
 
 
 @pytest.mark.parametrize("seed", range(12))
-async def test_snapshots_keep_their_contents(seed: int) -> None:
-    world = World(seed)
+@pytest.mark.parametrize("transfer_share", [0, 0.5])
+async def test_snapshots_keep_their_contents(seed: int, transfer_share: float) -> None:
+    world = World(seed, transfer_share)
     before = asyncio.all_tasks()
     for _ in range(4):
         await world.start()
