@@ -1,22 +1,27 @@
 """The copy from one image to another, which sends only the regions whose digests differ. [C]
 
-Backups, their resumption, restores and promotions are all this one copy, and differ only in the images and in the
-regions that it compares.
+Backups, their resumption, restores and promotions are all this one copy. They differ in the images, in the regions
+that it compares, and in whether the source supplies its digests.
 """
 
-from asyncio import FIRST_COMPLETED, Task, create_task, gather, wait
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from asyncio import FIRST_COMPLETED, Lock, Task, create_task, gather, wait
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
+from functools import partial
 
+from storage_model.pair.digests import compute_digests
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from target.backup.images import Image, SourceImage
 from target.model.backup.protocol import BATCH_REGIONS, MAX_SCAN_REGIONS
 from target.replication.replica.throttle import Throttle
+from target.runtime.background_tasks import Offload
 
 MAX_BATCHES = 16
 """The batches in progress. Some compare their digests while the others send, so that the link does not idle."""
 _MIN_SCAN_REGIONS = 1024
 """A shorter run is hashed sooner than a round trip could show its holes."""
 _ZERO_REGION = bytes(REGION_BYTES)
+_NOT_HASHED = b""
+"""The placeholder for the digest of a region with data, which differs anyway because the target has zeros there."""
 
 
 def select_all(size_bytes: int) -> DirtyBitmap:
@@ -33,36 +38,44 @@ class Copier:
         """The size of all regions to compare, which the owner sets."""
         self.done_bytes = 0
 
-    async def copy(
-        self, source: SourceImage, target: Image, regions: DirtyBitmap, *, is_source_local: bool = False
-    ) -> None:
+    async def copy(self, source: SourceImage, target: Image, regions: DirtyBitmap) -> None:
         """Make ``regions`` of ``target`` equal to those of ``source``. Neither may change otherwise meanwhile.
 
-        The digests of a local source cost more than its data, so they are omitted if the target has none to compare.
+        The source supplies its digests, so only the differing regions are read from it.
         """
 
         async def copy_batch(batch: list[int]) -> None:
             present = await target.hash(batch)
-            if is_source_local and not present:
-                await self._write_unless_zeros(target, batch, await source.read(batch))
-                return
             wanted = await source.hash(batch)
-            if zeros := [each for each in batch if each in present and each not in wanted]:
-                await target.write(zeros, None)
-            if changed := [each for each in batch if each in wanted and wanted[each] != present.get(each)]:
+            if changed := await _clear_and_compare(target, batch, present, wanted):
                 await self._throttle.acquire(len(changed) * REGION_BYTES)
                 await target.write(changed, await source.read(changed))
 
         await self._run_batches(copy_batch, (source, target), regions)
 
-    async def _write_unless_zeros(self, target: Image, regions: list[int], data: bytes) -> None:
-        offsets = {region: index * REGION_BYTES for index, region in enumerate(regions)}
-        offsets = {region: each for region, each in offsets.items() if not data.startswith(_ZERO_REGION, each)}
-        if len(offsets) < len(regions):
-            data = b"".join(data[each : each + REGION_BYTES] for each in offsets.values())
-        if offsets:
-            await self._throttle.acquire(len(data))
-            await target.write(list(offsets), data)
+    async def upload(self, source: SourceImage, target: Image, regions: DirtyBitmap, offload: Offload) -> None:
+        """Like :meth:`copy`, for a local source, which would have to read its data to supply a digest.
+
+        Each region is read once, and released at once. ``offload`` hashes it, if the target has a digest to compare.
+        """
+        hashing = Lock()  # more threads would take the CPUs, and the GIL, from the event loop
+
+        async def upload_batch(batch: list[int]) -> None:
+            present = await target.hash(batch)
+            data = await source.read(batch)
+            source.release(_select(batch))
+            pieces = _find_data_regions(batch, data)
+            wanted = dict.fromkeys(pieces, _NOT_HASHED)
+            if compared := {region: piece for region, piece in pieces.items() if region in present}:
+                async with hashing:
+                    wanted |= await offload(partial(_hash_pieces, compared))
+            if changed := await _clear_and_compare(target, batch, present, wanted):
+                if len(changed) < len(batch):
+                    data = b"".join(pieces[region] for region in changed)
+                await self._throttle.acquire(len(data))
+                await target.write(changed, data)
+
+        await self._run_batches(upload_batch, (source, target), regions)
 
     async def _run_batches(
         self,
@@ -96,7 +109,7 @@ class Copier:
         batch: list[int] = []
         run = range(0)
         while run := regions.next_run(run.stop, MAX_SCAN_REGIONS):
-            mapped = run if len(run) < _MIN_SCAN_REGIONS else await _find_data(images, run)
+            mapped = run if len(run) < _MIN_SCAN_REGIONS else await _skip_holes(images, run)
             self.done_bytes += (len(run) - len(mapped)) * REGION_BYTES
             for region in mapped:
                 batch.append(region)
@@ -105,6 +118,44 @@ class Copier:
                     batch = []
         if batch:
             yield batch
+
+
+def _select(regions: Sequence[int]) -> DirtyBitmap:
+    """Return the ascending ``regions`` as a bitmap."""
+    selected = DirtyBitmap((regions[-1] + 1) * REGION_BYTES)
+    selected.set_each(regions)
+    return selected
+
+
+def _find_data_regions(regions: list[int], data: bytes) -> dict[int, memoryview]:
+    """Split the ``data`` of ``regions``, and omit those that are all zeros."""
+    view = memoryview(data)
+    offsets = zip(regions, range(0, len(data), REGION_BYTES), strict=True)
+    return {region: view[at : at + REGION_BYTES] for region, at in offsets if not data.startswith(_ZERO_REGION, at)}
+
+
+def _hash_pieces(pieces: Mapping[int, memoryview]) -> dict[int, bytes]:
+    digests = compute_digests([(region * REGION_BYTES, data) for region, data in pieces.items()], REGION_BYTES)
+    return {offset // REGION_BYTES: digest for offset, digest in digests.items()}
+
+
+async def _clear_and_compare(
+    target: Image, regions: list[int], present: Mapping[int, bytes], wanted: Mapping[int, bytes]
+) -> list[int]:
+    """Deallocate the ``regions`` that only ``target`` has a digest for. Return the other ones that differ."""
+    if zeros := [each for each in regions if each in present and each not in wanted]:
+        await target.write(zeros, None)
+    return [each for each in regions if each in wanted and wanted[each] != present.get(each)]
+
+
+async def _skip_holes(images: Sequence[SourceImage], run: range) -> DirtyBitmap:
+    """Return the regions of ``run`` in which any of ``images`` may have data, and release the others."""
+    mapped = await _find_data(images, run)
+    holes = _select(run)
+    holes.subtract(mapped)
+    for image in images:
+        image.release(holes)
+    return mapped
 
 
 async def measure_data(image: SourceImage, size_bytes: int) -> int:

@@ -48,6 +48,10 @@ class SourceImage(Protocol):
 
     async def read(self, regions: list[int]) -> bytes: ...
 
+    def release(self, regions: DirtyBitmap) -> None:
+        """Note that the copy makes no further request for ``regions``."""
+        ...
+
 
 class Image(SourceImage, Protocol):
     """A ``SourceImage`` that can be the target of a copy."""
@@ -98,6 +102,9 @@ class _LocalImage(ABC):
     async def read(self, regions: list[int]) -> bytes:
         return b"".join((await self._read_runs(regions)).values())
 
+    def release(self, regions: DirtyBitmap) -> None:
+        return
+
     async def _read_runs(self, regions: list[int]) -> dict[int, Buffer]:
         """Return the data of each run of adjacent regions, by ascending byte offset. The runs are read in parallel."""
         runs = list(list_runs(regions))
@@ -146,6 +153,9 @@ class SnapshotImage(_LocalImage):
 
     chain: VolumeSnapshots
     number: int
+
+    def release(self, regions: DirtyBitmap) -> None:
+        self.chain.release(self.number, regions)
 
     async def _read(self, ranges: list[tuple[int, int]]) -> list[Buffer]:
         found: list[Buffer] = [b""] * len(ranges)
@@ -201,6 +211,9 @@ class VaultImage:
 
     async def write(self, regions: list[int], data: bytes | None) -> None:
         await self.vault.call(WRITE, WriteRequest(self.name, self.id, self.volume, regions, data))
+
+    def release(self, regions: DirtyBitmap) -> None:
+        return
 
     async def mark_missing(self, regions: list[int]) -> None:
         """List ``regions`` of the running transfer as damaged, because the source cannot read them."""

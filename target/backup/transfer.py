@@ -6,7 +6,7 @@
 2. The source takes a snapshot of the group. At the same instant, each ``ChangeTracker`` returns its changed regions.
 3. The source compares and copies both sets of regions. Without a base that the vault has, it compares all regions.
    The vault has the digests in its trees, so it reads no data. A region that neither replica can read becomes damage
-   of the new point.
+   of the new point. The snapshot preserves only the regions that the source has yet to read.
 4. COMMIT makes the vault write a manifest, which is the recovery point. The source deletes its snapshot.
 
 The source stores nothing about a transfer, so a crash, a failover and a restored vault need no recovery.
@@ -15,6 +15,7 @@ The source stores nothing about a transfer, so a crash, a failover and a restore
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from storage_model.errors import ErrorCode, UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
@@ -38,6 +39,7 @@ from target.model.backup.protocol import (
     VerifyRequest,
     VolumeShape,
 )
+from target.runtime.background_tasks import Offload, run_inline
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.change_tracker import ChangeTracker
 from target.snapshots.interfaces import SnapshotLost
@@ -48,10 +50,14 @@ FULL_COMPARISON_SECONDS = 7 * 86400
 
 @asynccontextmanager
 async def temporary_snapshot(
-    snapshots: ArraySnapshots, volumes: Sequence[str], scope: str, check: Callable[[], None]
+    snapshots: ArraySnapshots,
+    volumes: Sequence[str],
+    scope: str,
+    check: Callable[[], None],
+    on_active: Callable[[int], None],
 ) -> AsyncIterator[int]:
     """Yield the number of a new snapshot of the kind TRANSFER. Delete it afterwards."""
-    number = await snapshots.create(volumes, scope, TRANSFER_NAME, SnapshotKind.TRANSFER, check)
+    number = await snapshots.create(volumes, scope, TRANSFER_NAME, SnapshotKind.TRANSFER, check, on_active)
     try:
         yield number
     except SnapshotLost as error:
@@ -77,6 +83,7 @@ class Upload:
     """One backup of the group or volume ``name`` from ``site``.
 
     ``list_volumes`` returns the volumes by their local names. It raises UserError unless they are consistent now.
+    ``offload`` runs the hashing.
     """
 
     snapshots: ArraySnapshots
@@ -87,6 +94,7 @@ class Upload:
     every_seconds: int
     list_volumes: Callable[[], Mapping[str, VolumeShape]]
     provenance: Provenance = field(default_factory=Provenance)
+    offload: Offload = run_inline
 
     async def run(self, now: float) -> RecoveryPoint:
         """Add a recovery point, and return it. ``now`` is a monotonic time. Raises UserError or VolumeError."""
@@ -103,7 +111,8 @@ class Upload:
                 raise UserError(f"the volumes of {self.name} have just changed", fix="wait for the next attempt")
             plans.extend(self._plan(volume, shape, begun, now) for volume, shape in shapes.items())
 
-        async with temporary_snapshot(self.snapshots, list(shapes), self.name, on_snapshot_point) as number:
+        on_active = partial(self._release_unplanned, plans)
+        async with temporary_snapshot(self.snapshots, list(shapes), self.name, on_snapshot_point, on_active) as number:
             self.copier.total_bytes = REGION_BYTES * sum(len(each.regions) for each in plans)
             for plan in plans:
                 await self._send(plan, number, begun.id)
@@ -113,13 +122,20 @@ class Upload:
             plan.tracker.on_committed(point.id)
         return point
 
+    def _release_unplanned(self, plans: Sequence[_VolumePlan], number: int) -> None:
+        """Let hosts overwrite the regions of the snapshot ``number`` that the transfer does not compare."""
+        for plan in plans:
+            unplanned = select_all(plan.regions.size_bytes)
+            unplanned.subtract(plan.regions)
+            self.snapshots.get_snapshots(plan.volume).release(number, unplanned)
+
     async def _send(self, plan: _VolumePlan, number: int, transfer: str) -> None:
         """Make one volume of ``transfer`` equal to the snapshot ``number``, or list its regions as missing."""
         size_bytes = plan.shape.size_bytes
         chain = self.snapshots.get_snapshots(plan.volume)
         source = SalvagedSnapshotImage(size_bytes, chain, number, DirtyBitmap(size_bytes))
         target = VaultImage(self.vault, self.name, transfer, plan.shape.name)
-        await self.copier.copy(source, target, plan.regions, is_source_local=True)
+        await self.copier.upload(source, target, plan.regions, self.offload)
         await target.mark_missing(list(source.lost))
 
     def _find_tracker(self, name: str, now: float) -> ChangeTracker:

@@ -17,6 +17,13 @@ WaitWithTimeout = Callable[[Task[T], float], Awaitable[T]]
 
 On timeout it raises TimeoutError and leaves the task running.
 """
+Offload = Callable[[Callable[[], Any]], Awaitable[Any]]
+"""A function that calls a CPU-bound function outside the event loop, and returns its result."""
+
+
+async def run_inline(work: Callable[[], T]) -> T:
+    """The ``Offload`` for an event loop that must not use threads, such as the simulator's."""
+    return work()
 
 
 class RunningTasks:

@@ -467,7 +467,15 @@ class BackupJob(_Job[BackupSchedule]):
         site = array.config.site_name
         list_volumes = partial(self._list_volumes, provenance)
         upload = Upload(
-            array.snapshots, vault, copier, self.name, site, schedule.every_seconds, list_volumes, provenance
+            array.snapshots,
+            vault,
+            copier,
+            self.name,
+            site,
+            schedule.every_seconds,
+            list_volumes,
+            provenance,
+            offload=asyncio.to_thread,
         )
         try:
             self._newest = point = await upload.run(time.monotonic())

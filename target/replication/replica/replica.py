@@ -9,7 +9,7 @@ from asyncio import Lock
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass, replace
-from typing import Any, Protocol
+from typing import Protocol
 
 from storage_model.nexus import ITNexus
 from storage_model.pair.agreement import RecordsByPair
@@ -48,6 +48,7 @@ from target.replication.replica.save_state import SaveState
 from target.replication.replica.throttle import CopyControl, Throttle
 from target.replication.replica.unreadable import UnreadableBlocks
 from target.replication.replica.write_gate import WriteGate
+from target.runtime.background_tasks import Offload, run_inline
 from target.runtime.change_signal import ChangeSignal
 
 log = logging.getLogger("pairvol.pair")
@@ -59,10 +60,6 @@ _BLOCK = WriteMode.BLOCK
 _LOCAL = WriteMode.LOCAL
 _ROLLED_BACK = DataState.ROLLED_BACK
 _S_VOL = PairRole.S_VOL
-
-
-async def _run_inline(work: Callable[[], Any]) -> Any:
-    return work()
 
 
 async def _ignore_data_loss(reason: str, is_suspected: bool) -> None:
@@ -117,8 +114,7 @@ class ReplicaHooks:
     """Makes a write atomic if the volume has no atomic writes."""
     on_resized: Callable[[], None] = lambda: None
     """Called after :attr:`Replica.size_bytes` has changed."""
-    run_in_thread: Callable[[Callable[[], Any]], Awaitable[Any]] = _run_inline
-    """Calls a CPU-bound function outside the event loop, and returns its result."""
+    run_in_thread: Offload = run_inline
 
 
 class ConsistencyGroup(Protocol):

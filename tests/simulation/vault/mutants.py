@@ -9,6 +9,7 @@ from target.backup.images import SalvagedSnapshotImage
 from target.backup.packs import Packs
 from target.model.backup.retention import Retention
 from target.snapshots.array_snapshots import ArraySnapshots
+from target.snapshots.chain import SnapshotChain
 from target.snapshots.change_tracker import ChangeTracker
 from tests.simulation.active_active_mutants import Method, Patch
 
@@ -19,6 +20,15 @@ def _omitted(original: Method) -> Method:
 
 def _live_volume(original: Method) -> Method:
     return lambda self, offset_bytes, length_bytes: self.chain._base.read(offset_bytes, length_bytes)
+
+
+def _older_snapshots_ignored(original: Method) -> Method:
+    def find_unpreserved(self: Any, first: int, end: int) -> Any:
+        if self._receiver is not None and self._receiver.number in self._unreleased:
+            return original(self, first, end) & self._unreleased[self._receiver.number].get_bits(first, end)
+        return original(self, first, end)
+
+    return find_unpreserved
 
 
 def _earlier_changes_cleared(original: Method) -> Method:
@@ -65,6 +75,7 @@ def _newest_retained(original: Method) -> Method:
 
 BACKUP_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "backup-of-live-volumes": ((SalvagedSnapshotImage, "_read_range", _live_volume),),
+    "release-ignores-older-snapshots": ((SnapshotChain, "_find_unpreserved", _older_snapshots_ignored),),
     "fast-path-untracked": ((ChangeTracker, "record_writes", _omitted),),
     "restore-keeps-tracker": ((ArraySnapshots, "open_for_restore", lambda original: ArraySnapshots.get_snapshots),),
     "failed-transfer-clears-changes": ((ChangeTracker, "checkpoint", _earlier_changes_cleared),),

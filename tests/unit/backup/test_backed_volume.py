@@ -7,7 +7,7 @@ from contextlib import suppress
 import pytest
 
 from storage_model.errors import UserError
-from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.volume import DirectVolume, MediumFailure, SpaceExhausted
 from target.backup.backed_volume import BackedVolume
 from target.snapshots.copy_on_write import measure_map
@@ -44,6 +44,9 @@ class Point:
 
     async def write(self, regions: list[int], data: bytes | None) -> None:
         raise AssertionError("a point never changes")
+
+    def release(self, regions: DirtyBitmap) -> None:
+        raise AssertionError("any region may be read again")
 
 
 class Bench:

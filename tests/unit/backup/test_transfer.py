@@ -2,8 +2,10 @@
 
 import pytest
 
+from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.volume import MediumFailure
 from target.model.backup.protocol import HASH, RegionsRequest
+from tests.support.snapshot_storage import SIZE_BYTES, block
 from tests.support.vault_bench import VaultBench
 from tests.support.virtual_time import until_idle
 
@@ -28,6 +30,33 @@ async def test_snapshot_of_a_transfer_is_deleted_after_a_catalog_error(bench: Va
     bench.source.catalog.is_broken = False
     await until_idle()
     assert not bench.source.states and not bench.source.store.files
+
+
+async def test_changed_region_is_read_once(bench: VaultBench) -> None:
+    await bench.back_up()
+    await bench.source.volume.write(0, block(2))
+    bench.source.disk.calls.clear()
+    point = await bench.back_up()
+    assert [call.length_bytes for call in bench.source.disk.calls_of("read")] == [REGION_BYTES]
+    assert await bench.restore(point) == bench.source.disk.contents()
+
+
+async def test_hosts_wait_only_for_the_regions_that_the_transfer_has_yet_to_read(bench: VaultBench) -> None:
+    def list_preserved() -> list[int]:
+        offsets = range(0, SIZE_BYTES, REGION_BYTES)
+        return [each for each in offsets if source.volume.must_wait([(each, 512)])]
+
+    source = bench.source
+    await bench.back_up()
+    await until_idle()
+    await source.volume.write(REGION_BYTES, block(2))
+    at_read: list[list[int]] = []
+    at_vault: list[list[int]] = []
+    source.disk.on_call = lambda call: at_read.append(list_preserved()) if call.operation == "read" else None
+    bench.files.on_change = lambda: at_vault.append(list_preserved()) if at_read and source.volume.is_checked else None
+    await bench.back_up()
+    assert at_read == [[REGION_BYTES]]
+    assert at_vault and not any(at_vault)
 
 
 async def test_repeated_regions_are_rejected(bench: VaultBench) -> None:
