@@ -12,6 +12,7 @@ from storage_model.standards.iscsi_stream import RawPdu
 from storage_model.standards.scsi_task import TaskFunction, TaskFunctionResponse
 from target.iscsi.access import ALLOW_ALL, AccessRule
 from target.scsi.fast_path_unit import FastPathUnit
+from target.scsi.unit.activity import ArrayActivity
 from target.scsi.unit.lun_mask import LunMask
 from target.scsi.unit.task import ScsiTask, TaskResult
 
@@ -86,6 +87,8 @@ class ScsiTarget(Protocol):
     or a coroutine. The coroutine's first step runs outside any asyncio Task, so it must not use ``asyncio.timeout`` or
     ``TaskGroup`` before it first suspends.
     """
+
+    activity: ArrayActivity
 
     def begin(self, task: ScsiTask) -> TaskResult: ...
 

@@ -38,6 +38,8 @@ log = logging.getLogger("pairvol.iscsi")
 RESPONSE_BUFFER_BYTES = 1 << 20
 _SOLE_SENDER_RECEIVES = 64
 """A connection with more consecutive receives than this is assumed to be the only active one."""
+_CONTENTION_SECONDS = 0.02
+"""How long connections take turns after a long command has followed a short command to another volume."""
 # (Maximum connections, FirstBurstLength). Each product times the CmdSN window is 4 GiB, which bounds unsolicited data.
 # With up to 128 connections, a 256 KiB write needs no R2T round trip.
 FIRST_BURST_BY_CONNECTIONS = ((128, 262144), (512, 65536), (4096, 8192))
@@ -123,8 +125,21 @@ class IscsiPortal:
         self._tasks = RunningTasks()
         self._last_sender: PortalConnection | None = None  # the connection that most recently received data
         self._consecutive_receives = 0
+        self._seen_contentions = 0
+        self._contended_until = 0.0
         self._is_stopping = False
         self._heap_trimmer = MallocTrimmer()
+
+    def is_contended(self, now: float) -> bool:
+        """Return True while the long commands of one volume compete with the short commands of another.
+
+        Each connection then gets only one receive per event-loop iteration.
+        """
+        contentions = self.scsi_target.activity.contentions
+        if contentions != self._seen_contentions:
+            self._seen_contentions = contentions
+            self._contended_until = now + _CONTENTION_SECONDS
+        return now < self._contended_until
 
     def is_sole_sender(self, connection: PortalConnection) -> bool:
         """Count a receive on ``connection``. Return True if many receives in a row were on this connection alone.

@@ -41,6 +41,7 @@ from target.scsi.commands.table import COMMAND_ROWS, ROWS_BY_OPCODE, find_row
 from target.scsi.fast_path_unit import FastPathUnit
 from target.scsi.fault_effects import inject_faults, make_row_for_reply
 from target.scsi.forwarding import forward_command
+from target.scsi.unit.activity import ArrayActivity
 from target.scsi.unit.alua import TargetPortGroups
 from target.scsi.unit.alua_report import announce_change, announce_changes
 from target.scsi.unit.attachments import Attachments
@@ -126,6 +127,7 @@ class DeviceServer:
         self._masks: dict[ITNexus, LunMask] = {}  # a nexus without an entry has full access
         self._admission = Admission(self.port_groups, self._masks)
         self._nexuses: set[ITNexus] = set()
+        self.activity = ArrayActivity()
         self.attachments = Attachments()
         self.flush_attachments: Callable[[], Awaitable[None]] | None = None
         """Waits until the latest changes of ``attachments`` are durable. None if the array stores no state."""
@@ -320,7 +322,8 @@ class DeviceServer:
         is_writable = (lu.pair is None or lu.pair.allows_all_access) and self._admission.admits(lu, nexus, _WRITE_ROW)
         if not (is_writable or self._admission.admits(lu, nexus, _READ_ROW)):
             return None
-        return FastPathUnit(lu, lu.vectored_volume, partial(self._admits_write, lu, nexus), is_writable=is_writable)
+        admits_writes = partial(self._admits_write, lu, nexus)
+        return FastPathUnit(lu, lu.vectored_volume, admits_writes, self.activity, is_writable=is_writable)
 
     def _admits_write(self, lu: LogicalUnit, nexus: ITNexus) -> bool:
         return nexus not in lu.unit_attentions.pending and self._admission.admits(lu, nexus, _WRITE_ROW)
@@ -382,9 +385,12 @@ class DeviceServer:
         row = context.row
         pair = context.lu.pair
         io_stats = context.lu.io_stats
-        if io_stats is not None and row.touches_medium and (row.writes or context.task.data_in_length):
+        if row.touches_medium and (row.writes or context.task.data_in_length):
             task = context.task
-            io_stats.begin(task, 1, len(task.data_out) if row.writes else task.data_in_length, writes=row.writes)
+            length = len(task.data_out) if row.writes else task.data_in_length
+            self.activity.note_command(context.lu.activity, length)
+            if io_stats is not None:
+                io_stats.begin(task, 1, length, writes=row.writes)
         if self.faults.active and context.task.faults is None:
             execute = partial(self._admit_and_dispatch, context.lu, context.task)
             if (injected := inject_faults(self.faults, context, execute)) is not None:
@@ -399,8 +405,10 @@ class DeviceServer:
         lu = context.lu
         task = context.task
         writes = context.row.writes
+        admit_again = partial(self._admit, lu, task)
+        has_access = partial(self._admission.admits, lu, task.nexus, context.row)
         while pair.must_forward(writes=writes):
-            outcome = await forward_command(context, pair, self.transports, partial(self._admit, lu, task))
+            outcome = await forward_command(context, pair, self.transports, admit_again, has_access)
             if outcome is not None and outcome.status is ScsiStatus.RESERVATION_CONFLICT:  # it arose during the wait
                 return await self._confirm_and_readmit(lu, task, pair)
             if outcome is not None:

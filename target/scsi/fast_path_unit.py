@@ -7,6 +7,7 @@ from storage_model.errors import CheckCondition
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.volume import Buffer, MediumFailure, NotStarted, SpaceExhausted, VectoredVolume
 from target.scsi.check_condition import end_task
+from target.scsi.unit.activity import ArrayActivity
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.scsi.unit.task import TaskBatch, TaskOutcome
 
@@ -25,6 +26,7 @@ class FastPathUnit:
     """
 
     __slots__ = (
+        "_activity",
         "_admits_writes",
         "_lu",
         "_peer_heartbeat",
@@ -40,10 +42,17 @@ class FastPathUnit:
     )
 
     def __init__(
-        self, lu: LogicalUnit, volume: VectoredVolume, admits_writes: Callable[[], bool], *, is_writable: bool
+        self,
+        lu: LogicalUnit,
+        volume: VectoredVolume,
+        admits_writes: Callable[[], bool],
+        activity: ArrayActivity,
+        *,
+        is_writable: bool,
     ) -> None:
         self._lu = lu
         self._admits_writes = admits_writes
+        self._activity = activity
         self._peer_heartbeat = None if lu.pair is None else lu.pair.peer_heartbeat  # dates commands that are retried
         self.volume = volume
         self.block_length = lu.block_length
@@ -53,6 +62,10 @@ class FastPathUnit:
         self.is_write_through = lu.is_write_through
         self.io_stats = lu.io_stats
         self.can_read_now, self.can_write_now = (True, True) if lu.pair is None else lu.pair.local_access
+
+    def note_run(self, length_bytes: int) -> None:
+        """Count a run of commands for the fairness between volumes. ``length_bytes`` is the transfer of the first."""
+        self._activity.note_command(self._lu.activity, length_bytes)
 
     def submit_reads(self, batch: TaskBatch, extents: Sequence[tuple[int, int]]) -> bool:
         """Start the READs of ``batch``. ``extents`` has the byte offset and length of each."""

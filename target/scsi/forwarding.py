@@ -9,11 +9,14 @@ from asyncio import create_task, gather
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
+from storage_model.errors import CheckCondition
 from storage_model.protocol.forward_frames import ForwardedCommand, ForwardedOutcome
 from storage_model.standards.scsi_cdb import FUA
+from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import InTransition
 from target.scsi.commands import block
+from target.scsi.unit.block_range_lock import BlockRange
 from target.scsi.unit.command_context import CommandContext, ScsiTransport
 from target.scsi.unit.logical_unit import LinkTransfer, PairCoordinator
 from target.scsi.unit.task import ScsiTask, TaskOutcome
@@ -30,20 +33,27 @@ async def forward_command(
     pair: PairCoordinator,
     transports: Sequence[ScsiTransport],
     admit_again: Callable[[], CommandContext | TaskOutcome],
+    has_access: Callable[[], bool],
 ) -> TaskOutcome | None:
     """Execute a command at the peer. Return None if it is a read that must be routed again.
 
-    A WRITE that would occupy the link for long is sent in pieces, which do not wait for each other. ``admit_again``
-    repeats the admission checks before the first of them, because reservations may change while the command waits.
-    Later, a refusal would wrongly promise that nothing was written. Raises CheckCondition or VolumeError.
+    A WRITE that would occupy the link for long is sent in pieces, which wait for each other only if the WRITE yields
+    to another volume. ``admit_again`` repeats the admission checks before the first of them, because reservations may
+    change while the command waits. Later, a refusal would wrongly promise that nothing was written, so the
+    WRITE fails with ABORTED COMMAND once ``has_access`` returns False. Raises CheckCondition or VolumeError.
     """
     task = context.task
     if task.peer_heartbeat is None:
         task.peer_heartbeat = pair.peer_heartbeat
-    command = _OutgoingCommand(context, pair, transports, admit_again)
-    async with pair.forwarding_slot(len(task.data_out) + task.data_in_length):
-        with pair.link_transfer(from_peer=False) as transfer:
-            return await command.run(transfer)
+    command = _OutgoingCommand(context, pair, transports, admit_again, has_access)
+    held = await command.lock_range()
+    try:
+        async with pair.forwarding_slot(len(task.data_out) + task.data_in_length):
+            with pair.link_transfer(from_peer=False, is_yielding=command.is_yielding) as transfer:
+                return await command.run(transfer)
+    finally:
+        if held is not None:
+            context.lu.range_lock.release(held)
 
 
 class _OutgoingCommand:
@@ -55,18 +65,53 @@ class _OutgoingCommand:
         pair: PairCoordinator,
         transports: Sequence[ScsiTransport],
         admit_again: Callable[[], CommandContext | TaskOutcome],
+        has_access: Callable[[], bool],
     ) -> None:
         self._context = context
         self._task = context.task
         self._pair = pair
         self._transports = transports
         self._admit_again = admit_again
+        self._has_access = has_access
         self._write = _parse_write(context)
+        self.is_yielding = False
+        if self._write is not None:
+            _, fua = self._write
+            self.is_yielding = context.lu.must_yield(len(context.task.data_out), fua=fua)
         self._has_written = False  # True once the peer may have executed a piece
         self._sent_bytes = 0
         # The epoch and the peer's heartbeat under which the oldest piece in flight was sent.
         self._epoch = pair.epoch
         self._date = self._task.peer_heartbeat
+
+    async def lock_range(self) -> BlockRange | None:
+        """Lock the LU's blocks if this command yields, or overlaps one that holds a lock. Otherwise return None.
+
+        Later commands pass a WRITE that yields. The lock keeps the overlapping ones in their order of arrival.
+        """
+        ranges = self._context.lu.range_lock
+        if not (self.is_yielding or (ranges.exclusive and self._context.row.writes)):
+            return None
+        blocks = self._find_blocks()
+        if blocks is None:  # such as a long UNMAP, which waits for its turn but must not block the whole LU meanwhile
+            ranges.release(await ranges.acquire_exclusive(0, self._context.lu.block_count))
+            return None
+        first, end = blocks
+        if self.is_yielding or ranges.has_exclusive(first, end):
+            return await ranges.acquire_exclusive(first, end)
+        return None
+
+    def _find_blocks(self) -> tuple[int, int] | None:
+        """Return the first block that the command writes and the block after the last, or None if they are unknown."""
+        lu = self._context.lu
+        data = self._task.data_out
+        if self._write is not None:
+            offset, _ = self._write
+            return offset // lu.block_length, (offset + len(data)) // lu.block_length
+        extent = ForwardedCommand(self._context.cdb, data).find_awaited_extent(lu.block_length)
+        if extent is None:
+            return None
+        return extent.offset_bytes // lu.block_length, (extent.offset_bytes + extent.length_bytes) // lu.block_length
 
     async def run(self, transfer: LinkTransfer) -> TaskOutcome | None:
         task = self._task
@@ -75,6 +120,7 @@ class _OutgoingCommand:
             start = self._sent_bytes
             pieces = await self._send_pieces(transfer)
             if isinstance(pieces, TaskOutcome):
+                transfer.cancel()  # the admitted piece was not sent
                 return pieces
             outcome = await (pieces[0] if len(pieces) == 1 else self._combine(pieces))
             if outcome is None:
@@ -109,6 +155,8 @@ class _OutgoingCommand:
             if not pieces:
                 if not self._has_written and isinstance(refusal := self._admit_again(), TaskOutcome):
                     return refusal
+                if self._has_written and not self._has_access():
+                    raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)
                 self._epoch = pair.epoch
                 self._date = task.peer_heartbeat
             if self._write is None:
@@ -117,7 +165,7 @@ class _OutgoingCommand:
             offset, fua = self._write
             self._sent_bytes = start + length
             piece = pair.forward_write(offset + start, data[start : start + length], fua=fua, beat=task.peer_heartbeat)
-            if self._sent_bytes == len(data):
+            if self._sent_bytes == len(data) or self.is_yielding:
                 return [*pieces, piece]
             pieces.append(create_task(piece))
         return pieces

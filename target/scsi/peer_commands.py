@@ -79,6 +79,7 @@ class PeerCommands:
     ) -> bool:
         """Start a batch of forwarded writes on the fast path. It is one task, so that aborts and resets wait for it."""
         lu = self._lu
+        self._server.activity.note_command(lu.activity, len(writes[0][1]))
         unit = self._server.fast_path_unit(PEER_NEXUS, lu.lun)
         if unit is None or not unit.is_writable:
             return False
@@ -152,7 +153,7 @@ async def _write_locked(
     epoch = context.lu.pair_epoch
     first = offset_bytes // lu.block_length
     end = (offset_bytes + len(data)) // lu.block_length
-    if any(held.overlaps(first, end) for held in ranges.exclusive):
+    if ranges.has_exclusive(first, end):
         # Exclusive locks are granted in order of arrival, so this write cannot be applied after its own retry.
         held = await ranges.acquire_exclusive(first, end)
     else:

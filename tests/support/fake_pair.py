@@ -42,6 +42,9 @@ class FakePair:
     def try_admit_write(self, length_bytes: int) -> bool:
         return True
 
+    def must_yield(self) -> bool:
+        return False
+
     async def write_once(self, task: Any, offset_bytes: int, write: Any) -> None:
         await write()
 

@@ -5,6 +5,7 @@ All I/O and clocks are injected, so the array and the in-memory tests build thei
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Protocol
 
 from storage_model.pair.record import PairRecord
@@ -114,6 +115,8 @@ class PairAssembly:
             is_doubted=lambda: self.is_doubted(identity.name),
             end_doubt=lambda: self.end_doubt(identity.name),
             log_write=log_write,
+            on_peer_write=partial(server.activity.note_command, unit.activity),
+            count_neighbour_commands=partial(server.activity.count_neighbour_commands, unit.activity),
             on_resized=unit.on_capacity_changed,
             run_in_thread=self.run_in_thread,
         )

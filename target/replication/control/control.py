@@ -33,6 +33,7 @@ from target.replication.data_path.confirmed_reads import handle_confirm
 from target.replication.data_path.copy_report import handle_report
 from target.replication.data_path.status_report import build_pair_status
 from target.replication.link.interface import LinkDown
+from target.replication.link.long_writes import LongWriteWindow, YieldingTransfer
 from target.replication.link.scheduler import Traffic, Transfer
 from target.replication.replica.replica import Replica
 from target.replication.replica.replica_group import ClosedGates
@@ -143,6 +144,9 @@ class PairControl:
         self.growth = Growth(self.pair, self._submit)
         self.settings = SettingsChange(self.pair, group, get_group, on_regrouped)
         self.forwarding = self.pair.forwarding
+        self._long_writes = LongWriteWindow(
+            replica.peer.clock, replica.hooks.count_neighbour_commands, self._is_replicating
+        )
         self.suspect_check = SuspectCheck(replica, lambda: self.group.on_disk_recovered())
         self.before_resync: Callable[[PairControl, PairRequest], Awaitable[PairRequest]] | None = None
         """Awaited before an operator's resync that names its source, to accept a peer that has lost its state."""
@@ -232,6 +236,14 @@ class PairControl:
         """Return True if a local write may start now: it is not replicated, or the link has space for it."""
         return not self.replica.is_mirror_source or self.replica.link.scheduler.try_admit(length_bytes)
 
+    def must_yield(self) -> bool:
+        """Return True if long writes must be replicated in pieces, because another volume is in use."""
+        return self._long_writes.must_yield()
+
+    def _is_replicating(self) -> bool:
+        replica = self.replica
+        return (replica.is_mirror_source or replica.forwards_writes) and replica.link.is_up
+
     def is_unchanged_since(self, epoch: int) -> bool:
         """Return True if the access checks and the reads of a command that started in ``epoch`` are still valid."""
         return self.pair.is_unchanged_since(epoch)
@@ -253,10 +265,11 @@ class PairControl:
         epoch = self.epoch
         await pair.p_vol.local_writes.write_once(task, offset_bytes, write, lambda: pair.last_s_vol_epoch < epoch)
 
-    def link_transfer(self, *, from_peer: bool) -> Transfer:
+    def link_transfer(self, *, from_peer: bool, is_yielding: bool = False) -> Transfer | YieldingTransfer:
         """Return the queue entry with which a command of a local host, or of the peer's, waits for the link."""
         traffic = Traffic.PEER_HOSTS if from_peer else Traffic.LOCAL_HOSTS
-        return self.replica.link.scheduler.transfer(self.replica.identity.name, traffic)
+        transfer = self.replica.link.scheduler.transfer(self.replica.identity.name, traffic)
+        return self._long_writes.transfer(transfer) if is_yielding else transfer
 
     def forwarding_slot(self, length_bytes: int) -> AbstractAsyncContextManager[None]:
         """Return a context manager that waits until the pair may have another forwarded command in flight."""
@@ -459,6 +472,7 @@ class PairControl:
         """Handle a link loss: suspend the pair (¶31), or start the tiebreak if it is failover-ready."""
         self.pair.handshake.on_link_down()
         self.forwarding.on_link_down()
+        self._long_writes.on_link_down()
         await self.replica.handle_link_loss(reason)
         if self.replicates_reserve and self.replica.quorum_owner is not None:
             self.pair.tasks.add(create_task(self._release_lost_owner()))

@@ -84,6 +84,7 @@ class SecondaryVolume:
         After False, pass the frame to :meth:`receive`, which repeats it; part of it may already have been written.
         """
         replica = self._replica
+        replica.hooks.on_peer_write(frame.length_bytes)  # a batch has its write count there, so it counts as short
         direct = self._direct
         if (
             direct is None

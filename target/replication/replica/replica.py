@@ -112,6 +112,10 @@ class ReplicaHooks:
     """Awaited once such a replica has proved equal, or all its regions are durably dirty for a resync to it."""
     log_write: LogWrite = skip_logging
     """Makes a write atomic if the volume has no atomic writes."""
+    on_peer_write: Callable[[int], None] = lambda length_bytes: None
+    """Called with the length of each write that the peer mirrors, for the fairness between volumes."""
+    count_neighbour_commands: Callable[[], int] = lambda: 0
+    """Returns the number of short commands that the array's other volumes have received."""
     on_resized: Callable[[], None] = lambda: None
     """Called after :attr:`Replica.size_bytes` has changed."""
     run_in_thread: Offload = run_inline

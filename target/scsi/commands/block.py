@@ -90,8 +90,9 @@ async def write_blocks(
 
     Returns a GOOD outcome with ``transfer_length_bytes``, so that WRITE needs no additional coroutine.
     """
-    if data and lu.pair is not None and (is_awaited(lu, task) or _must_queue(lu, lu.pair, lba, len(data))):
-        await _write_queued(lu, lu.pair, task, lba, memoryview(data), fua=fua or lu.is_write_through)
+    fua = fua or lu.is_write_through
+    if data and lu.pair is not None and (is_awaited(lu, task) or _must_queue(lu, lu.pair, lba, len(data), fua=fua)):
+        await _write_queued(lu, lu.pair, task, lba, memoryview(data), fua=fua)
     elif data:
         length = len(data)
         block_length = lu.block_length
@@ -108,18 +109,20 @@ async def write_blocks(
                 check_same_epoch(lu, epoch)
             if not task.is_aborted:
                 if length <= MAX_VOLUME_WRITE_BYTES:
-                    await lu.volume.write(lba * block_length, data, fua=fua or lu.is_write_through)
+                    await lu.volume.write(lba * block_length, data, fua=fua)
                 else:
-                    await _write_chunks(lu, task, lba * block_length, memoryview(data), fua=fua or lu.is_write_through)
+                    await _write_chunks(lu, task, lba * block_length, memoryview(data), fua=fua)
         finally:
             ranges.release(held)
     return TaskOutcome(_GOOD, b"", b"", transfer_length_bytes)
 
 
-def _must_queue(lu: LogicalUnit, pair: PairCoordinator, lba: int, length_bytes: int) -> bool:
-    """Return True if the replication link is full, or if a write that may be waiting for it overlaps this one."""
+def _must_queue(lu: LogicalUnit, pair: PairCoordinator, lba: int, length_bytes: int, *, fua: bool) -> bool:
+    """Return True if a write must yield, if the link is full, or if a write that may be waiting overlaps this one."""
     end = lba + length_bytes // lu.block_length
-    return any(held.overlaps(lba, end) for held in lu.range_lock.exclusive) or not pair.try_admit_write(length_bytes)
+    if lu.must_yield(length_bytes, fua=fua) or lu.range_lock.has_exclusive(lba, end):
+        return True
+    return not pair.try_admit_write(length_bytes)
 
 
 async def _write_queued(
@@ -134,7 +137,8 @@ async def _write_queued(
     start = 0
     held = await lu.range_lock.acquire_exclusive(lba, lba + len(data) // lu.block_length)
     try:
-        with pair.link_transfer(from_peer=task.nexus is PEER_NEXUS) as transfer:
+        is_yielding = lu.must_yield(len(data), fua=fua)
+        with pair.link_transfer(from_peer=task.nexus is PEER_NEXUS, is_yielding=is_yielding) as transfer:
             while start < len(data) and not task.is_aborted:
                 left = min(len(data) - start, MAX_VOLUME_WRITE_BYTES)
                 length = await wait_for_link(task, transfer, left, is_divisible=True)

@@ -38,6 +38,10 @@ class BlockRangeLock:
         The event is set once all older reads, which hold no lock, have ended.
         """
 
+    def has_exclusive(self, first: int, end: int) -> bool:
+        """Return True if an exclusive range, held or awaited, overlaps this one."""
+        return any(held.overlaps(first, end) for held in self.exclusive)
+
     def acquire_shared_nowait(self, first: int, end: int) -> BlockRange:
         """Lock a range in shared mode without waiting. The caller has checked that no exclusive range overlaps it."""
         held = BlockRange(first, end, False)

@@ -29,6 +29,7 @@ from storage_model.volume import (
     Volume,
 )
 from target.runtime.inflight_limit import InflightLimit
+from target.scsi.unit.activity import MAX_UNDIVIDED_BYTES, UnitActivity
 from target.scsi.unit.background_operation import (
     BackgroundOperation,
     NullOperationStore,
@@ -202,6 +203,10 @@ class PairCoordinator(UnitCoordinator, Protocol):
         """Return True if a local write may start now, and False if it must wait with :meth:`link_transfer`."""
         ...
 
+    def must_yield(self) -> bool:
+        """Return True if long writes must be replicated in pieces, because another volume is in use."""
+        ...
+
     def is_unchanged_since(self, epoch: int) -> bool:
         """Return True if the access checks and the reads of a command that started in ``epoch`` are still valid."""
         ...
@@ -217,8 +222,11 @@ class PairCoordinator(UnitCoordinator, Protocol):
         """
         ...
 
-    def link_transfer(self, *, from_peer: bool) -> AbstractContextManager[LinkTransfer]:
-        """Return the queue entry with which a command of a local host, or of the peer's, waits for the link."""
+    def link_transfer(self, *, from_peer: bool, is_yielding: bool = False) -> AbstractContextManager[LinkTransfer]:
+        """Return the queue entry with which a command of a local host, or of the peer's, waits for the link.
+
+        With ``is_yielding``, the command is a long write, and must wait for the outcome of each piece before the next.
+        """
         ...
 
     def forwarding_slot(self, length_bytes: int) -> AbstractAsyncContextManager[None]:
@@ -394,6 +402,7 @@ class LogicalUnit:
         self.announced_groups: dict[ITNexus, list[TargetPortGroup]] = {}
         """The target port groups that each nexus knows or has a unit attention for (``alua_report``)."""
         self.tasks = TaskSet()
+        self.activity = UnitActivity()
         self.range_lock = BlockRangeLock()
         self.atomic_write_lock = Lock()
         self.copies = CopyOperations()
@@ -466,6 +475,8 @@ class LogicalUnit:
         """
         if self.batch_volume is None or self.range_lock.exclusive:
             return False
+        if len(writes[0][1]) > MAX_UNDIVIDED_BYTES and self.must_yield(len(writes[0][1]), fua=fua):
+            return False  # a long write has a batch of its own
 
         def on_written(error: Exception | None) -> None:
             self.range_lock.release(held)
@@ -475,6 +486,13 @@ class LogicalUnit:
             return False
         held = self.lock_span(writes)
         return True
+
+    def must_yield(self, length_bytes: int, *, fua: bool) -> bool:
+        """Return True if a write must be replicated in pieces, so that it does not delay another volume.
+
+        A write with FUA stays whole, because each piece would wait for a flush of both disks.
+        """
+        return length_bytes > MAX_UNDIVIDED_BYTES and not fua and self.pair is not None and self.pair.must_yield()
 
     def lock_span(self, writes: Sequence[tuple[int, Buffer]]) -> BlockRange:
         """Take one shared range lock that spans all ``writes``. The LU must have no exclusive range lock."""

@@ -24,6 +24,7 @@ from storage_model.standards.scsi_task import TaskAttribute, TaskFunction
 from storage_model.volume import Buffer, Writes
 from target.harness.waiting import wait_until
 from target.iscsi.connection import Connection
+from target.iscsi.portal import IscsiPortal
 from target.iscsi.transport import PortalConnection
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.io_statistics import IoStatistics
@@ -45,6 +46,7 @@ from tests.support.fast_path_session import (
     session,
     transfer,
 )
+from tests.support.iscsi_driver import TARGET
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -401,3 +403,20 @@ async def test_batch_continues_after_a_cache_miss(tmp_path: Path, monkeypatch: p
         host.send(*(host.reads(page * 16) for page in range(12)))  # every other page, so that no reads are merged
         assert len(responses_by_itt(await host.receive_many(12))) == 12
     assert batches[-1] == 12
+
+
+async def test_connections_take_turns_only_while_long_commands_compete_with_another_volume(tmp_path: Path) -> None:
+    async with session(tmp_path / "v") as host:
+        portal = IscsiPortal(TARGET, host.server)
+
+        async def send_short_then_long(lun: int) -> None:
+            host.send(host.writes(0, bytes(PAGE), lun=lun))
+            await host.receive()
+            host.send(host.writes(0, bytes(64 << 10)))
+            await host.receive()
+
+        await send_short_then_long(lun=0)
+        assert not portal.is_contended(1.0)
+        await send_short_then_long(lun=1)
+        assert portal.is_contended(2.0)
+        assert not portal.is_contended(3.0)

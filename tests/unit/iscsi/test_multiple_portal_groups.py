@@ -20,6 +20,7 @@ from storage_model.standards.iscsi_text import format_text, parse_pairs, parse_t
 from storage_model.standards.scsi_task import TaskFunction, TaskFunctionResponse
 from target.iscsi.events import Limits
 from target.iscsi.portal import IscsiPortal
+from target.scsi.unit.activity import ArrayActivity
 from target.scsi.unit.lun_mask import LunMask
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from tests.support.iscsi_driver import INITIATOR, IQN, ISID, TARGET, good
@@ -32,6 +33,7 @@ class Nexuses:
     """Fake SCSI layer that records established I_T nexuses and received tasks."""
 
     def __init__(self) -> None:
+        self.activity = ArrayActivity()
         self.here: set[ITNexus] = set()
         self.tasks: list[ScsiTask] = []
 

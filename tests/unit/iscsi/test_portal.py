@@ -30,6 +30,7 @@ from storage_model.standards.scsi_task import TaskFunction, TaskFunctionResponse
 from target.iscsi.events import Limits
 from target.iscsi.portal import IscsiPortal
 from target.iscsi.transport import PortalConnection
+from target.scsi.unit.activity import ArrayActivity
 from target.scsi.unit.lun_mask import LunMask
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from tests.support.iscsi_driver import INITIATOR, IQN, NAMES, TARGET, good
@@ -43,6 +44,7 @@ SESSIONS_MAX = 8
 
 class FakeScsiPort:
     def __init__(self) -> None:
+        self.activity = ArrayActivity()
         self.log: list[str] = []
         self.waiting: dict[int, tuple[ScsiTask, asyncio.Future[None]]] = {}
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from target.replication.link.long_writes import LongWriteWindow
 from target.replication.link.scheduler import LinkScheduler, Traffic
 from target.replication.link.send_window import TARGET_DELAY_SECONDS, SendWindow
 from tests.simulation.event_loop import VirtualLoop
@@ -28,6 +29,8 @@ class Direction:
         self.window = SendWindow()
         self.delivered: Counter[tuple[str, Traffic]] = Counter()
         self.longest_queue_seconds = 0.0
+        self.long_writes: dict[str, LongWriteWindow] = {}
+        self.disk_seconds: dict[str, float] = {}
         self._loop = asyncio.get_running_loop()
         self._busy_until = 0.0
         self._tasks: list[asyncio.Task[None]] = []
@@ -63,7 +66,9 @@ class Direction:
         self.carry(0, on_arrival)
 
     async def write(self, pair: str, traffic: Traffic, length_bytes: int) -> None:
-        with self.scheduler.transfer(pair, traffic) as transfer:
+        link = self.scheduler.transfer(pair, traffic)
+        window = self.long_writes.get(pair)
+        with window.transfer(link) if window is not None and window.must_yield() else link as transfer:
             while length_bytes:
                 piece = await transfer.admit(length_bytes, is_divisible=True)
                 acknowledged = asyncio.Event()
@@ -72,8 +77,15 @@ class Direction:
                 if self.window.on_sent(piece):
                     self._probe()
                 await acknowledged.wait()
+                await asyncio.sleep(self.disk_seconds.get(pair, 0))
                 self.delivered[pair, traffic] += piece
                 length_bytes -= piece
+
+    def load_beside_neighbour(self, pair: str, depth: int, commands_per_second: float) -> None:
+        """Keep ``depth`` long writes in flight, while another volume receives short commands."""
+        clock = self._loop.time
+        self.long_writes[pair] = LongWriteWindow(clock, lambda: int(clock() * commands_per_second), lambda: True)
+        self.load(pair, Traffic.LOCAL_HOSTS, depth, MIB)
 
     def load(self, pair: str, traffic: Traffic, depth: int, length_bytes: int) -> None:
         """Keep ``depth`` writes in flight."""
@@ -159,6 +171,61 @@ def test_admitted_writes_that_wait_for_a_stalled_disk_do_not_block_other_pairs()
         with out.scheduler.transfer("stalled", Traffic.LOCAL_HOSTS) as transfer:
             await transfer.admit(32 * MIB)
             await asyncio.wait_for(out.write("data0", Traffic.LOCAL_HOSTS, 4 * KIB), 1)
+
+    run(test())
+
+
+@pytest.mark.parametrize(("rate", "latency"), [(25e6, 0.0001), (125e6, 0.001), (25e6, 0.05)])
+@pytest.mark.parametrize("pair_count", [1, 3])
+def test_yielding_pairs_use_the_link_with_a_short_queue(rate: float, latency: float, pair_count: int) -> None:
+    async def test() -> None:
+        out, _ = make_link(rate, latency)
+        for number in range(pair_count):
+            out.load_beside_neighbour(f"data{number}", 32, 1000)
+        await out.measure(11)
+        shares = await out.measure(4)
+        assert sum(shares.values()) > 0.7
+        assert out.longest_queue_seconds < 7 * latency + pair_count * 400 * KIB / rate
+
+    run(test())
+
+
+@pytest.mark.parametrize(("rate", "latency"), [(125e6, 0.0005), (25e6, 0.05)])
+def test_one_short_command_per_second_costs_long_writes_little(rate: float, latency: float) -> None:
+    async def test() -> None:
+        out, _ = make_link(rate, latency)
+        out.load_beside_neighbour("data0", 32, 1)
+        await out.measure(5)
+        assert sum((await out.measure(10)).values()) > 0.85
+
+    run(test())
+
+
+def test_window_follows_a_latency_that_rises() -> None:
+    async def test() -> None:
+        out, back = make_link(25e6, 0.0001)
+        out.load_beside_neighbour("data0", 32, 1000)
+        await out.measure(1)
+        out.latency = back.latency = 0.02
+        await out.measure(11)
+        assert sum((await out.measure(5)).values()) > 0.7
+
+    run(test())
+
+
+@pytest.mark.parametrize(("disk_seconds", "slow_share"), [(0.01, 0.3), (60, 0)])
+def test_yielding_pair_with_a_slow_disk_starves_neither_itself_nor_another(
+    disk_seconds: float, slow_share: float
+) -> None:
+    async def test() -> None:
+        out, _ = make_link(125e6, 0.001)
+        out.disk_seconds["slow"] = disk_seconds
+        out.load_beside_neighbour("slow", 8, 1000)
+        await out.measure(1)
+        assert sum((await out.measure(1)).values()) >= slow_share
+        out.load_beside_neighbour("fast", 8, 1000)
+        await out.measure(1)
+        assert (await out.measure(1))["fast", Traffic.LOCAL_HOSTS] > 0.3
 
     run(test())
 

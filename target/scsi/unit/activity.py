@@ -1,0 +1,48 @@
+"""The command counters by which a volume with long commands detects that another volume is in use.
+
+Only short reads and writes count as use, because their hosts wait for each of them. Two volumes that both stream data
+therefore do not slow each other down, and neither do the sessions of one volume. The counters need no clock: a reader
+compares a counter with the value that it saw last.
+"""
+
+from dataclasses import dataclass
+from typing import Final
+
+MAX_SHORT_BYTES: Final = (64 << 10) - 1
+"""The longest transfer of a short command. The pieces of a long write are longer, so the peer does not count them."""
+MAX_UNDIVIDED_BYTES: Final = 128 << 10
+"""The longest write that never yields to another volume. The fast path combines short writes up to this size."""
+
+
+@dataclass(slots=True)
+class UnitActivity:
+    """The counters of one logical unit. Only :class:`ArrayActivity` uses the fields."""
+
+    short_commands: int = 0
+    seen_neighbour_commands: int = 0
+
+
+class ArrayActivity:
+    """The counters of all logical units of an array. A batch of the fast path counts as one command."""
+
+    __slots__ = ("_short_commands", "contentions")
+
+    def __init__(self) -> None:
+        self._short_commands = 0
+        self.contentions = 0
+        """The number of long commands that have followed a short command to another volume."""
+
+    def note_command(self, unit: UnitActivity, length_bytes: int) -> None:
+        """Count a command that transfers ``length_bytes`` to or from ``unit``."""
+        if length_bytes > MAX_SHORT_BYTES:
+            count = self.count_neighbour_commands(unit)
+            if count != unit.seen_neighbour_commands:
+                unit.seen_neighbour_commands = count
+                self.contentions += 1
+        elif length_bytes:
+            unit.short_commands += 1
+            self._short_commands += 1
+
+    def count_neighbour_commands(self, unit: UnitActivity) -> int:
+        """Return the number of short commands that all other logical units have received."""
+        return self._short_commands - unit.short_commands
