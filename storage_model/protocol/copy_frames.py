@@ -8,7 +8,7 @@ from itertools import pairwise
 from msgspec.structs import force_setattr
 
 from storage_model.errors import RemoteProtocolError
-from storage_model.formats import Uint32, required
+from storage_model.formats import Uint32, Unsigned, required
 from storage_model.pair.digests import BLOCK_BYTES, SPAN_REGIONS
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.extents import Extents, check_extents, merge_extents
@@ -29,6 +29,10 @@ class CopyReport(Payload, frozen=True):
     """The blocks that the running copy has skipped, because its source cannot read them."""
     mismatches: Extents = required(())
     """The regions in which a verify has found different data."""
+    bytes_per_second: Unsigned = 0
+    """The speed of the running copy."""
+    has_busy_hosts: bool = False
+    """True if the S-VOL's array needs the running copy to yield to its hosts."""
 
     def validate(self) -> None:
         force_setattr(self, "unreadable", check_extents(self.unreadable))

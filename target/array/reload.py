@@ -324,7 +324,7 @@ async def _reload_array(array: Array, config: ArrayConfig, *, should_retry_ceph:
 
 
 def _apply_settings(array: Array, old: ArrayConfig, retained_luns: set[int]) -> None:
-    """Apply the access rules, copy rates and portal group settings of the configuration in effect."""
+    """Apply the access rules, copy settings and portal group settings of the configuration in effect."""
     config = array.config
     portal = array.portal
     array.history.site = config.site_name
@@ -333,6 +333,7 @@ def _apply_settings(array: Array, old: ArrayConfig, retained_luns: set[int]) -> 
     portal.recheck_access(retained_luns)
     array.server.set_access_states(access_state_changes(old, config))
     array.volumes.copy_throttle.bytes_per_second = config.copy_rate
+    array.volumes.pacer.priority = config.copy_priority
     rates = changed_copy_rates(old, config)
     for pair in config.pairs:
         if pair.name in rates:

@@ -34,6 +34,7 @@ from target.replication.control.first_contact import Hold
 from target.replication.replica.dirty_regions import DirtyRegions
 from target.replication.replica.replica import Replica
 from target.replication.replica.throttle import Throttle
+from target.runtime.pacer import Pacer
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, Offline
 from target.snapshots.array_snapshots import ArraySnapshots
@@ -94,13 +95,16 @@ def _make_identity(
     )
 
 
-def make_assembly(storage: Storage, server: DeviceServer, snapshots: ArraySnapshots, peer: Peer) -> PairAssembly:
+def make_assembly(
+    storage: Storage, server: DeviceServer, snapshots: ArraySnapshots, pacer: Pacer, peer: Peer
+) -> PairAssembly:
     return PairAssembly(
         store=storage.metadata,
         server=server,
         link=peer.link,
         snapshots=snapshots,
         resync_queue=peer.resync_queue,
+        pacer=pacer,
         now=lambda: int(time.time()),
         sleep=asyncio.sleep,
         wait_for=_wait_shielded,

@@ -48,6 +48,7 @@ from target.configuration.volumes import Pending, VolumeConfig
 from target.faults.write_cache import add_write_cache
 from target.replication.replica.throttle import Throttle
 from target.runtime.background_tasks import BackgroundTasks
+from target.runtime.pacer import Pacer
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.snapshots.array_snapshots import ArraySnapshots
@@ -87,6 +88,7 @@ class VolumeContext:
     snapshots: ArraySnapshots
     copy_throttle: Throttle
     """The limit for the pairs that have no copy rate of their own."""
+    pacer: Pacer
     tasks: BackgroundTasks
     """Background tasks that may hang on a failed disk. A shutdown does not wait for them."""
     free_space: Callable[[int], None]
@@ -354,7 +356,7 @@ class ServedVolume:
             volume=self.filter,
             unit=self.unit,
             storage=context.storage,
-            assembly=make_assembly(context.storage, context.server, context.snapshots, peer),
+            assembly=make_assembly(context.storage, context.server, context.snapshots, context.pacer, peer),
             peer=peer,
             throttle=self._select_throttle(config.copy_rate),
             is_reloading=lambda: self.is_reloading,

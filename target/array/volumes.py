@@ -52,6 +52,7 @@ from target.configuration.volumes import VolumeConfig
 from target.iscsi.access import AccessRule
 from target.model.management.groups import Groups
 from target.runtime.background_tasks import BackgroundTasks, RunningTasks, gather_all
+from target.runtime.pacer import Pacer
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.snapshots.array_snapshots import ArraySnapshots
@@ -122,9 +123,17 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         self._unexports = RunningTasks()  # at most one for each snapshot
         self._stamping = BackgroundTasks("volume stamps")
         self.copy_throttle = make_throttle(config.copy_rate)
+        self.pacer = Pacer(server.host_load, time.monotonic, asyncio.sleep, config.copy_priority)
         free_space = partial(self._drop_resync_images, asyncio.get_running_loop())
         self._context = VolumeContext(
-            storage, server, self.snapshots, self.copy_throttle, BackgroundTasks("volumes"), free_space, on_pair_changed
+            storage,
+            server,
+            self.snapshots,
+            self.copy_throttle,
+            self.pacer,
+            BackgroundTasks("volumes"),
+            free_space,
+            on_pair_changed,
         )
 
     def __getitem__(self, name: str) -> ServedVolume:

@@ -6,19 +6,23 @@ that it compares, and in whether the source supplies its digests.
 
 from asyncio import FIRST_COMPLETED, Lock, Task, create_task, gather, wait
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
+from contextlib import nullcontext
 from functools import partial
 
 from storage_model.pair.digests import compute_digests
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from target.backup.images import Image, SourceImage
 from target.model.backup.protocol import BATCH_REGIONS, MAX_SCAN_REGIONS
-from target.replication.replica.throttle import Throttle
+from target.replication.replica.throttle import RateMeter, Throttle
 from target.runtime.background_tasks import Offload
+from target.runtime.pacer import PacedJob
 
 MAX_BATCHES = 16
 """The batches in progress. Some compare their digests while the others send, so that the link does not idle."""
 _MIN_SCAN_REGIONS = 1024
 """A shorter run is hashed sooner than a round trip could show its holes."""
+_ROUND_TRIPS = 2
+"""The requests of one batch to the vault: one for digests, and one for data."""
 _ZERO_REGION = bytes(REGION_BYTES)
 _NOT_HASHED = b""
 """The placeholder for the digest of a region with data, which differs anyway because the target has zeros there."""
@@ -30,13 +34,22 @@ def select_all(size_bytes: int) -> DirtyBitmap:
 
 
 class Copier:
-    """The copies of one transfer, and their progress. The methods raise the errors of the images."""
+    """The copies of one transfer, and their progress. The methods raise the errors of the images.
 
-    def __init__(self, throttle: Throttle | None = None) -> None:
+    Without ``pacing`` the copies do not yield to hosts, which suits a restore that hosts are waiting for.
+    """
+
+    def __init__(self, throttle: Throttle | None = None, pacing: PacedJob | None = None) -> None:
         self._throttle = throttle or Throttle()
+        self._pacing = pacing
+        self._speed = RateMeter(self._throttle.clock())
         self.total_bytes = 0
         """The size of all regions to compare, which the owner sets."""
         self.done_bytes = 0
+
+    def measure_speed(self) -> int:
+        """Return the recent speed in bytes per second, without skipped holes. It needs the clock of a throttle."""
+        return int(self._speed.per_second(self._throttle.clock()))
 
     async def copy(self, source: SourceImage, target: Image, regions: DirtyBitmap) -> None:
         """Make ``regions`` of ``target`` equal to those of ``source``. Neither may change otherwise meanwhile.
@@ -86,6 +99,12 @@ class Copier:
         """Run ``work`` on several batches at a time. The first error cancels the others."""
         running: dict[Task[None], int] = {}  # with the number of regions
 
+        async def run_step(batch: list[int]) -> None:
+            length = len(batch) * REGION_BYTES
+            with await self._pacing.begin_step(length, round_trips=_ROUND_TRIPS) if self._pacing else nullcontext():
+                await work(batch)
+            self._speed.add(length, self._throttle.clock())
+
         async def wait_for_any() -> None:
             await wait(running, return_when=FIRST_COMPLETED)
             for task in [each for each in running if each.done()]:
@@ -94,7 +113,7 @@ class Copier:
 
         try:
             async for batch in self._list_batches(images, regions):
-                running[create_task(work(batch))] = len(batch)
+                running[create_task(run_step(batch))] = len(batch)
                 if len(running) == MAX_BATCHES:
                     await wait_for_any()
             while running:

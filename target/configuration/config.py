@@ -49,6 +49,7 @@ from target.model.backup.periods import format_interval, parse_interval
 from target.model.health.verification import DEFAULT_INTERVAL_SECONDS
 from target.model.management.groups import Member
 from target.model.management.rules import MAX_ACCESS_RULES
+from target.runtime.pacer import CopyPriority
 
 _PREFIX = re.compile(r"\$(CREDENTIALS_DIRECTORY|\{CREDENTIALS_DIRECTORY\})/")
 
@@ -81,6 +82,14 @@ def _parse_verify_interval(text: str, where: str) -> int:
     return 0 if text == "never" else parse_interval(text, where)
 
 
+def _parse_copy_priority(text: str, where: str) -> CopyPriority:
+    try:
+        return CopyPriority(text)
+    except ValueError:
+        raise UserError(f"{where}: {text!r} is not a priority", fix='use "low", "normal" or "high"') from None
+
+
+_COPY_PRIORITY = Converted(_parse_copy_priority, lambda priority: priority.value)
 _VERIFY_INTERVAL = Converted(_parse_verify_interval, lambda seconds: format_interval(seconds) if seconds else "never")
 
 
@@ -100,6 +109,9 @@ class ArraySection(Table, frozen=True, kw_only=True):
     """The listening addresses of portal group 1. Port 0 selects a free port."""
     copy_rate: Annotated[int, COPY_RATE, RELOADABLE] = 0
     """The size per second of all [copies](replication.md#copy-rate) together; at least 64 KiB."""
+    copy_priority: Annotated[CopyPriority, _COPY_PRIORITY, RELOADABLE] = CopyPriority.NORMAL
+    """The [priority](replication.md#copy-priority) of resyncs and backups while hosts are busy: `"low"`, `"normal"` or
+    `"high"`."""
     verify_every: Annotated[int, _VERIFY_INTERVAL, RELOADABLE] = DEFAULT_INTERVAL_SECONDS
     """The interval at which the primary site [verifies](replication.md#online-verification) a volume, or `"never"`."""
     background_rate: Annotated[int, Converted(_parse_background_rate, format_exact_size)] = DEFAULT_BACKGROUND_RATE

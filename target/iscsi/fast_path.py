@@ -138,7 +138,7 @@ class FastPath:
         self._credit = max_cmd_sn - outgoing.stat_sn
         for unit, kind, commands in runs:
             window.exp_cmd_sn = (window.exp_cmd_sn + len(commands)) & _SN_MASK
-            unit.note_run(_LENGTH(commands[0]))
+            unit.note_run(len(commands), _LENGTH(commands[0]))
             waiting = commands
             if kind == _READ and unit.can_read_now:
                 waiting = self._read_now(received, unit, commands)

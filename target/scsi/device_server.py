@@ -33,6 +33,7 @@ from storage_model.volume import (
 from target.faults.injector import FaultInjector
 from target.model.array_report import ArrayReport
 from target.runtime.completion import Completion
+from target.runtime.host_load import HostLoad
 from target.scsi.admission import Admission
 from target.scsi.check_condition import build_check_condition, end_task, map_volume_error
 from target.scsi.commands.block import synchronize_cache
@@ -115,6 +116,7 @@ class DeviceServer:
         self.logical_units = logical_units
         self.private_luns: dict[int, str] = {}
         """The LUNs that only one initiator sees, whatever the masks allow, with the name of that initiator."""
+        self.host_load = HostLoad(lambda: any(len(lu.tasks) for lu in logical_units.values()))
         self.transports: list[ScsiTransport] = []
         self.port_groups = port_groups or TargetPortGroups()
         self.peer_port_groups = TargetPortGroups(())
@@ -323,7 +325,9 @@ class DeviceServer:
         if not (is_writable or self._admission.admits(lu, nexus, _READ_ROW)):
             return None
         admits_writes = partial(self._admits_write, lu, nexus)
-        return FastPathUnit(lu, lu.vectored_volume, admits_writes, self.activity, is_writable=is_writable)
+        return FastPathUnit(
+            lu, lu.vectored_volume, admits_writes, self.activity, self.host_load, is_writable=is_writable
+        )
 
     def _admits_write(self, lu: LogicalUnit, nexus: ITNexus) -> bool:
         return nexus not in lu.unit_attentions.pending and self._admission.admits(lu, nexus, _WRITE_ROW)
@@ -384,6 +388,7 @@ class DeviceServer:
     def _dispatch(self, context: CommandContext) -> Awaitable[TaskOutcome] | TaskOutcome:
         row = context.row
         pair = context.lu.pair
+        self.host_load.commands += row.touches_medium
         io_stats = context.lu.io_stats
         if row.touches_medium and (row.writes or context.task.data_in_length):
             task = context.task

@@ -6,6 +6,7 @@ from functools import partial
 from storage_model.errors import CheckCondition
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.volume import Buffer, MediumFailure, NotStarted, SpaceExhausted, VectoredVolume
+from target.runtime.host_load import HostLoad
 from target.scsi.check_condition import end_task
 from target.scsi.unit.activity import ArrayActivity
 from target.scsi.unit.logical_unit import LogicalUnit
@@ -34,6 +35,7 @@ class FastPathUnit:
         "block_length",
         "can_read_now",
         "can_write_now",
+        "host_load",
         "io_stats",
         "is_writable",
         "is_write_through",
@@ -47,6 +49,7 @@ class FastPathUnit:
         volume: VectoredVolume,
         admits_writes: Callable[[], bool],
         activity: ArrayActivity,
+        host_load: HostLoad,
         *,
         is_writable: bool,
     ) -> None:
@@ -60,11 +63,13 @@ class FastPathUnit:
         self.max_transfer_bytes = lu.max_transfer_bytes
         self.is_writable = is_writable
         self.is_write_through = lu.is_write_through
+        self.host_load = host_load
         self.io_stats = lu.io_stats
         self.can_read_now, self.can_write_now = (True, True) if lu.pair is None else lu.pair.local_access
 
-    def note_run(self, length_bytes: int) -> None:
-        """Count a run of commands for the fairness between volumes. ``length_bytes`` is the transfer of the first."""
+    def note_run(self, count: int, length_bytes: int) -> None:
+        """Count a run of commands for the pacer and for fairness. ``length_bytes`` is the transfer of the first."""
+        self.host_load.commands += count
         self._activity.note_command(self._lu.activity, length_bytes)
 
     def submit_reads(self, batch: TaskBatch, extents: Sequence[tuple[int, int]]) -> bool:

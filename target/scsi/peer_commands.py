@@ -96,6 +96,7 @@ class PeerCommands:
 
         if not start(on_written, fua=fua or lu.is_write_through):
             return False
+        unit.host_load.commands += len(writes)
         task = ScsiTask(PEER_NEXUS, lu.lun, 0, _BATCH_CDB)
         held = lu.lock_span(writes)
         lu.tasks.add(task)
@@ -119,6 +120,7 @@ class PeerCommands:
                 raise _as_command_error(error) from None
             return TaskOutcome()
 
+        self._server.host_load.commands += len(writes)
         task = ScsiTask(PEER_NEXUS, lu.lun, 0, _BATCH_CDB)
         return _to_forwarded_outcome(await self._server.execute_forwarded(lu, task, write_all))
 

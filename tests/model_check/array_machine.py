@@ -30,6 +30,7 @@ from target.replication.replica.dirty_regions import DirtyRegions
 from target.replication.replica.replica import ReplicaHooks
 from target.replication.replica.throttle import Throttle
 from target.replication.resync.resync_queue import ResyncQueue
+from target.runtime.pacer import Pacer
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.scsi.unit.task import ScsiTask, TaskOutcome
@@ -336,6 +337,7 @@ class ArrayMachine:
             link=self.link,
             snapshots=ArraySnapshots(FakeCatalog(Power(0)), lambda: 0.0, self.pass_time),
             resync_queue=ResyncQueue(self.pass_time),
+            pacer=Pacer(self.server.host_load, lambda: 0.0, self.pass_time),  # without time, hosts are never busy
             now=lambda: 0,
             sleep=self.pass_time,
             wait_for=self._wait_within,

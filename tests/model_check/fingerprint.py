@@ -32,7 +32,7 @@ from typing import Any, cast
 
 _OPAQUE = frozenset(
     "SteppedLoop Logger LogicalUnit DeviceServer ArrayMachine ActiveActiveArray MarkedArray HostMachine Context "
-    "ArmingArray OperatedArray ReconfiguredArray TimerHandle ArrayActivity UnitActivity".split()
+    "ArmingArray OperatedArray ReconfiguredArray TimerHandle ArrayActivity UnitActivity HostLoad Pacer PacedJob".split()
 )
 """Names of types that are not traversed. Their mutable state is listed explicitly among the roots."""
 _IGNORED_ATTRIBUTES = {

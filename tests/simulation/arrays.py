@@ -41,7 +41,7 @@ from target.replication.replica import active_extents, dirty_regions
 from target.replication.replica.disk_health import WatchedIo
 from target.replication.resync import copy_task
 from target.replication.witness.store import WitnessEndpoint
-from target.runtime import eager
+from target.runtime import eager, host_load
 from target.scsi.unit.block_range_lock import BlockRange
 from target.state.metadata_store import GroupCommit
 from tests.simulation.disks import BLOCK, Disk, SimulatedVolume
@@ -80,7 +80,7 @@ _LIMITS: tuple[tuple[tuple[Any, str, float], ...], ...] = (
     ),
     ((target.array.peer, "WRITE_INTENT_PERIOD_SECONDS", 0.3), (active_extents, "MAX_UNUSED_PERIODS", 1)),
     ((copy_task, "CHECKPOINT_SECONDS", 0.0), (copy_task, "FLUSH_REGIONS", 1), (copy_task, "MAX_UNFLUSHED_REGIONS", 1)),
-    ((copy_task, "CHUNK_REGIONS", 1), (copy_task, "BUSY_CHUNK_REGIONS", 1)),
+    ((copy_task, "CHUNK_REGIONS", 1), (host_load, "BUSY_LEVEL", 0)),
     ((copy_task, "MAX_SCAN_REGIONS", 2),),
 )
 """Groups of data-path limits with reduced values, because volumes of a few regions never reach the real ones."""

@@ -67,6 +67,7 @@ from target.model.management.rules import list_held
 from target.model.management.snapshot import SnapshotInfo
 from target.replication.data_path.host_access import AccessCase, classify_access
 from target.runtime.background_tasks import RunningTasks
+from target.runtime.pacer import PacedJob
 
 log = logging.getLogger("pairvol.backup")
 
@@ -355,8 +356,10 @@ class BackupJob(_Job[BackupSchedule]):
     @property
     def status(self) -> ScheduleStatus:
         status = super().status
-        copier = self._copier
-        return replace(status, done_bytes=copier.done_bytes, total_bytes=copier.total_bytes) if copier else status
+        if (copier := self._copier) is None:
+            return status
+        speed = copier.measure_speed()
+        return replace(status, done_bytes=copier.done_bytes, total_bytes=copier.total_bytes, bytes_per_second=speed)
 
     async def run_now(self) -> RecoveryPoint:
         """Wait for a running transfer, and then add a manual recovery point. Raises UserError."""
@@ -463,7 +466,8 @@ class BackupJob(_Job[BackupSchedule]):
         self._list_volumes(provenance)
         self._marks.set(self.name, replace(self._marks.get(self.name), line=provenance.line, number=provenance.number))
         await self._marks.flush()
-        self._copier = copier = Copier(make_throttle(schedule.bytes_per_second))
+        pacing = PacedJob(array.volumes.pacer, get_round_trip=vault.get_round_trip)
+        self._copier = copier = Copier(make_throttle(schedule.bytes_per_second), pacing)
         site = array.config.site_name
         list_volumes = partial(self._list_volumes, provenance)
         upload = Upload(

@@ -16,6 +16,7 @@ import logging
 import ssl
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
+from math import inf
 from typing import Any, Self, TypeVar
 
 from msgspec import Raw, msgpack
@@ -152,6 +153,11 @@ class VaultClient:
         self._label = f"vault {site} ({token.address})" if site else f"vault {token.address}"
         self._data_pool = [_PoolSlot() for _ in range(CONNECTIONS_PER_POOL)]
         self._control_pool = [_PoolSlot() for _ in range(CONNECTIONS_PER_POOL)]
+        self._least_round_trip = inf
+
+    def get_round_trip(self) -> float:
+        """Return the duration in seconds of the fastest request so far, or 0 if none has succeeded."""
+        return 0.0 if self._least_round_trip == inf else self._least_round_trip
 
     def __enter__(self) -> Self:
         return self
@@ -206,7 +212,11 @@ class VaultClient:
             async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS), slot.open_lock:
                 if slot.connection is None or slot.connection.is_aborted:
                     slot.connection = await self._open()
-            return await slot.connection.call((spec.name, request), spec.result, slot.extend_timeouts)
+            clock = asyncio.get_running_loop().time
+            sent_at = clock()
+            result = await slot.connection.call((spec.name, request), spec.result, slot.extend_timeouts)
+            self._least_round_trip = min(self._least_round_trip, clock() - sent_at)
+            return result
         finally:
             slot.requests.remove(extend_timeout)
 

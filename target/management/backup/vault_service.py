@@ -19,14 +19,30 @@ from target.backup.source_access import SourceAccess
 from target.backup.vault import Vault
 from target.management.backup.transport import VaultServer
 from target.management.setup.vault_settings import CERTIFICATE_FILE, VaultSettings, save_settings
-from target.model.backup.protocol import is_repairable
+from target.model.backup.protocol import VaultAccess, WriteRequest, is_repairable
 from target.model.health.facts import AbandonedRestore, DamagedBackup, VaultFacts
 from target.model.management.backup import NewerPoint, Promotion, ScheduleKind, ScheduleStatus
+from target.model.management.command import CommandSpec, RequestT, ResultT
 from target.network.key_pair import KeyPair
 from target.network.tls import create_context, read_pem
 from target.runtime.background_tasks import BackgroundTasks
+from target.runtime.pacer import PacedJob, Pacer
 
 log = logging.getLogger("pairvol.backup")
+
+
+class _PacedAccess:
+    """The ``VaultAccess`` of one source, whose writes yield to the hosts of the vault's own array."""
+
+    def __init__(self, access: VaultAccess, pacer: Pacer) -> None:
+        self._access = access
+        self._pacing = PacedJob(pacer)
+
+    async def call(self, spec: CommandSpec[RequestT, ResultT], request: RequestT) -> ResultT:
+        if not isinstance(request, WriteRequest) or request.data is None:
+            return await self._access.call(spec, request)
+        with await self._pacing.begin_step(len(request.data)):
+            return await self._access.call(spec, request)
 
 
 class VaultService:
@@ -68,7 +84,9 @@ class VaultService:
             access = self.sources.setdefault(name, SourceAccess(self.vault, name))
             access.quota_bytes = source.quota_bytes
             access.is_alone = len(sources) == 1
-        self._server.set_sources({each.secret: self.sources[name] for name, each in sources.items() if each.secret})
+        pacer = self._array.volumes.pacer
+        admitted = {each.secret: self.sources[name] for name, each in sources.items() if each.secret}
+        self._server.set_sources({secret: _PacedAccess(access, pacer) for secret, access in admitted.items()})
 
     async def start(self) -> None:
         try:

@@ -43,7 +43,9 @@ def list_background_work(context: Context) -> Iterator[Work]:
             yield Work(f"flatten {volume.name}", volume.flattening, "wait for its end; it stops if space gets short")
     for job in () if array.config.state_dir is None else context.scheduler.list_backups().values():
         if (status := job.status).total_bytes is not None:
-            progress = Progress(f"backing up {job.name}", status.done_bytes, status.total_bytes)
+            progress = Progress(
+                f"backing up {job.name}", status.done_bytes, status.total_bytes, status.bytes_per_second
+            )
             yield Work(f"backup {job.name}", progress, f"to end its schedule, run pairvol backup remove {job.name}")
     vault = None if array.config.state_dir is None else context.scheduler.vault_service
     for name, copier in vault.scrubber.running.items() if vault else ():

@@ -11,6 +11,7 @@ from storage_model.errors import UserError
 from target.backup.copier import Copier
 from target.backup.images import VolumeImage
 from target.backup.transfer import download, explain_damage, verify_point
+from target.management.backup.transport import VaultClient
 from target.management.commands.snapshots import report_while
 from target.management.execution.context import Context
 from target.model.backup.lineage import choose_latest
@@ -31,6 +32,7 @@ from target.model.management.backup import (
 )
 from target.model.management.plan import Loss, LossKind, Plan
 from target.model.management.progress import Progress
+from target.runtime.pacer import PacedJob
 
 _MAX_SUGGESTIONS = 3
 _RELEASE_TIMEOUT_SECONDS = 2.0
@@ -202,7 +204,8 @@ async def download_point(
     def describe_progress() -> Progress:
         return Progress(f"copying {describe_point(point)}", copier.done_bytes, copier.total_bytes)
 
-    copier = Copier()
+    get_round_trip = vault.get_round_trip if isinstance(vault, VaultClient) else lambda: 0.0
+    copier = Copier(pacing=PacedJob(context.array.volumes.pacer, get_round_trip=get_round_trip))
     work = download(vault, point, targets, copier, accepts_damage=accepts_damage or context.is_forced)
     return await report_while(context, work, describe_progress)
 

@@ -32,6 +32,7 @@ from target.model.health.site_findings import (
 )
 from target.model.health.snapshot_findings import check_dropped_image, check_snapshots
 from target.model.health.volume_view import VolumeView
+from target.model.management.progress import format_time_left
 
 _KIND_ORDER = {kind: position for position, kind in enumerate(Kind)}
 
@@ -112,7 +113,7 @@ def _add_progress(finding: Finding, views: Sequence[VolumeView]) -> Finding:
     size = sum(each.size_bytes for each in statuses)
     left = sum(each.differing_bytes for each in statuses)
     seconds = max(seconds_left(status) or 0 for status in statuses)
-    remaining = f", about {seconds // 60} min" if seconds >= 120 else f", about {seconds} s" if seconds else ""
+    remaining = format_time_left(seconds)
     return replace(finding, text=f"copying: {100 * (size - left) // size}% done, {format_bytes(left)} left{remaining}")
 
 

@@ -7,6 +7,7 @@ from storage_model.options.sizes import format_bytes
 from target.model.backup.periods import format_timing
 from target.model.backup.protocol import Inventory, RecoveryPoint
 from target.model.management.command import CommandSpec, Request
+from target.model.management.progress import format_time_left
 from target.model.management.snapshot import RestoreResult
 from target.model.management.volumes import VolumeResult
 
@@ -102,6 +103,8 @@ class ScheduleStatus(Message, frozen=True):
     """The last point before an unresolved break in the history."""
     promotion: Promotion | None = None
     """The promotion of the backup. A vault reports it only if a point has arrived since."""
+    bytes_per_second: int = 0
+    """The rate at which ``done_bytes`` grows during a transfer."""
 
     @property
     def has_vault_finding(self) -> bool:
@@ -127,7 +130,9 @@ class ScheduleStatus(Message, frozen=True):
     def describe_progress(self) -> str:
         """Return the progress of the transfer, or "" if there is none."""
         if self.total_bytes:
-            return f"sending, {format_bytes(self.done_bytes)} of {format_bytes(self.total_bytes)}"
+            left_bytes = max(0, self.total_bytes - self.done_bytes)
+            remaining = format_time_left(left_bytes // self.bytes_per_second if self.bytes_per_second else 0)
+            return f"sending, {format_bytes(self.done_bytes)} of {format_bytes(self.total_bytes)}{remaining}"
         return f"{format_bytes(self.done_bytes)} of the next point received" if self.done_bytes else ""
 
 

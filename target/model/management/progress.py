@@ -16,3 +16,10 @@ class Progress(Message, frozen=True):
     bytes_per_second: int = 0
     is_note: bool = False
     """True for a warning or a remark. It is shown once, and no later progress replaces it."""
+
+
+def format_time_left(seconds: int) -> str:
+    """Return a suffix such as ``, about 25 s``, or "" for 0."""
+    if seconds >= 120:
+        return f", about {seconds // 60} min"
+    return f", about {seconds} s" if seconds else ""

@@ -24,6 +24,7 @@ from target.replication.replica.replica_group import RecordStore
 from target.replication.replica.throttle import Sleep, Throttle
 from target.replication.resync.resync_queue import ResyncQueue
 from target.runtime.background_tasks import WaitWithTimeout
+from target.runtime.pacer import Pacer
 from target.scsi.device_server import DeviceServer
 from target.scsi.peer_commands import ActiveNexuses, PeerCommands
 from target.scsi.unit.alua_report import announce_changes
@@ -55,6 +56,7 @@ class PairAssembly:
     snapshots: ArraySnapshots
     """Holds the resync images. Each replica's volume must be attached under ``PairIdentity.volume_name``."""
     resync_queue: ResyncQueue
+    pacer: Pacer
     now: Callable[[], int]
     """Returns the Unix time in seconds."""
     sleep: Sleep
@@ -130,6 +132,7 @@ class PairAssembly:
             hooks,
             nexuses=ActiveNexuses(server, unit),
             throttle=throttle,
+            pacer=self.pacer,
             grace_seconds=RECONNECT_GRACE_SECONDS,
         )
         stored = self.store.load_pair_reservation(identity.name)

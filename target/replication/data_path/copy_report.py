@@ -1,7 +1,8 @@
 """The exchange of COPY_REPORT, so that both arrays can show the differences between the replicas. [C]
 
-The P-VOL's array reports the progress of its copy about once a second. Both arrays store the mismatches that a verify
-has found, because either may have the P-VOL when an operator repairs them.
+The P-VOL's array reports the progress of its copy about once a second. The S-VOL's array replies with the load of its
+hosts, so that the copy can yield to them. Both arrays store the mismatches that a verify has found, because either may
+have the P-VOL when an operator repairs them.
 """
 
 from storage_model.pair.extents import Extents, cover_extents
@@ -15,8 +16,19 @@ from target.replication.replica.replica import Replica
 def send_report(replica: Replica) -> None:
     """Send the local copy progress and mismatches to the peer, if it is connected."""
     if replica.is_connected:
-        report = CopyReport(len(replica.dirty), replica.copy.unreadable.extents, replica.record.mismatches)
-        replica.link.send(replica.make_frame(FrameType.COPY_REPORT, payload=report.encode()))
+        copy = replica.copy
+        speed = copy.measure_speed() if replica.state is PairState.COPY else 0
+        _send(replica, CopyReport(len(replica.dirty), copy.unreadable.extents, replica.record.mismatches, speed))
+
+
+def _send_host_load(replica: Replica) -> None:
+    """Reply to the report of a copy. The reply has no mismatches, because the copy may have repaired them by then."""
+    if replica.is_connected:
+        _send(replica, CopyReport(0, has_busy_hosts=replica.copy.pacer.has_busy_hosts()))
+
+
+def _send(replica: Replica, report: CopyReport) -> None:
+    replica.link.send(replica.make_frame(FrameType.COPY_REPORT, payload=report.encode()))
 
 
 def share_mismatches(replica: Replica) -> None:
@@ -32,6 +44,9 @@ async def handle_report(replica: Replica, frame: Frame) -> None:
         async with replica.change_lock:  # this array may be saving that epoch
             pass
     replica.peer.note_report(frame.epoch, report)
+    is_copying = replica.state is PairState.COPY and frame.epoch == replica.record.committed.epoch
+    if is_copying and replica.role is PairRole.S_VOL:
+        _send_host_load(replica)
 
     def merge(record: PairRecord) -> Extents:
         if record.committed.epoch != frame.epoch or record.state is PairState.SMPL:

@@ -48,6 +48,7 @@ _FUA = int(WriteFlag.FUA)
 _OF_FORWARDED_COMMAND = int(WriteFlag.FORWARDED)
 _WRITES = FrameType.WRITES
 _FORWARDED = FrameType.FORWARDED
+_PAIR = PairState.PAIR
 
 _GROWTH = int(WriteFlag.GROWTH)
 _ATOMIC = int(WriteFlag.ATOMIC)
@@ -65,6 +66,7 @@ class SecondaryVolume:
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
+        self._host_load = replica.copy.pacer.hosts
         self._source_flush_lock = Lock()
         self._flushed_epoch = -1
         self._flushes = Batcher(self._flush_group, MAX_FLUSH_GROUP_SIZE, MAX_CONCURRENT_FLUSHES, is_urgent=not_)
@@ -99,8 +101,11 @@ class SecondaryVolume:
         replica.peer_gate.enter_nowait()
         replica.saving.clean.begin_write()
         try:
-            if not direct.write_now(self._decode_writes(frame)):
+            writes = self._decode_writes(frame)
+            if not direct.write_now(writes):
                 return False
+            if replica.state is _PAIR:  # in COPY, the write may belong to the copy
+                self._host_load.commands += len(writes)
             if frame.type is _FORWARDED:
                 self.forwarded_writes.on_applied(frame)
         except (VolumeError, RemoteProtocolError):
@@ -277,6 +282,8 @@ class SecondaryVolume:
     async def _apply_write(self, frame: Frame) -> None:
         volume = self._replica.volume
         fua = frame.flags & _FUA != 0
+        if self._replica.state is _PAIR and not frame.flags & _GROWTH:
+            self._host_load.commands += 1
         if frame.type is FrameType.WRITE and frame.flags & _ATOMIC:
             await self.atomic_writes.apply(*self._decode_writes(frame)[0])
             return

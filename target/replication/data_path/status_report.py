@@ -91,7 +91,7 @@ def build_pair_status(replica: Replica, of_group: Protection | None = None) -> P
         unreadable=() if report is None else report.unreadable,
         mismatches=replica.record.mismatches,
         image=replica.group.describe_image(replica),
-        **_progress_fields(replica),
+        **_progress_fields(replica, report),
     )
 
 
@@ -129,14 +129,15 @@ def _reported_state(replica: Replica) -> PairState:
     return PairState.COPY if is_pending and replica.state is PairState.PAIR else replica.record.visible_state
 
 
-def _progress_fields(replica: Replica) -> _ProgressFields:
+def _progress_fields(replica: Replica, report: CopyReport | None) -> _ProgressFields:
     """Return the speed of the running copy or verification, and the result of the latest verification."""
     verified = replica.copy.verify_progress
-    copied = replica.copy.progress
     now = replica.copy.throttle.clock()
     status = _ProgressFields(bytes_per_second=0)
-    if replica.state is PairState.COPY and copied is not None:
-        status["bytes_per_second"] = int(copied.speed.per_second(now))
+    if replica.state is PairState.COPY and replica.role is PairRole.P_VOL:
+        status["bytes_per_second"] = replica.copy.measure_speed()
+    elif replica.state is PairState.COPY and report is not None:
+        status["bytes_per_second"] = report.bytes_per_second
     if verified is None:
         return status
     if not verified.is_done:

@@ -67,6 +67,10 @@ class LinkScheduler:
         """Return a context manager for the bulk data of one operation of the pair named ``pair``."""
         return Transfer(self, (pair, traffic))
 
+    def get_round_trip(self) -> float:
+        """Return the least round trip of the link in seconds, or 0 if it is unknown."""
+        return 0.0 if self._window is None else self._window.least_round_trip
+
     # Link events
 
     def set_window(self, window: SendWindow | None) -> None:

@@ -44,6 +44,8 @@ class SendWindow:
         """The largest write that should be sent as one frame."""
         self.free_bytes = INITIAL_WINDOW_BYTES
         """The unused part of the window. It is negative if the window is overdrawn, and 0 while the link drains."""
+        self.least_round_trip = 0.0
+        """The shortest round trip of a probe since the empty link was last measured, in seconds."""
         self._sent = self._probed = self._confirmed = self._sent_at_last_decay = 0  # positions in the stream
         self._confirmed_at = self._arrived_at = 0.0  # of the last answered probe, on the local and the peer's clock
         self._probes: deque[_Probe] = deque()
@@ -82,9 +84,11 @@ class SendWindow:
         self._arrived_at = arrived_at
         if probe.is_baseline:
             self._base_delay = delay
+            self.least_round_trip = round_trip
             self._next_baseline_at = now + max(_BASELINE_SECONDS, _BASELINE_ROUND_TRIPS * round_trip)
         else:
             self._base_delay = min(self._base_delay, delay)
+            self.least_round_trip = min(self.least_round_trip, round_trip)
             queueing = min(delay - self._base_delay, round_trip)
             rate = (probe.position - probe.confirmed) / max(now - probe.confirmed_at, 1e-6)
             if queueing > TARGET_DELAY_SECONDS:  # the link was busy since the last probe, but perhaps not before

@@ -50,6 +50,7 @@ from target.replication.replica.unreadable import UnreadableBlocks
 from target.replication.replica.write_gate import WriteGate
 from target.runtime.background_tasks import Offload, run_inline
 from target.runtime.change_signal import ChangeSignal
+from target.runtime.pacer import Pacer
 
 log = logging.getLogger("pairvol.pair")
 
@@ -167,6 +168,7 @@ class Replica:
         *,
         nexuses: UnitNexuses,
         throttle: Throttle,
+        pacer: Pacer,
         grace_seconds: float,
     ) -> None:
         self.identity = identity
@@ -191,7 +193,7 @@ class Replica:
         """
         self.disk_health = DiskHealth(volume)
         self.owner = OwnerNexus(identity.name, nexuses)
-        self.copy = CopyControl(throttle, UnreadableBlocks(identity.name, volume.size_bytes))
+        self.copy = CopyControl(throttle, pacer, UnreadableBlocks(identity.name, volume.size_bytes))
         self.peer = PeerState(self.copy.throttle.clock, grace_seconds, self._on_connection_changed)
         self.saving = SaveState(record, self._save)
         self.reservation_seq = 0

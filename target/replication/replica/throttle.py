@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from target.replication.replica.unreadable import UnreadableBlocks
+from target.runtime.pacer import Pacer
 
 Sleep = Callable[[float], Awaitable[None]]
 Clock = Callable[[], float]
@@ -233,10 +234,11 @@ class VerifyProgress:
 
 
 class CopyControl:
-    """The throttle of one replica, and the progress of its current or last copy and verification."""
+    """The throttle and the pacer of one replica, and the progress of its current or last copy and verification."""
 
-    def __init__(self, throttle: Throttle, unreadable: UnreadableBlocks) -> None:
+    def __init__(self, throttle: Throttle, pacer: Pacer, unreadable: UnreadableBlocks) -> None:
         self.throttle = throttle
+        self.pacer = pacer
         self.unreadable = unreadable
         self.progress: CopyProgress | None = None
         self.verify_progress: VerifyProgress | None = None
@@ -258,6 +260,10 @@ class CopyControl:
         """Start and return the progress of a copy of ``regions`` regions."""
         self.progress = CopyProgress(regions, self.throttle.clock())
         return self.progress
+
+    def measure_speed(self) -> int:
+        """Return the recent speed of the current or last copy, in bytes per second."""
+        return 0 if self.progress is None else int(self.progress.speed.per_second(self.throttle.clock()))
 
     def begin_verify(self, regions: int) -> VerifyProgress:
         """Start and return the progress of a verification of ``regions`` regions."""

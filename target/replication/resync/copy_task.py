@@ -7,6 +7,8 @@ The target disk is flushed repeatedly in parallel with the copy, which keeps it 
 once a second, the flush is a checkpoint: it also flushes the source, then clears the dirty bits and saves the bitmap.
 Both disks must be flushed, or a power loss could remove data from the P-VOL that is durable on the S-VOL.
 
+While the hosts of either array are busy, each chunk and each comparison first waits for the array's ``Pacer``.
+
 Long holes that both replicas have are skipped first, without any write. Other holes, and regions that read as zeros,
 are sent without their data and deallocated at the target.
 
@@ -47,6 +49,7 @@ from target.replication.link.scheduler import Traffic
 from target.replication.replica.replica import Replica
 from target.replication.replica.throttle import CopyWindow
 from target.replication.replica.unreadable import SKIP_BYTES, SourceUnreadable, complete_regions
+from target.runtime.pacer import RESYNC_WEIGHT, PacedJob
 from target.snapshots.snapshot_volume import has_snapshots
 
 log = logging.getLogger("pairvol.pair")
@@ -55,8 +58,6 @@ T = TypeVar("T")
 
 CHUNK_REGIONS = 16
 """The maximum number of adjacent regions in a chunk (1 MiB). A host write waits for at most one such chunk."""
-BUSY_CHUNK_REGIONS = 2
-"""The chunk size while hosts are writing (128 KiB), so that their writes queue behind less copy data."""
 MAX_SCAN_REGIONS = 256
 """The maximum number of adjacent regions that are checked for holes together (16 MiB). A hole takes one frame."""
 _RUNS_PER_TURN = 256
@@ -93,7 +94,13 @@ class CopyTask:
         self._primary = primary
         self._direct = replica.volume if isinstance(replica.volume, DirectVolume) else None
         self._next_region = 0
-        self._in_flight = 0  # this copy's operations inside the host gate
+        self._pacing = PacedJob(
+            replica.copy.pacer,
+            weight=RESYNC_WEIGHT,
+            get_round_trip=replica.link.scheduler.get_round_trip,
+            has_busy_peer=self._has_busy_peer,
+            is_urgent=self._is_urgent,
+        )
         self._unflushed = 0  # data regions copied since the last flush began
         self._flush_due = Event()
         self._below_flush_limit = Event()  # set below MAX_UNFLUSHED_REGIONS, or when the flush loop has ended
@@ -170,7 +177,7 @@ class CopyTask:
         """Count those regions of a local hole as copied that are holes at the peer too."""
         replica = self._replica
         while end - start > MAX_SCAN_REGIONS * REGION_BYTES:
-            await self._enter_gate()
+            await replica.host_gate.enter()
             try:
                 if replica.state is not PairState.COPY:
                     return
@@ -182,7 +189,7 @@ class CopyTask:
                 finally:
                     replica.range_lock.release(held)
             finally:
-                self._leave_gate()
+                replica.host_gate.leave()
 
     def _on_hole_skipped(self, regions: range) -> None:
         dirty = self._replica.dirty
@@ -221,7 +228,8 @@ class CopyTask:
                 if not regions:
                     return
                 await replica.copy.wait_for_throttle(len(regions) * DIGEST_BYTES)
-                await self._run_locked(regions, self._skip_equal)
+                with await self._pacing.begin_step(len(regions) * REGION_BYTES):
+                    await self._run_locked(regions, self._skip_equal)
             finally:
                 self._comparison_window.release()
             while replica.state is PairState.COPY and (regions := list(filter(replica.dirty.is_out_of_sync, regions))):
@@ -245,7 +253,7 @@ class CopyTask:
         Return the result of ``step``, or None if it has failed or was not needed.
         """
         replica = self._replica
-        await self._enter_gate()
+        await replica.host_gate.enter()
         try:
             held = await replica.range_lock.acquire(
                 regions[0] * REGION_BYTES, (regions[-1] + 1 - regions[0]) * REGION_BYTES
@@ -259,7 +267,7 @@ class CopyTask:
             await replica.suspend(f"the copy failed: {error}")
             return None
         finally:
-            self._leave_gate()
+            replica.host_gate.leave()
             if replica.copy.throttle.clock() >= self._checkpoint_at:
                 self._flush_due.set()
 
@@ -286,7 +294,8 @@ class CopyTask:
             if replica.state is PairState.COPY:  # otherwise the flush loop may have ended
                 await self._below_flush_limit.wait()
             batch = regions[: self._differing_per_chunk]
-            with replica.link.scheduler.transfer(replica.identity.name, Traffic.COPY) as transfer:
+            step = await self._pacing.begin_step(len(batch) * REGION_BYTES, round_trips=2)  # digests, then data
+            with step, replica.link.scheduler.transfer(replica.identity.name, Traffic.COPY) as transfer:
                 limit = len(self._next_chunk(range(len(batch)))) * REGION_BYTES
                 if not replica.is_fetching:
                     limit = await transfer.admit(limit, is_divisible=True)
@@ -342,7 +351,7 @@ class CopyTask:
 
     async def _flush(self, *, is_checkpoint: bool = False) -> None:
         replica = self._replica
-        await self._enter_gate()
+        await replica.host_gate.enter()
         try:
             if replica.state is not PairState.COPY:
                 return
@@ -359,15 +368,15 @@ class CopyTask:
         except (LinkDown, VolumeError) as error:
             await replica.suspend(f"the copy failed: {error}")
         finally:
-            self._leave_gate()
+            replica.host_gate.leave()
 
-    async def _enter_gate(self) -> None:
-        await self._replica.host_gate.enter()
-        self._in_flight += 1
+    def _has_busy_peer(self) -> bool:
+        report = self._replica.peer.find_report(self._replica.record.committed.epoch)
+        return report is not None and report.has_busy_hosts
 
-    def _leave_gate(self) -> None:
-        self._in_flight -= 1
-        self._replica.host_gate.leave()
+    def _is_urgent(self) -> bool:
+        """Return True if host commands wait for the regions that the copy fetches, or if the copy only has to end."""
+        return self._replica.is_fetching or self._replica.state is not PairState.COPY
 
     def _count_unflushed(self, regions: int) -> None:
         self._unflushed += regions
@@ -384,13 +393,10 @@ class CopyTask:
     def _next_chunk(self, run: range) -> range:
         """Return the first regions of the range ``run``, as many as should be copied in one chunk.
 
-        The chunk is smaller while hosts are writing, while the peer acknowledges slowly, or under a low rate limit. On
-        a full link it does not yield to hosts, because the scheduler then divides the link.
+        The chunk is smaller while the peer acknowledges slowly, or under a low rate limit.
         """
-        replica = self._replica
-        yields_to_hosts = replica.host_gate.in_flight > self._in_flight and not replica.link.scheduler.is_congested
-        step = min(BUSY_CHUNK_REGIONS if yields_to_hosts else CHUNK_REGIONS, self._window.chunk_regions)
-        rate = replica.copy.throttle.bytes_per_second
+        step = self._window.chunk_regions
+        rate = self._replica.copy.throttle.bytes_per_second
         return run[: max(1, min(step, int(rate * CHUNK_SECONDS) // REGION_BYTES)) if rate else step]
 
     async def _split_at_holes(self, run: range) -> list[tuple[range, bool]]:
@@ -429,8 +435,9 @@ class CopyTask:
                     await replica.copy.wait_for_throttle(len(chunk) * REGION_BYTES)
                     if replica.state is PairState.COPY:  # otherwise the flush loop may have ended
                         await self._below_flush_limit.wait()
-                if not await self._copy_when_admitted(chunk, hole=hole):
-                    return
+                with await self._pacing.begin_step(len(chunk) * REGION_BYTES):
+                    if not await self._copy_when_admitted(chunk, hole=hole):
+                        return
             finally:
                 self._window.release()
 
@@ -450,7 +457,7 @@ class CopyTask:
     async def _copy_chunk(self, chunk: range, *, hole: bool) -> bool:
         """Copy one chunk, and suspend the pair on an error. Return False if the pair had already left COPY."""
         replica = self._replica
-        await self._enter_gate()
+        await replica.host_gate.enter()
         try:
             if replica.state is not PairState.COPY:
                 return False
@@ -467,7 +474,7 @@ class CopyTask:
             # Do not cancel the other workers, because one could leave the gate with its write still in flight.
             await replica.suspend(f"the copy failed: {error}")
         finally:
-            self._leave_gate()
+            replica.host_gate.leave()
         return True
 
     async def _transfer(self, chunk: range, *, hole: bool) -> None:

@@ -29,6 +29,7 @@ from target.replication.replica.dirty_regions import DirtyRegions
 from target.replication.replica.replica import Replica
 from target.replication.replica.throttle import Sleep, Throttle
 from target.replication.resync.resync_queue import ResyncQueue
+from target.runtime.pacer import Pacer
 from target.runtime.state_watchdog import StateWatchdog
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.command_row import MediumAccess
@@ -47,6 +48,10 @@ REGIONS = 12
 SERIALS = {"a": "30095", "b": "30096"}
 _SPEEDUP = 100.0
 """The seconds that pass for an array in each second of the event loop."""
+
+
+def _read_clock() -> float:
+    return asyncio.get_running_loop().time() * _SPEEDUP
 
 
 async def sleep(seconds: float) -> None:
@@ -223,6 +228,7 @@ class Array:
             link=self.link,
             snapshots=self.snapshots,
             resync_queue=ResyncQueue(lambda seconds: self.queue_sleep(seconds)),
+            pacer=Pacer(self.server.host_load, _read_clock, sleep),
             now=lambda: 0,
             sleep=lambda seconds: (self._resync_sleep or sleep)(seconds),
             wait_for=self._wait_for,
@@ -249,7 +255,7 @@ class Array:
             disk.record,
             DirtyRegions(disk.load_bitmap(), _BitmapStore(self.store, disk)),
             unit=member.lu,
-            throttle=Throttle(0, lambda: asyncio.get_running_loop().time() * _SPEEDUP, sleep),
+            throttle=Throttle(0, _read_clock, sleep),
             is_busy=lambda replica: False,
             on_changed=lambda replica: None,
         )

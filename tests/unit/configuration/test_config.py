@@ -20,6 +20,7 @@ from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.schema import parse_address
 from target.configuration.volumes import VolumeConfig
 from target.harness.processes import ROOT
+from target.runtime.pacer import CopyPriority
 
 GOOD = """
 [array]
@@ -460,6 +461,14 @@ def test_default_serial_is_derived_from_the_iqn() -> None:
     serial = serial_from_iqn("iqn.2026-11.org.pairvol:array")
     assert serial == serial_from_iqn("iqn.2026-11.org.pairvol:array") and len(serial) == 5
     assert serial != serial_from_iqn("iqn.2026-11.org.pairvol:other")
+
+
+def test_copy_priority_is_parsed_and_an_unknown_one_is_rejected() -> None:
+    text = GOOD.replace('serial = "30095"', 'serial = "30095"\ncopy_priority = "low"', 1)
+    assert parse_config(GOOD, "f").copy_priority is CopyPriority.NORMAL
+    assert parse_config(text, "f").copy_priority is CopyPriority.LOW
+    with pytest.raises(UserError, match=r"array\.copy_priority: 'urgent' is not a priority"):
+        parse_config(text.replace('"low"', '"urgent"'), "f")
 
 
 def test_copy_rate_is_parsed_for_array_and_pair() -> None:

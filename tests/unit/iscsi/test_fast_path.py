@@ -135,6 +135,18 @@ def test_stalled_disk_blocks_only_its_own_writes(server_class: type[DeviceServer
 
 
 @SERVERS
+def test_reads_and_writes_count_as_host_load(server_class: type[DeviceServer], tmp_path: Path) -> None:
+    async def test() -> None:
+        async with session(tmp_path / "v", server_class) as host:
+            before = host.server.host_load.commands
+            host.send(host.writes(0, bytes(PAGE)), host.writes(8, bytes(PAGE)), host.reads(0))
+            await host.receive_many(3)
+            assert host.server.host_load.commands >= before + 3
+
+    run_on_array_loop(test)
+
+
+@SERVERS
 def test_stalled_writes_are_counted_once(server_class: type[DeviceServer], disk: Disk, tmp_path: Path) -> None:
     async def test() -> None:
         async with session(tmp_path / "v", server_class) as host:

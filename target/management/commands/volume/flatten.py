@@ -23,11 +23,13 @@ from target.model.backup.protocol import BATCH_REGIONS, LIST, ListRequest
 from target.model.management.plan import Loss, LossKind, Plan
 from target.model.management.progress import Progress
 from target.model.management.volumes import VOLUME_FLATTEN, VolumeFlattenRequest, VolumeFlattenResult
+from target.runtime.pacer import PacedJob
 
 log = logging.getLogger("pairvol.backup")
 
 POLL_SECONDS = 3.0
 """The pause between two rounds of the background job. A new volume waits for one, while its hosts start."""
+_MAX_DATA_REGIONS = 4 * BATCH_REGIONS
 _MAX_HOLE_REGIONS = 4096
 _MAX_LISTED_RANGES = 4
 
@@ -103,21 +105,20 @@ class _Flattening:
                 raise UserError(problem, fix="free space there, or enlarge it") from None
 
     async def copy(self, *, is_background: bool) -> None:
-        """Give the store all intact regions. In the background, it leaves the disks to hosts half of the time."""
-        clock = asyncio.get_running_loop().time
+        """Give the store all intact regions. In the background, publish the progress for ``job list``."""
+        pacing = PacedJob(self._context.array.volumes.pacer)
         holes = self._backed.list_missing()
         holes.subtract(self._data)
         holes.subtract(self.damaged)
-        for regions, limit in ((self._data, 4 * BATCH_REGIONS), (holes, _MAX_HOLE_REGIONS)):
+        for regions, limit in ((self._data, _MAX_DATA_REGIONS), (holes, _MAX_HOLE_REGIONS)):
             run = range(0)
             while run := regions.next_run(run.stop, limit):
-                started_at = clock()
-                await self._check_space()
-                await self._backed.fill(run, is_zeros=regions is holes)
+                with await pacing.begin_step(min(len(run), _MAX_DATA_REGIONS) * REGION_BYTES):
+                    await self._check_space()
+                    await self._backed.fill(run, is_zeros=regions is holes)
                 self._done_bytes += 0 if regions is holes else len(run) * REGION_BYTES
                 if is_background:
                     self._volume.flattening = self.progress
-                    await asyncio.sleep(clock() - started_at)
 
     def check_can_zero(self) -> None:
         """Raise UserError if there is damage and a replica, which the zeros would not reach."""

@@ -44,6 +44,11 @@ def test_long_first_transfer_is_healthy_and_the_inactive_site_shows_its_progress
     assert [(each.site, each.progress_text) for each in health.schedules] == [("paris", "sending, 1.0 MiB of 1.0 GiB")]
 
 
+def test_transfer_shows_its_time_left() -> None:
+    sending = replace(BACKUP, done_bytes=1 << 29, total_bytes=1 << 30, bytes_per_second=2 << 20)
+    assert sending.describe_progress() == "sending, 512.0 MiB of 1.0 GiB, about 4 min"
+
+
 def test_snapshots_that_a_disconnected_peer_may_be_taking_are_not_overdue() -> None:
     inactive = replace(SNAPSHOTS, is_active=False)
     assert not evaluate(replace(inactive, has_volumes=False), now=1e6).findings

@@ -304,24 +304,3 @@ async def test_copy_pauses_while_flush_is_stalled(pair: Pair, ends: str, monkeyp
     pair.b.disk.volume.release()
     await pair.until(PairState.PAIR if ends == "flushed" else PairState.PSUE)
     assert pair.a.control.pair.resync.task is not None and pair.a.control.pair.resync.task.done()
-
-
-async def test_chunks_are_small_while_a_host_writes(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(throttle, "INITIAL_WINDOW_REGIONS", 64)
-    monkeypatch.setattr(copy_task, "CHUNK_REGIONS", 3)
-    monkeypatch.setattr(copy_task, "BUSY_CHUNK_REGIONS", 1)
-    await pair.arm()
-    await write_regions(pair.a, *range(REGIONS))
-    chunks: list[int] = []
-
-    async def wait_for_throttle(count: int) -> None:
-        chunks.append(count // REGION_BYTES)
-        if len(chunks) == 1:
-            pair.a.replica.host_gate.enter_nowait()  # simulate a host write in flight
-        if len(chunks) == 4:
-            pair.a.replica.host_gate.leave()
-
-    pair.a.replica.copy.wait_for_throttle = wait_for_throttle  # type: ignore[method-assign]  # a hook in the copy
-    await pair.a.do(PairVerb.RESYNC)
-    await pair.until(PairState.PAIR)
-    assert chunks == [3, 1, 1, 1, 3, 3]
