@@ -265,6 +265,11 @@ class PairRecord(Stored, frozen=True):
         force_setattr(self, "mismatches", check_extents(self.mismatches))
 
     @property
+    def has_sign_of_damage(self) -> bool:
+        """True if either replica may have had wrong data that the dirty bitmap did not show."""
+        return bool(self.rolled_back or self.disk_failed or self.needs_rewrite or self.mismatches or self.is_suspect)
+
+    @property
     def basis(self) -> PairEpoch:
         """The committed epoch with the changes of ``pending_restore``. This array's next epoch builds on it."""
         committed = self.committed

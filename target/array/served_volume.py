@@ -52,6 +52,7 @@ from target.runtime.pacer import Pacer
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.snapshots.array_snapshots import ArraySnapshots
+from target.snapshots.change_tracker import ChangeTracker, FullComparison, SavedTracker
 from target.snapshots.file_store import SideFileDirectory, check_has_no_side_files
 from target.snapshots.interfaces import SideFileStore
 from target.snapshots.snapshot_volume import SnapshotVolume
@@ -165,10 +166,33 @@ class ServedVolume:
                 await context.snapshots.invalidate(config.name, problem)  # last, because they are the evidence
             elif pair and stored and backend.content is not None and backend.content.is_doubtful:
                 await context.storage.verifications.doubt(pair.name)
+            volume._load_tracker(pair, has_file_changed=has_file_changed)
             return volume
         except BaseException:
             await _close_filter(context, config, side_files)
             raise
+
+    def _load_tracker(self, pair: PairConfig | None, *, has_file_changed: bool) -> None:
+        """Continue the tracking of changes, if the file's mtime and its samples are those of its last close."""
+        storage = self._context.storage
+        if not (saved := storage.closed_volumes.get_tracker(self.backend.volume_id)):
+            return
+        content = self.backend.content
+        has_same_samples = content is not None and content.record.is_closed and not content.differing
+        is_doubted = pair is not None and storage.verifications.get(pair.name).doubted_at is not None
+        tracker = ChangeTracker(FullComparison.STORE_CHANGED)
+        if self._own_file is not None and has_same_samples and not (has_file_changed or is_doubted):
+            with suppress(ValueError):
+                tracker = ChangeTracker.load(SavedTracker.decode(saved))
+        self.filter.set_tracker(tracker)
+
+    async def _save_tracker(self) -> None:
+        """Store the tracked changes of a closed file. Other stores have no mtime that could reveal a change."""
+        tracker = self.filter.tracker
+        if tracker is None or self._own_file is None or self.filter.has_lost_writes or not self.filter.is_idle:
+            return
+        if (saved := tracker.save()) is not None:
+            await self._context.storage.closed_volumes.add_tracker(self.backend.volume_id, saved.encode())
 
     async def _check_state_is_current(self, pair: PairConfig | None, stored: StoredPair | None) -> None:
         """Give up the stored WWID if the file has a later data generation. Raises UserError or VolumeError.
@@ -227,6 +251,7 @@ class ServedVolume:
             return
         log.warning("volume %s: its sampled data has become zeros; unless a host did that, check the disk", self.name)
         if self.control is not None and self.control.replica.role is not PairRole.SMPL:
+            self.filter.distrust_peer()
             await self._context.storage.verifications.doubt(self.shared_name)
         elif self.content is not None:
             await self.content.sampler.note_emptied()
@@ -537,6 +562,7 @@ class ServedVolume:
         """Close the snapshots and the backing store. The pair must have been stopped or detached. Raises VolumeError.
 
         Records the file's mtime, unless ``has_crashed`` is set, or the volume ``is_removed`` and nothing depends on it.
+        After a clean stop, that record also has the tracked changes.
         """
         context = self._context
         backend = self.backend
@@ -557,6 +583,8 @@ class ServedVolume:
             await context.snapshots.forget(self.name)
         elif has_snapshots or (backend.regular_file is not None and (is_replica or not is_removed)):
             await context.storage.closed_volumes.record(self.name, backend.volume_id, backend.regular_file)
+            if not is_removed:
+                await self._save_tracker()
 
 
 def _get_pair_wwid(replica: Replica) -> str:

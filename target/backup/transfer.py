@@ -9,10 +9,12 @@
    of the new point. The snapshot preserves only the regions that the source has yet to read.
 4. COMMIT makes the vault write a manifest, which is the recovery point. The source deletes its snapshot.
 
-The source stores nothing about a transfer, so a crash, a failover and a restored vault need no recovery.
+The source stores nothing about a transfer, so a crash, a failover and a restored vault need no recovery. The secondary
+site follows each transfer, so that it has a base too (``target.backup.peer_tracking``).
 """
 
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+import logging
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -21,7 +23,8 @@ from storage_model.errors import ErrorCode, UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.snapshot import TRANSFER_NAME, SnapshotKind, SnapshotState
 from target.backup.copier import Copier, select_all
-from target.backup.images import SalvagedImage, SalvagedSnapshotImage, VaultImage, VolumeImage
+from target.backup.images import RecordingImage, SalvagedImage, SalvagedSnapshotImage, VaultImage, VolumeImage
+from target.backup.peer_tracking import MAX_BITMAP_BYTES, FollowRequest, Inheritance, InheritRequest, PeerTrackers
 from target.model.backup.damage import with_damage
 from target.model.backup.protocol import (
     BEGIN,
@@ -41,8 +44,10 @@ from target.model.backup.protocol import (
 )
 from target.runtime.background_tasks import Offload, run_inline
 from target.snapshots.array_snapshots import ArraySnapshots
-from target.snapshots.change_tracker import ChangeTracker
+from target.snapshots.change_tracker import ChangeTracker, FullComparison, TrackedPoint
 from target.snapshots.interfaces import SnapshotLost
+
+log = logging.getLogger("pairvol.backup")
 
 FULL_COMPARISON_SECONDS = 7 * 86400
 """The time after which a transfer compares all regions, and so finds any change that the tracking has missed."""
@@ -73,9 +78,25 @@ class _VolumePlan:
     """The ``regions`` of one volume to compare. All others are equal at the vault."""
 
     volume: str
-    shape: VolumeShape
     tracker: ChangeTracker
+    point: TrackedPoint
+    """The base of ``tracker`` after the commit."""
     regions: DirtyBitmap
+    cause: FullComparison | None
+    """None if the transfer is incremental."""
+    sent: DirtyBitmap
+    """The regions that this transfer, or an earlier one since the base, has changed at the vault."""
+    in_flight: Sequence[tuple[int, int]] | None
+    """The result of ``PeerTrackers.list_in_flight`` at the snapshot point."""
+
+    def describe_for_peer(self) -> Inheritance | None:
+        """Return the peer's part of the committed point, or None if its replica was not in sync."""
+        if self.in_flight is None:
+            return None
+        point = self.point
+        in_flight = DirtyBitmap.from_ranges(point.size_bytes, self.in_flight)
+        sent = DirtyBitmap(0) if self.cause is None else self.sent
+        return Inheritance(point.volume, point.size_bytes, point.compared_at, in_flight.compress(), sent.compress())
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +104,7 @@ class Upload:
     """One backup of the group or volume ``name`` from ``site``.
 
     ``list_volumes`` returns the volumes by their local names. It raises UserError unless they are consistent now.
-    ``offload`` runs the hashing.
+    ``peer`` is None at a single site. ``offload`` runs the hashing.
     """
 
     snapshots: ArraySnapshots
@@ -94,17 +115,20 @@ class Upload:
     every_seconds: int
     list_volumes: Callable[[], Mapping[str, VolumeShape]]
     provenance: Provenance = field(default_factory=Provenance)
+    peer: PeerTrackers | None = None
     offload: Offload = run_inline
 
     async def run(self, now: float) -> RecoveryPoint:
-        """Add a recovery point, and return it. ``now`` is a monotonic time. Raises UserError or VolumeError."""
+        """Add a recovery point, and return it. ``now`` is the Unix time. Raises UserError or VolumeError."""
         shapes = self.list_volumes()
         plans: list[_VolumePlan] = []
-        tracked = {each.name: self._find_tracker(volume, now).base for volume, each in shapes.items()}
+        bases = filter(None, (self._find_base(volume, shape) for volume, shape in shapes.items()))
+        tracked = {each.volume: each.id for each in bases}
         request = BeginRequest(
             self.name, self.site, self.every_seconds, tuple(shapes.values()), tracked, self.provenance
         )
         begun = await self.vault.call(BEGIN, request)
+        followed = await self._start_at_peer(begun.id, shapes.values())
 
         def on_snapshot_point() -> None:
             if self.list_volumes() != shapes:
@@ -119,7 +143,8 @@ class Upload:
             self.snapshots.require_state(number, SnapshotState.VALID)
         point = await self.vault.call(COMMIT, PointRequest(self.name, begun.id))
         for plan in plans:
-            plan.tracker.on_committed(point.id)
+            plan.tracker.on_committed(plan.point)
+        await self._commit_at_peer(point.id, [each for each in plans if each.point.volume in followed])
         return point
 
     def _release_unplanned(self, plans: Sequence[_VolumePlan], number: int) -> None:
@@ -131,30 +156,67 @@ class Upload:
 
     async def _send(self, plan: _VolumePlan, number: int, transfer: str) -> None:
         """Make one volume of ``transfer`` equal to the snapshot ``number``, or list its regions as missing."""
-        size_bytes = plan.shape.size_bytes
+        if plan.cause is not None:
+            log.info("backup %s: comparing all of volume %s: %s", self.name, plan.volume, plan.cause.value)
+        size_bytes = plan.point.size_bytes
         chain = self.snapshots.get_snapshots(plan.volume)
         source = SalvagedSnapshotImage(size_bytes, chain, number, DirtyBitmap(size_bytes))
-        target = VaultImage(self.vault, self.name, transfer, plan.shape.name)
+        target = RecordingImage(self.vault, self.name, transfer, plan.point.volume, plan.sent)
         await self.copier.upload(source, target, plan.regions, self.offload)
         await target.mark_missing(list(source.lost))
 
-    def _find_tracker(self, name: str, now: float) -> ChangeTracker:
-        """Return the volume's tracker. Start a new one if it has none that can be trusted."""
-        volume = self.snapshots.volumes[name]
-        tracker = volume.tracker
-        if tracker is None or now - tracker.started_at > FULL_COMPARISON_SECONDS:
-            volume.set_tracker(tracker := ChangeTracker(now))
-        return tracker
+    def _find_base(self, volume: str, shape: VolumeShape) -> TrackedPoint | None:
+        """Return the point since which the changes of ``volume`` are known, and start to track them if necessary."""
+        base = self.snapshots.volumes[volume].start_tracking().base
+        return base if base is not None and base.volume == shape.name else None  # it may have been renamed
 
     def _plan(self, volume: str, shape: VolumeShape, begun: Begun, now: float) -> _VolumePlan:
-        tracker = self._find_tracker(volume, now)
-        base = begun.bases.get(shape.name)
+        """Set the checkpoint of ``volume``, and select its regions. Call this at the snapshot point."""
+        tracker = self.snapshots.volumes[volume].start_tracking()
+        base = self._find_base(volume, shape)
+        at_vault = begun.bases.get(shape.name)
+        overwritten = DirtyBitmap(shape.size_bytes)
+        if at_vault is not None:
+            overwritten = DirtyBitmap.decompress(at_vault.overwritten, shape.size_bytes)
         regions = tracker.checkpoint(begun.id, shape.size_bytes)
-        if base is not None and base.id == tracker.base:
-            regions.union(DirtyBitmap.decompress(base.overwritten, shape.size_bytes))
+        point = TrackedPoint(begun.id, shape.name, shape.size_bytes, now)
+        cause = None
+        if base is None:
+            cause = tracker.cause
+        elif at_vault is None or at_vault.id != base.id:
+            cause = FullComparison.BASE_MISSING
+        elif abs(now - base.compared_at) > FULL_COMPARISON_SECONDS:  # the clock may have been set back
+            cause = FullComparison.WEEKLY
         else:
+            point = replace(base, id=begun.id, size_bytes=shape.size_bytes)
+            regions.union(overwritten)
+        if cause is not None:
             regions.set_all_dirty()
-        return _VolumePlan(volume, shape, tracker, regions)
+        in_flight = None if self.peer is None else self.peer.list_in_flight(shape.name)
+        return _VolumePlan(volume, tracker, point, regions, cause, overwritten, in_flight)
+
+    async def _start_at_peer(self, transfer: str, shapes: Iterable[VolumeShape]) -> list[str]:
+        """Have the peer set its checkpoints. Return the pairs for which it has confirmed the request."""
+        if self.peer is None:
+            return []
+        pairs = [each.name for each in shapes if self.peer.list_in_flight(each.name) is not None]
+        try:
+            if pairs:
+                await self.peer.follow(FollowRequest(transfer, tuple(pairs)))
+        except UserError as error:  # it may be down, or have an older version
+            log.debug("backup %s: the peer does not follow this transfer: %s", self.name, error)
+            return []
+        return pairs
+
+    async def _commit_at_peer(self, transfer: str, plans: Sequence[_VolumePlan]) -> None:
+        """Pass the new point on to the peer, which has set the checkpoints of ``plans`` before the snapshot."""
+        described = filter(None, (each.describe_for_peer() for each in plans))
+        volumes = [each for each in described if len(each.in_flight) + len(each.sent) <= MAX_BITMAP_BYTES // len(plans)]
+        try:
+            if self.peer is not None and volumes:
+                await self.peer.inherit(InheritRequest(transfer, tuple(volumes)))
+        except UserError as error:
+            log.debug("backup %s: the peer keeps tracking changes since an older point: %s", self.name, error)
 
 
 async def download(

@@ -31,6 +31,7 @@ from storage_model.snapshot import (
 from storage_model.volume import Volume, VolumeError
 from target.runtime.background_tasks import BackgroundTasks, gather_all
 from target.snapshots.chain import SnapshotChain
+from target.snapshots.change_tracker import FullComparison
 from target.snapshots.interfaces import SideFileStore, SnapshotCatalog, SnapshotLost, VolumeSnapshots
 from target.snapshots.snapshot_volume import SnapshotVolume
 from target.snapshots.write_back import (
@@ -157,9 +158,9 @@ class ArraySnapshots:
         return self.volumes[volume].chain
 
     def open_for_restore(self, volume: str) -> VolumeSnapshots:
-        """Like :meth:`get_snapshots`, but end the tracking of changes, because a restore writes below the filter."""
+        """Like :meth:`get_snapshots`, but reset the tracking of changes, because a restore writes below the filter."""
         snapshots = self.get_snapshots(volume)
-        self.volumes[volume].set_tracker(None)
+        self.volumes[volume].reset_tracker(FullComparison.RESTORED)
         return snapshots
 
     async def attach(

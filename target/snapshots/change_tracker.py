@@ -1,25 +1,70 @@
-"""Changed block tracking: the regions of a volume that were written since its last backup.
+"""Changed block tracking: the regions of a volume that may differ from one of its recovery points, the *base*.
 
-The state is only in memory, so it costs hosts no I/O and cannot be stale after a crash. Without it, a backup compares
-the whole volume by checksum.
+The invariant is local: outside the tracked regions, the store equals the base. Every write passes the snapshot filter,
+so a resync, a failover or a split brain cannot break it. Whatever changes the store in another way must end the
+tracker. A backup then compares the whole volume by checksum, and logs the ``FullComparison`` that has caused it.
+
+While the volume is served, the state is only in memory, so it costs hosts no I/O and cannot be stale after a crash.
+A clean close saves it (``target.state.closed_volumes``). The secondary site *inherits* its base from the transfers of
+the primary site (``target.backup.peer_tracking``).
 """
 
+from enum import Enum
+
+from storage_model.formats import Stored, Unsigned
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.volume import Writes
 
 _MAX_RECENT_REGIONS = 4096
+_RECHECKED_DIVISOR = 32
+"""The regions of the peer's latest transfers stay marked as long as they are at most this part of the volume."""
+
+
+class FullComparison(Enum):
+    """The reason why a transfer compares all regions of a volume. The value is the text for the log."""
+
+    UNTRACKED = "this site has not tracked its changes"
+    STORE_CHANGED = "its store may have changed while it was not served"
+    RESTORED = "it was restored"
+    DATA_LOST = "its store has lost data"
+    REPLICAS_DIFFER = "its replicas may have differed"
+    BASE_MISSING = "the vault lacks the point since which changes were tracked"
+    WEEKLY = "the last full comparison is a week old"
+
+
+class TrackedPoint(Stored, frozen=True):
+    """The volume with the shared name ``volume`` in the recovery point ``id``."""
+
+    id: str
+    volume: str
+    size_bytes: Unsigned
+    compared_at: float
+    """The Unix time of the last full comparison that has led to this point."""
+    is_inherited: bool = False
+    """True if that comparison has read the peer's replica, and not the local one."""
+
+
+class SavedTracker(Stored, frozen=True):
+    """A ``ChangeTracker`` of a closed volume. The bitmaps are compressed."""
+
+    base: TrackedPoint
+    changed: bytes
+    unexplained: bytes
 
 
 class ChangeTracker:
-    """The regions that differ from the recovery point ``base``, which is "" until a transfer has completed."""
+    """The regions that may differ from ``base``. As long as that is None, ``cause`` is the reason."""
 
-    def __init__(self, started_at: float) -> None:
-        self.base = ""
-        self.started_at = started_at
-        self._transfer = ""
+    def __init__(self, cause: FullComparison = FullComparison.UNTRACKED) -> None:
+        self.base: TrackedPoint | None = None
+        self.cause = cause
+        self._own_transfer = ""
+        self._peer_transfer = ""  # at most one of the two has the checkpoint
         self._before_checkpoint = DirtyBitmap(0)
         self._after_checkpoint = DirtyBitmap(0)
         self._recent: set[int] = set()  # not in _after_checkpoint yet, because a set is several times as fast
+        self._sent_by_peer = DirtyBitmap(0)
+        self._unexplained = DirtyBitmap(0)
 
     def record(self, offset_bytes: int, length_bytes: int) -> None:
         """Note a change before it starts."""
@@ -37,7 +82,7 @@ class ChangeTracker:
             self._move_recent()
 
     def has_changed(self, offset_bytes: int) -> bool:
-        """Return True if the region that contains a byte may differ from the base."""
+        """Return True if the region that contains a byte was written since the base."""
         region = offset_bytes // REGION_BYTES
         return any(region in each for each in (self._recent, self._after_checkpoint, self._before_checkpoint))
 
@@ -45,18 +90,100 @@ class ChangeTracker:
         self._after_checkpoint.set_each(self._recent)
         self._recent.clear()
 
-    def checkpoint(self, transfer: str, size_bytes: int) -> DirtyBitmap:
-        """Return the changes in the first ``size_bytes``. Call this at the snapshot point of ``transfer``."""
+    def _set_checkpoint(self, *, own_transfer: str = "", peer_transfer: str = "") -> None:
         self._move_recent()
         self._before_checkpoint.union(self._after_checkpoint)
         self._after_checkpoint.clear_all()
-        self._transfer = transfer
-        changes = DirtyBitmap(size_bytes)
-        self._before_checkpoint.copy().move_range(range(changes.region_count), changes)
+        self._own_transfer = own_transfer
+        self._peer_transfer = peer_transfer
+
+    # The transfers of this site
+
+    def checkpoint(self, transfer: str, size_bytes: int) -> DirtyBitmap:
+        """Return the changes in the first ``size_bytes``. Call this at the snapshot point of ``transfer``."""
+        self._set_checkpoint(own_transfer=transfer)
+        changes = _merge(size_bytes, self._before_checkpoint, self._sent_by_peer, self._unexplained)
+        if self.base is not None:  # a store can grow by a range that has data
+            changes.set_range(changes.regions(self.base.size_bytes, size_bytes - self.base.size_bytes))
         return changes
 
-    def on_committed(self, transfer: str) -> None:
-        """Make the recovery point of ``transfer`` the base, unless another transfer has set a checkpoint since."""
-        if transfer == self._transfer:
-            self.base = transfer
+    def on_committed(self, point: TrackedPoint) -> None:
+        """Make ``point`` the base, unless its transfer no longer has the checkpoint."""
+        if point.id == self._own_transfer:
+            self.base = point
             self._before_checkpoint.clear_all()
+            self._sent_by_peer.clear_all()
+            self._unexplained.clear_all()
+
+    # The transfers of the peer
+
+    def follow(self, transfer: str) -> None:
+        """Set the checkpoint of the peer's ``transfer``, which has not taken its snapshot yet."""
+        self._set_checkpoint(peer_transfer=transfer)
+
+    def inherit(self, point: TrackedPoint, in_flight: DirtyBitmap, sent: DirtyBitmap) -> None:
+        """Make the peer's ``point`` the base, unless its transfer no longer has the checkpoint.
+
+        The replicas were equal at the snapshot point, except for ``in_flight``. ``sent`` has the regions that a full
+        comparison has found to differ.
+        """
+        if point.id != self._peer_transfer:
+            return
+        if self.base is not None:
+            self._keep_for_recheck(sent)
+        self.base = point
+        self._before_checkpoint = in_flight.copy()
+        self._peer_transfer = ""
+
+    def _keep_for_recheck(self, sent: DirtyBitmap) -> None:
+        """Keep regions marked that the peer may have read from a damaged disk, so that a failover repairs the backup.
+
+        A region that differed although nothing has written it is kept without limit.
+        """
+        self._move_recent()
+        unexplained = sent.copy()
+        unexplained.subtract(self._before_checkpoint)
+        unexplained.subtract(self._after_checkpoint)
+        self._unexplained.union(unexplained)
+        limit = -(-sent.region_count // _RECHECKED_DIVISOR)
+        if len(self._before_checkpoint) > limit:
+            return
+        self._sent_by_peer.union(self._before_checkpoint)
+        if len(self._sent_by_peer) > limit:
+            self._sent_by_peer = self._before_checkpoint.copy()
+
+    def distrust_peer(self) -> None:
+        """Drop whatever relies on equal replicas. A base that this site has compared itself stays valid."""
+        self._peer_transfer = ""
+        if self.base is not None and self.base.is_inherited:
+            self.base = None
+            self.cause = FullComparison.REPLICAS_DIFFER
+            self._own_transfer = ""
+
+    # A clean restart
+
+    def save(self) -> SavedTracker | None:
+        """Return the state to store after the last write, or None if there is no base."""
+        if self.base is None:
+            return None
+        self._move_recent()
+        size_bytes = self.base.size_bytes  # any range beyond it counts as changed
+        changed = _merge(size_bytes, self._before_checkpoint, self._after_checkpoint, self._sent_by_peer)
+        return SavedTracker(self.base, changed.compress(), _merge(size_bytes, self._unexplained).compress())
+
+    @classmethod
+    def load(cls, saved: SavedTracker) -> "ChangeTracker":
+        """Continue after :meth:`save`, on a store that has not changed since. Raises ValueError."""
+        tracker = cls()
+        tracker.base = saved.base
+        tracker._before_checkpoint = DirtyBitmap.decompress(saved.changed, saved.base.size_bytes)
+        tracker._unexplained = DirtyBitmap.decompress(saved.unexplained, saved.base.size_bytes)
+        return tracker
+
+
+def _merge(size_bytes: int, *bitmaps: DirtyBitmap) -> DirtyBitmap:
+    """Return the regions in the first ``size_bytes`` that any of ``bitmaps`` has."""
+    merged = DirtyBitmap(size_bytes)
+    for each in bitmaps:
+        each.copy().move_range(range(merged.region_count), merged)
+    return merged

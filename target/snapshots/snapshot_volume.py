@@ -11,7 +11,7 @@ from typing import cast
 from storage_model.volume import AtomicVolume, BatchVolume, Buffer, CachedVolume, DirectVolume, Volume, Writes
 from target.runtime import eager
 from target.runtime.background_tasks import RunningTasks, gather_all
-from target.snapshots.change_tracker import ChangeTracker
+from target.snapshots.change_tracker import ChangeTracker, FullComparison
 from target.snapshots.interfaces import VolumeSnapshots
 from target.volumes.unflushed_writes import MAX_LATEST_WRITES, Range
 from target.volumes.zeroing import write_zeros
@@ -84,9 +84,10 @@ class SnapshotVolume:
         return self._cached is not None and self._cached.has_lost_writes
 
     def clear_lost_writes(self) -> bool:
-        if self.has_lost_writes:
-            self.set_tracker(None)
-        return self._cached is not None and self._cached.clear_lost_writes()
+        had_lost_writes = self._cached is not None and self._cached.clear_lost_writes()
+        if had_lost_writes:
+            self.reset_tracker(FullComparison.DATA_LOST)
+        return had_lost_writes
 
     @property
     def is_idle(self) -> bool:
@@ -110,6 +111,22 @@ class SnapshotVolume:
         """Report each change that starts from now on to ``tracker``."""
         self.tracker = tracker
         self._bind_methods()
+
+    def start_tracking(self) -> ChangeTracker:
+        """Return the tracker, which is created if the volume has none."""
+        tracker = self.tracker or ChangeTracker()
+        self.set_tracker(tracker)
+        return tracker
+
+    def reset_tracker(self, cause: FullComparison) -> None:
+        """Make the next backup compare all regions, because the store has changed or will change below the filter."""
+        if self.tracker is not None:
+            self.set_tracker(ChangeTracker(cause))
+
+    def distrust_peer(self) -> None:
+        """Make the next backup compare all regions, if the tracker relies on equal replicas."""
+        if self.tracker is not None:
+            self.tracker.distrust_peer()
 
     def watch_writes(self, watcher: Callable[[], None]) -> None:
         """Call ``watcher`` once, when the next change has ended. Later writes do not pay for that."""

@@ -5,7 +5,7 @@ write that bypasses the array also changes the volume's snapshots, because nothi
 
 The size and mtime of a file are therefore recorded when it is closed, and compared when it is opened. The record
 is deleted before the array itself changes the file. The record of a changed file remains until the array has stored the
-consequences.
+consequences. A record also has the changes that the file's backup has tracked, which thus never outlast a write.
 
 After a crash there is no such record, and the mtime cannot tell a foreign write from the array's last one. An open file
 therefore has a *stamp*, an increasing number in an extended attribute. Each stamp is durable in the file before it is
@@ -31,6 +31,8 @@ from target.volumes.volume_identity import advance_stamp, read_stamp, read_volum
 log = logging.getLogger("pairvol.array")
 
 _NS_PER_SECOND = 10**9
+MAX_TRACKER_LENGTH = 4 << 20
+"""The limit for an encoded tracker. It is reached by about two million scattered changes."""
 
 
 class ClosedVolumes:
@@ -45,6 +47,11 @@ class ClosedVolumes:
     def get_name(self, volume_id: str) -> str | None:
         """Return the name under which a volume was last served, or None if it has no record."""
         return self._closed[volume_id].name if volume_id in self._closed else None
+
+    def get_tracker(self, volume_id: str) -> str:
+        """Return the encoded tracker of a closed file, or "". It is valid only if the file has not changed."""
+        closed = self._closed.get(volume_id)
+        return closed.tracker if closed and closed.stat else ""
 
     def find_record(self, name: str) -> ClosedVolume | None:
         """Return the record of the volume that was last served under ``name``, if any."""
@@ -142,6 +149,15 @@ class ClosedVolumes:
             await self._store.save_closed_volumes({volume_id: closed})
         except VolumeError as error:
             log.warning("volume %s: %s; the next start cannot detect a modified or restored file", name, error)
+
+    async def add_tracker(self, volume_id: str, tracker: str) -> None:
+        """Add an encoded tracker to the result of :meth:`record`. That is stored first, because it needs less space."""
+        closed = self._closed[volume_id]
+        if len(tracker) <= MAX_TRACKER_LENGTH:
+            try:
+                await self._save({volume_id: closed._replace(tracker=tracker)})
+            except VolumeError as error:
+                log.warning("volume %s: %s; its next backup compares the whole volume", closed.name, error)
 
     async def _save(self, changes: Mapping[str, ClosedVolume | None]) -> None:
         await self._store.save_closed_volumes(changes)

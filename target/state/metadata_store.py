@@ -113,6 +113,10 @@ CREATE TABLE IF NOT EXISTS point_restore (volume TEXT PRIMARY KEY, record TEXT N
 CREATE TABLE IF NOT EXISTS closed_volume (
     volume_id TEXT PRIMARY KEY, name TEXT NOT NULL, size_bytes INTEGER, mtime_ns INTEGER
 ) STRICT;
+-- The SavedTracker of a closed file, as JSON. It is void unless its row in closed_volume has this size and mtime.
+CREATE TABLE IF NOT EXISTS saved_tracker (
+    volume_id TEXT PRIMARY KEY, size_bytes INTEGER NOT NULL, mtime_ns INTEGER NOT NULL, record TEXT NOT NULL
+) STRICT;
 -- The stamp that each volume file is known to have reached since it was last opened.
 CREATE TABLE IF NOT EXISTS volume_stamp (volume_id TEXT PRIMARY KEY, stamp INTEGER NOT NULL) STRICT;
 -- The number of the latest data generation of each volume file.
@@ -191,6 +195,8 @@ class ClosedVolume(NamedTuple):
 
     name: str
     stat: tuple[int, int] | None
+    tracker: str = ""
+    """The encoded ``SavedTracker`` of the file as ``stat`` describes it, or ""."""
 
 
 def get_state_format() -> int:
@@ -663,8 +669,14 @@ class MetadataStore:
 
     def load_closed_volumes(self) -> dict[str, ClosedVolume]:
         """Return the records of the closed volumes, by volume ID."""
-        rows = self._fetch_all("SELECT volume_id, name, size_bytes, mtime_ns FROM closed_volume")
-        return {key: ClosedVolume(name, None if size is None else (size, mtime)) for key, name, size, mtime in rows}
+        rows = self._fetch_all(
+            "SELECT volume_id, name, size_bytes, mtime_ns, record"
+            " FROM closed_volume LEFT JOIN saved_tracker USING (volume_id, size_bytes, mtime_ns)"
+        )
+        return {
+            key: ClosedVolume(name, None if size is None else (size, mtime), tracker or "")
+            for key, name, size, mtime, tracker in rows
+        }
 
     def save_changed_volume(self, volume_id: str, name: str) -> ClosedVolume:
         """Store and return a record with a size that no file has. Blocks; raises UserError."""
@@ -677,6 +689,12 @@ class MetadataStore:
             ("DELETE FROM closed_volume WHERE volume_id = ?", (key,))
             if closed is None
             else ("REPLACE INTO closed_volume VALUES (?, ?, ?, ?)", (key, closed.name, *(closed.stat or (None, None))))
+            for key, closed in changes.items()
+        ]
+        statements += [
+            ("REPLACE INTO saved_tracker VALUES (?, ?, ?, ?)", (key, *closed.stat, closed.tracker))
+            if closed is not None and closed.stat and closed.tracker
+            else ("DELETE FROM saved_tracker WHERE volume_id = ?", (key,))
             for key, closed in changes.items()
         ]
         if statements:

@@ -17,6 +17,7 @@ from target.array.served_volume import ServedVolume
 from target.model.backup.lineage import IntactStore, Mark
 from target.model.backup.protocol import MAX_LACKING, Provenance, Sender
 from target.replication.replica.replica import Replica
+from target.snapshots.change_tracker import FullComparison
 from target.state.site_files import SiteFiles
 
 log = logging.getLogger("pairvol.backup")
@@ -143,7 +144,7 @@ async def end_line_if_emptied(marks: Marks, name: str, volume: ServedVolume) -> 
         return
     await content.sampler.check()
     if content.record.was_emptied:
-        volume.filter.set_tracker(None)  # it has not seen that change
+        volume.filter.reset_tracker(FullComparison.DATA_LOST)  # it has not seen that change
         marks.set(name, replace(marks.get(name), line="", accepted=""))
         await marks.flush()
         await content.sampler.reset()

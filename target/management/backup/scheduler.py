@@ -29,6 +29,7 @@ from target.array.reload import Reloader
 from target.array.served_volume import ServedVolume, make_throttle
 from target.array.snapshots.operations import check_consistent, take_snapshot
 from target.backup.copier import Copier
+from target.backup.peer_tracking import PeerTrackers
 from target.backup.transfer import Upload
 from target.configuration.pairs import describe_member
 from target.management.backup.provenance import (
@@ -324,11 +325,13 @@ class BackupJob(_Job[BackupSchedule]):
         schedule: BackupSchedule,
         slots: asyncio.Semaphore,
         marks: Marks,
+        peer_trackers: PeerTrackers,
     ) -> None:
         super().__init__(array, tasks, name, schedule)
         self._status = replace(self._status, vault=schedule.vault)
         self.slots = slots
         self._marks = marks
+        self._peer_trackers = peer_trackers
         self._copier: Copier | None = None
         self._is_requested = False
         self._newest: RecoveryPoint | None = None
@@ -470,6 +473,7 @@ class BackupJob(_Job[BackupSchedule]):
         self._copier = copier = Copier(make_throttle(schedule.bytes_per_second), pacing)
         site = array.config.site_name
         list_volumes = partial(self._list_volumes, provenance)
+        peer = None if array.peer is None else self._peer_trackers
         upload = Upload(
             array.snapshots,
             vault,
@@ -479,10 +483,11 @@ class BackupJob(_Job[BackupSchedule]):
             schedule.every_seconds,
             list_volumes,
             provenance,
+            peer,
             offload=asyncio.to_thread,
         )
         try:
-            self._newest = point = await upload.run(time.monotonic())
+            self._newest = point = await upload.run(time.time())
         finally:
             self._copier = None
         if self._status.newer is not None:
@@ -490,10 +495,11 @@ class BackupJob(_Job[BackupSchedule]):
                 await self._compare(vault)
         self._status = replace(self._status, newest_at=started_at)
         log.info(
-            "backup %s: recovery point %s is at %s; sent %s",
+            "backup %s: recovery point %s is at %s; compared %s, sent %s",
             self.name,
             point.point,
             schedule.vault,
+            format_bytes(copier.total_bytes),
             format_bytes(point.sent_bytes),
         )
 
@@ -515,11 +521,19 @@ class BackupJob(_Job[BackupSchedule]):
 class Scheduler:
     """The schedules of an array, and its ``vault_service`` if it is a vault. The constructor raises UserError."""
 
-    def __init__(self, array: Array, reloader: Reloader, catalog: SharedCatalog, list_snapshots: ListSnapshots) -> None:
+    def __init__(
+        self,
+        array: Array,
+        reloader: Reloader,
+        catalog: SharedCatalog,
+        list_snapshots: ListSnapshots,
+        peer_trackers: PeerTrackers,
+    ) -> None:
         self._array = array
         self._reloader = reloader
         self._catalog = catalog
         self._list_snapshots = list_snapshots
+        self._peer_trackers = peer_trackers
         self._tasks = RunningTasks()
         self._snapshots: dict[str, _SnapshotJob] = {}
         self._backups: dict[str, BackupJob] = {}
@@ -531,7 +545,17 @@ class Scheduler:
         """Listen as a vault, and follow the schedules. Raises UserError."""
         if self.vault_service is not None:
             await self.vault_service.start()
+        self._drop_unused_trackers()  # a saved tracker can outlive its backup
         self._tasks.add(asyncio.create_task(self._run()))
+
+    def _drop_unused_trackers(self) -> None:
+        array = self._array
+        backed_up = {
+            each.volume for name in self._catalog.version.catalog.backups for each in array.volumes.groups.select(name)
+        }
+        for volume in array.volumes.values():
+            if volume.name not in backed_up:
+                volume.filter.set_tracker(None)
 
     async def stop(self) -> None:
         await self._tasks.stop()
@@ -557,9 +581,8 @@ class Scheduler:
         """Make the jobs match the catalog, start those that are due, and publish and return their states."""
         array = self._array
         catalog = self._catalog.version.catalog
-        for name in self._backups.keys() - catalog.backups.keys():
-            for volume in find_served(array, name):
-                volume.filter.set_tracker(None)
+        if self._backups.keys() - catalog.backups.keys():
+            self._drop_unused_trackers()
         _match_jobs(self._snapshots, catalog.schedules, self._make_snapshot_job)
         _match_jobs(self._backups, catalog.backups, self._make_backup_job)
         jobs: list[_Job[Any]] = [*self._snapshots.values(), *self._backups.values()]
@@ -576,7 +599,7 @@ class Scheduler:
     def _make_backup_job(self, name: str, schedule: BackupSchedule) -> BackupJob:
         shared = (job.slots for job in self._backups.values() if job.schedule.token == schedule.token)
         slots = next(shared, asyncio.Semaphore(MAX_TRANSFERS_PER_VAULT))
-        return BackupJob(self._array, self._tasks, name, schedule, slots, self._marks)
+        return BackupJob(self._array, self._tasks, name, schedule, slots, self._marks, self._peer_trackers)
 
 
 def _match_jobs(

@@ -134,10 +134,12 @@ class ManagementService:
         """The schedules and the vault, which the owner starts."""
         if array.config.state_dir is not None:
             from target.management.backup import scheduler  # see import_deferred_modules
+            from target.management.commands.backup_tracking import LinkedTrackers
 
             self._catalog = SharedCatalog(array, reloader.files, lambda: require_trusted_link(array))
             self._intents = Intents(reloader)
-            self.scheduler = scheduler.Scheduler(array, reloader, self._catalog, self._list_snapshots)
+            peer_trackers = LinkedTrackers(array, lambda: self.new_context("a backup"))
+            self.scheduler = scheduler.Scheduler(array, reloader, self._catalog, self._list_snapshots, peer_trackers)
         self._peer_locks: dict[str, _PeerLock] = {}
         self._tasks = RunningTasks()
         self._is_started = asyncio.Event()

@@ -114,6 +114,7 @@ class PairAssembly:
                 identity.volume_name, reason, is_suspected=is_suspected
             ),
             on_suspect_overwritten=lambda: self.snapshots.mark_suspect(identity.volume_name),
+            on_damage_suspected=volume.distrust_peer if isinstance(volume, SnapshotVolume) else lambda: None,
             is_doubted=lambda: self.is_doubted(identity.name),
             end_doubt=lambda: self.end_doubt(identity.name),
             log_write=log_write,

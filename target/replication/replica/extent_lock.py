@@ -37,6 +37,10 @@ class ExtentLock:
                 return False
         return not (self._waiters and _overlaps(self._waiters, extents))
 
+    def list_locked(self) -> Extents:
+        """Return the locked extents, in ascending order."""
+        return [(start, end - start) for start, end in zip(self._bounds[::2], self._bounds[1::2], strict=True)]
+
     def try_acquire(self, extents: Extents) -> bool:
         """Lock all of ``extents``, or none. Return False if one is not free, or if two of them overlap."""
         return not (self._waiters and _overlaps(self._waiters, extents)) and self._insert(extents)

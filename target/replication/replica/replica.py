@@ -107,6 +107,8 @@ class ReplicaHooks:
     """Awaited before the replica is marked as empty or rolled back, with the reason and whether it is a suspicion."""
     on_suspect_overwritten: Callable[[], Awaitable[None]] = _do_nothing
     """Awaited before a resync overwrites a suspect replica, which can then no longer be compared."""
+    on_damage_suspected: Callable[[], None] = lambda: None
+    """Called for each record that ``has_sign_of_damage``."""
     is_doubted: Callable[[], bool] = lambda: False
     """Returns True if the store may differ from the peer outside the dirty regions, because it was missing."""
     end_doubt: Callable[[], Awaitable[None]] = _do_nothing
@@ -221,6 +223,8 @@ class Replica:
         pending = self.saving.pending_epoch  # the bitmap may already be prepared for it
         self.dirty.resize(max(self.size_bytes, record.required_bytes, pending.size_bytes if pending else 0))
         self.dirty.exclude_mismatches(record.mismatches)
+        if record.has_sign_of_damage:
+            self.hooks.on_damage_suspected()
         self.state = record.state
         self.role = record.committed.role_at(self.identity.serial)
         if self.role is not PairRole.P_VOL or self.state is PairState.COPY:

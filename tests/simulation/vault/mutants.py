@@ -1,5 +1,6 @@
 """Simulator mutants for backups. Each omits one safeguard, and ``scripts/simulate --backups`` must catch it."""
 
+from dataclasses import replace
 from typing import Any
 
 from storage_model.pair.dirty_bitmap import DirtyBitmap
@@ -37,6 +38,17 @@ def _earlier_changes_cleared(original: Method) -> Method:
         return original(self, *rest)
 
     return checkpoint
+
+
+def _one_region_lost(original: Method) -> Method:
+    def save(self: Any) -> Any:
+        if (saved := original(self)) is None:
+            return None
+        changed = DirtyBitmap.decompress(saved.changed, saved.base.size_bytes)
+        changed.clear(changed.next_dirty(0) or 0)
+        return replace(saved, changed=changed.compress())
+
+    return save
 
 
 def _nothing_overwritten(original: Method) -> Method:
@@ -79,6 +91,7 @@ BACKUP_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "fast-path-untracked": ((ChangeTracker, "record_writes", _omitted),),
     "restore-keeps-tracker": ((ArraySnapshots, "open_for_restore", lambda original: ArraySnapshots.get_snapshots),),
     "failed-transfer-clears-changes": ((ChangeTracker, "checkpoint", _earlier_changes_cleared),),
+    "restart-loses-one-region": ((ChangeTracker, "save", _one_region_lost),),
     "overwritten-regions-ignored": ((receiver, "Base", _nothing_overwritten),),
     "late-request-accepted": ((vault._Backup, "has_transfer", _any_transfer),),
     "point-not-flushed": ((Packs, "_sync", _not_synced),),

@@ -14,6 +14,7 @@ from storage_model.volume import VolumeError
 from target.backup.copier import Copier
 from target.backup.transfer import Upload, download
 from target.model.backup.protocol import LIST, ListRequest, RecoveryPoint, VolumeShape
+from target.snapshots.change_tracker import ChangeTracker, SavedTracker
 from tests.simulation.sites import Environment
 from tests.simulation.vault.machines import BLOCK_BYTES, GROUP, Disk, Server, State, summarize
 from tests.simulation.vault.vault_server import VaultServer
@@ -42,6 +43,7 @@ class SourceServer(Server):
         self._write_pause_seconds = self.random.choice((0.1, 0.3, 0.6))  # frequent writes would hide a missed one
         self.is_active = self.is_ending = self._is_restoring = False
         self.transfer: asyncio.Task[RecoveryPoint] | None = None
+        self._saved_trackers: dict[str, str] = {}
         for volume, blocks in _BLOCKS.items():
             self.disks[volume] = Disk(blocks * BLOCK_BYTES, self.power, self._record_state)
             self.stores[volume] = FakeSideFiles(self.power)
@@ -57,7 +59,20 @@ class SourceServer(Server):
     def _is_half_restored(self, volume: str) -> bool:
         return self.snapshots.find_unfinished_restore(volume) is not None
 
+    async def restart_cleanly(self) -> None:
+        """End the process at any step of a transfer, and save its trackers as the close of a volume does."""
+        self.process.kill()
+        for name, volume in self.snapshots.volumes.items():
+            if volume.tracker is not None and (saved := volume.tracker.save()) is not None:
+                await self.disks[name].flush()
+                self._saved_trackers[name] = saved.encode()
+        self.start()
+
     async def serve(self) -> None:
+        while self._saved_trackers:
+            name, saved = self._saved_trackers.popitem()
+            self.snapshots.volumes[name].set_tracker(ChangeTracker.load(SavedTracker.decode(saved)))
+            self.journal.outcomes["loaded trackers"] += 1
         self._writes = 0
         self.transfer = None
         await self._finish_restore()

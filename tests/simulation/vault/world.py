@@ -17,7 +17,17 @@ from tests.simulation.vault.vault_server import VaultServer
 from tests.support.vault_bench import scale_down
 
 _FAULTS_PER_RUN = 5
-_FAULTS = ("power loss", "kill", "failover", "cancellation", "growth", "full vault", "catalog error", "lost cache")
+_FAULTS = (
+    "power loss",
+    "kill",
+    "restart",
+    "failover",
+    "cancellation",
+    "growth",
+    "full vault",
+    "catalog error",
+    "lost cache",
+)
 _SETTLE_SECONDS = 2 * DELETION_RETRY_SECONDS
 _FINAL_ATTEMPTS = 5
 """A slow disk can make a request time out even without a fault."""
@@ -46,6 +56,8 @@ class _World(Environment):
         match kind:
             case "power loss" | "kill":
                 server.restart(is_power_lost=kind == "power loss")
+            case "restart" if primary.is_ready:
+                await primary.restart_cleanly()
             case "failover":  # the old primary notices it late
                 self._sources.reverse()
                 secondary.is_active = True

@@ -66,7 +66,7 @@ class Site:
         await self.bench.source.start(self.time)
         array = make_array(self.bench.source)
         array.remote = MagicMock(catalog=self._catalog.version.catalog, conflicts=())
-        self.scheduler = Scheduler(array, MagicMock(files=self._files), self._catalog, AsyncMock())
+        self.scheduler = Scheduler(array, MagicMock(files=self._files), self._catalog, AsyncMock(), AsyncMock())
         await self.scheduler.start()
 
     async def count_runs(self, seconds: float) -> int:

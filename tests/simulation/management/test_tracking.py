@@ -1,0 +1,44 @@
+"""The scenarios of changed block tracking, on the simulated installation."""
+
+from collections.abc import Callable
+from functools import partial
+from unittest.mock import patch
+
+import pytest
+
+from target.replication.replica.extent_lock import ExtentLock
+from target.snapshots.change_tracker import ChangeTracker
+from tests.simulation.management import tracking_scenarios as scenarios
+from tests.simulation.management.cell import CellFailed
+from tests.simulation.management.mutants import Mutant
+from tests.simulation.management.tracking_scenarios import SCENARIOS, Scenario
+from tests.simulation.management.world import World
+
+_MUTANTS = {
+    "write-in-flight-untracked": (
+        Mutant(ExtentLock, "list_locked", lambda lock: []),
+        scenarios.write_in_flight_at_the_snapshot_point_stays_marked,
+    ),
+    "sent-damage-untracked": (
+        Mutant(ChangeTracker, "_keep_for_recheck", lambda *arguments: None),
+        scenarios.failover_repairs_damage_that_the_weekly_comparison_has_sent,
+    ),
+}
+"""Each mutant, with a scenario in which it loses one changed region at a failover."""
+
+
+@pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.__name__)
+def test_scenario(simulate: Callable[[Scenario], None], scenario: Scenario) -> None:
+    simulate(scenario)
+
+
+async def _run_with_mutant(name: str, world: World) -> None:
+    mutant, scenario = _MUTANTS[name]
+    with patch.object(mutant.owner, mutant.attribute, mutant.replacement):
+        await scenario(world)
+
+
+@pytest.mark.parametrize("name", _MUTANTS)
+def test_mutant_that_loses_one_region_is_caught(simulate: Callable[[Scenario], None], name: str) -> None:
+    with pytest.raises(CellFailed, match="the point is not exact"):
+        simulate(partial(_run_with_mutant, name))
