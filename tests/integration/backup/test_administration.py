@@ -110,7 +110,10 @@ async def small_vault(tmp_path: Path, require_root: None) -> AsyncIterator[None]
 
 
 @pytest.mark.usefixtures("require_root")
-async def test_slow_transfer_leaves_the_space_to_older_snapshots(installation: Installation, tmp_path: Path) -> None:
+async def test_slow_transfer_leaves_the_space_to_older_snapshots(
+    installation: Installation, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("target.backup.copier.MAX_BATCHES", 1)  # or it reads and releases the whole volume at once
     # so two copies fit, and three do not
     berlin = installation.sites.berlin
     size_bytes = 12 << 20
@@ -128,6 +131,7 @@ async def test_slow_transfer_leaves_the_space_to_older_snapshots(installation: I
         await wait_until(is_sending, within=SECONDS, what="the transfer")
         for offset_bytes in range(0, size_bytes, 1 << 17):
             await scribble(berlin, "big", offset_bytes, 1 << 17)
+        assert "aborting the transfer" in caplog.text
         await installation.add_backup("big", rate="1G")
         await berlin.manage("snapshot restore", name="big", snapshot="kept", force=True)
         assert await read_all(berlin, "big") == data
