@@ -8,36 +8,40 @@ import re
 import signal
 import sys
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from pathlib import Path
+from typing import TypeVar
 
-from scripts.benchmark import operations, scale
+from scripts.benchmark import background, operations, scale
+from scripts.benchmark.background import Background
 from scripts.benchmark.builds import THIS_BUILD, Build
 from scripts.benchmark.programs import Programs, output_of
-from scripts.benchmark.report import Report, is_missed
+from scripts.benchmark.report import PUBLISHED, Origin, Report, is_missed
 from scripts.benchmark.rows import CHECK_ROWS, GIB, MAIN_ROWS, OTHER_ROWS, Row, Volume
 from scripts.benchmark.servers import Result, Servers
 from scripts.harness.witness import installed_etcd
 from storage_model.errors import PairvolError, UserError
+from target.harness.processes import ROOT, ProcessFailed
+
+_T = TypeVar("_T")
 
 _CHECK_ATTEMPTS = 4
 """How often --check measures a row before it fails. A regression fails every attempt; a busy machine rarely does."""
 _RESERVES = 200
 _HEADER = (
     f"{'default: 4 KiB random, depth 32, over 128 MiB':62}"
-    f"{'IOPS':>8}{'median µs':>11}{'p99 µs':>9}{'reference':>11}{'ratio':>7}{'goal':>6}"
+    f"{'IOPS':>8}{'median µs':>11}{'p99 µs':>9}{'reference':>11}{'ratio':>7}"
 )
+_CODE_PATHS = "*.py", "*.c", "*.h"
 _DESCRIPTION = """\
 Measure pairvol under the loads of a cluster (about 9 minutes). The reference is tgt with one unreplicated file or, over
 the 2 ms link, the physical limit of one command per round trip and queue slot. The loads at the primary also run on a
 replicating QEMU. The figures are medians of the rounds.
 """
 _EPILOG = """\
-scripts/bench --publish runs --all and puts the results into the documentation.
-
-exit status: 0 success, even if a goal was missed; 1 a limit of --check was missed, or a measurement failed;
+exit status: 0 success; 1 a limit of --check was missed, or a measurement failed;
 2 invalid arguments or missing tools; 130 interrupted
 """
 
@@ -50,7 +54,7 @@ def _parser() -> argparse.ArgumentParser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     extent = parser.add_mutually_exclusive_group()
-    extent.add_argument("--all", action="store_true", help="add other loads, copies, RESERVE and --scale (17 minutes)")
+    extent.add_argument("--all", action="store_true", help="measure everything but --check (21 minutes)")
     extent.add_argument("--check", action="store_true", help="test wide regression limits, for CI (1 minute)")
     extent.add_argument("--only", nargs="+", metavar="TEXT", help="run the rows whose names contain any of these texts")
     extent.add_argument(
@@ -60,8 +64,23 @@ def _parser() -> argparse.ArgumentParser:
         metavar="NAME",
         help=f"measure the cost as work grows (5 minutes), or only some of: {', '.join(scale.EXPERIMENTS)}",
     )
+    extent.add_argument(
+        "--background",
+        nargs="*",
+        choices=list(background.EXPERIMENTS),
+        metavar="NAME",
+        help="measure hosts during a failover, resyncs and backups (4 minutes), or only some of: "
+        + ", ".join(background.EXPERIMENTS),
+    )
     parser.add_argument(
-        "--size", type=float, default=1, metavar="SHARE", help="shrink --scale; 0.1 has 100 volumes instead of 1,000"
+        "--publish", action="store_true", help="run --all, or only --background, and update the documentation"
+    )
+    parser.add_argument(
+        "--size",
+        type=float,
+        default=1,
+        metavar="SHARE",
+        help="shrink --scale and --background, such as to 0.1",
     )
     parser.add_argument(
         "--against", type=Path, metavar="BIN", help="also measure the build whose commands are in the directory BIN"
@@ -78,7 +97,7 @@ def _parser() -> argparse.ArgumentParser:
 def _select_rows(options: argparse.Namespace) -> Sequence[Row]:
     """Return the rows that the options select. Raises UserError."""
     every = MAIN_ROWS + OTHER_ROWS
-    if options.scale is not None:
+    if options.scale is not None or options.background is not None:
         return ()
     if not options.only:
         return CHECK_ROWS if options.check else every if options.all else MAIN_ROWS
@@ -88,22 +107,44 @@ def _select_rows(options: argparse.Namespace) -> Sequence[Row]:
     return [row for row in every if any(text in str(row.run) for text in options.only)]
 
 
-async def _describe_environment(directory: Path, options: argparse.Namespace, *, has_qemu: bool) -> str:
+def _select_experiments(names: Sequence[str] | None, every: Mapping[str, object], *, is_all: bool) -> Sequence[str]:
+    """Return the experiments that an option selects. ``names`` is None without the option, and empty for all."""
+    if names is None and not is_all:
+        return ()
+    return names or list(every)
+
+
+async def _describe_commit() -> str:
+    """Return the commit of the checkout, with a remark if the code differs from it."""
+    try:
+        commit = await output_of("git", "-C", ROOT, "rev-parse", "--short=8", "HEAD")
+        changes = await output_of("git", "-C", ROOT, "status", "--porcelain", "--", *_CODE_PATHS)
+    except (ProcessFailed, FileNotFoundError):
+        return "unknown"
+    return commit.strip() + (" with uncommitted changes" if changes else "")
+
+
+async def _describe_machine(directory: Path) -> str:
     model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
     file_system = (await output_of("df", "--output=fstype", directory)).split()[-1]
-    qemu = f", QEMU {(await output_of('qemu-nbd', '--version')).split()[1]}" if has_qemu else ""
     return (
         f"{os.cpu_count()} cores of {model[1] if model else platform.machine()}, {file_system}; "
-        f"Linux {platform.release().partition('-')[0]}, Python {platform.python_version()}, "
-        f"tgt {(await output_of('tgtd', '--version')).strip()}{qemu}; "
+        f"Linux {platform.release().partition('-')[0]}, Python {platform.python_version()}"
+    )
+
+
+async def _describe_environment(machine: str, options: argparse.Namespace, *, has_qemu: bool) -> str:
+    qemu = f", QEMU {(await output_of('qemu-nbd', '--version')).split()[1]}" if has_qemu else ""
+    return (
+        f"{machine}, tgt {(await output_of('tgtd', '--version')).strip()}{qemu}; "
         f"runs of {options.seconds:g} s, {options.rounds} per figure"
     )
 
 
 def _print_row(row: Row, result: Result) -> None:
-    goal = "" if row.goal is None else f"{row.goal:6g}{'  missed' * is_missed(row, result)}"
+    limit = "" if row.limit is None else f"  limit {row.limit:g}{', missed' * is_missed(row, result)}"
     figures = f"{result.iops:8.0f}{result.median_us:11.0f}{result.p99_us:9.0f}{result.reference_iops:11.0f}"
-    print(f"{row.run!s:62}{figures}{result.ratio:7.2f}{goal}", flush=True)
+    print(f"{row.run!s:62}{figures}{result.ratio:7.2f}{limit}", flush=True)
     if row.reference is not None and row.reference.volume is not Volume.TGT:
         print(f"    relative to {row.reference}", flush=True)
     if result.qemu_iops is not None:
@@ -140,16 +181,22 @@ async def _measure_operations(build: Build, directory: Path, programs: Programs)
     return copies | await operations.reserves(build, directory / build.name, _RESERVES)
 
 
-async def _measure_scale(name: str, setup: scale.Setup, other_build: Build | None) -> scale.Figures:
-    """Run one experiment, and return this build's figures. The other build may fail, because it may not scale."""
-    own = await scale.EXPERIMENTS[name](setup)
+async def _run_experiment(
+    name: str,
+    experiment: Callable[[scale.Setup], Awaitable[_T]],
+    setup: scale.Setup,
+    other_build: Build | None,
+    list_results: Callable[[_T], Mapping[str, object]],
+) -> _T:
+    """Run one experiment, and print and return this build's results. The other build may fail."""
+    own = await experiment(setup)
     other = None
     if other_build is not None:
         try:
-            other = await scale.EXPERIMENTS[name](replace(setup, build=other_build))
+            other = list_results(await experiment(replace(setup, build=other_build)))
         except PairvolError as error:
             print(f"{name}: the other build failed: {error}", flush=True)
-    _print_figures(own, other)
+    _print_figures(list_results(own), other)
     return own
 
 
@@ -161,23 +208,37 @@ async def _measure(rows: Sequence[Row], directory: Path, options: argparse.Names
         asyncio.get_running_loop().add_signal_handler(number, task.cancel)
     other_build = options.against and Build.installed_in(options.against)
     builds = [THIS_BUILD, other_build] if other_build else [THIS_BUILD]
-    experiments = options.scale or (scale.EXPERIMENTS if options.all or options.scale is not None else ())
+    experiments = _select_experiments(options.scale, scale.EXPERIMENTS, is_all=options.all)
     if experiments and not installed_etcd():
         raise UserError("tools are missing: apt-get install etcd-server")
     has_qemu = bool(experiments) or any(row.has_qemu for row in rows)
     programs = await Programs.build(directory, needs_qemu=has_qemu)
-    report = Report(await _describe_environment(directory, options, has_qemu=has_qemu))
-    print(report.environment, flush=True)
+    commit = await _describe_commit()
+    machine = await _describe_machine(directory)
+    report = Report(Origin(commit, await _describe_environment(machine, options, has_qemu=has_qemu)))
+    print(f"commit {commit}; {report.origin.environment}", flush=True)
     if rows:
         async with AsyncExitStack() as stack:
             report.rows = await _measure_rows(rows, Servers(directory, programs, stack), options, other_build)
     if options.all:
         report.operations, *others = [await _measure_operations(build, directory, programs) for build in builds]
         _print_figures(report.operations, *others)
+    setup = scale.Setup(THIS_BUILD, directory, programs, options.size, options.seconds)
     for name in experiments:
-        setup = scale.Setup(THIS_BUILD, directory, programs, options.size, options.seconds)
-        report.scale |= await _measure_scale(name, setup, other_build)
+        report.scale |= await _run_experiment(name, scale.EXPERIMENTS[name], setup, other_build, dict)
+    for name in _select_experiments(options.background, background.EXPERIMENTS, is_all=options.all):
+        experiment = background.EXPERIMENTS[name]
+        report.background |= await _run_experiment(name, experiment, setup, other_build, Background.list_results)
+        report.background_origin = Origin(commit, machine)
     return report
+
+
+def _publish(report: Report, *, is_complete: bool) -> None:
+    """Replace the published results, or only their background part. ``scripts/bench`` then regenerates the pages."""
+    if not is_complete:
+        published = Report.load(PUBLISHED)
+        report = replace(published, background_origin=report.background_origin, background=report.background)
+    report.save(PUBLISHED)
 
 
 def _run(options: argparse.Namespace) -> int:
@@ -189,15 +250,21 @@ def _run(options: argparse.Namespace) -> int:
         raise UserError(f"--size {options.size:g}: must be at least {scale.MIN_SIZE} and at most 1")
     if not os.access(options.directory, os.W_OK):
         raise UserError(f"--directory {options.directory}: not a writable directory")
+    if options.publish:
+        if options.check or options.only or options.scale is not None or options.background:
+            raise UserError("--publish needs complete tables; give it alone, or with --background and no names")
+        options.all = options.background is None
     rows = _select_rows(options)
     with tempfile.TemporaryDirectory(prefix="pairvol-bench-", dir=options.directory.resolve()) as directory:
         report = asyncio.run(_measure(rows, Path(directory), options))
     if options.json:
         report.save(options.json)
+    if options.publish:
+        _publish(report, is_complete=options.all)
     missed = sum(is_missed(row, report.rows[str(row.run)]) for row in rows)
-    if rows:
-        print(f"{missed} of {len(rows)} rows missed their goal")
-    return 1 if options.check and missed else 0
+    if options.check:
+        print(f"{missed} of {len(rows)} rows missed their limit")
+    return 1 if missed else 0
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

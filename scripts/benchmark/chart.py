@@ -1,9 +1,9 @@
 """A bar chart of IOPS as SVG. It has no background, and its colours are readable on white and on black."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from enum import StrEnum
 
-_WIDTH = 720
+WIDTH = 720
 _BARS_LEFT = 160
 _LONGEST_BAR = 490
 _TITLE_HEIGHT = 22
@@ -11,6 +11,7 @@ _BAR_PITCH = 18
 _BAR_HEIGHT = 14
 _GROUP_GAP = 12
 _TEXT_COLOUR = "#737b85"
+PAIRVOL_COLOUR = "#2f81f7"
 
 
 class Contender(StrEnum):
@@ -21,7 +22,7 @@ class Contender(StrEnum):
     TGT = "tgt, unreplicated"
 
 
-_COLOURS = {Contender.PAIRVOL: "#2f81f7", Contender.QEMU: "#d4820a", Contender.TGT: "#8c959f"}
+_COLOURS = {Contender.PAIRVOL: PAIRVOL_COLOUR, Contender.QEMU: "#d4820a", Contender.TGT: "#8c959f"}
 Groups = Mapping[str, Mapping[Contender, float]]
 """The IOPS of each contender, by the title of the load."""
 
@@ -57,9 +58,13 @@ def draw(groups: Groups) -> str:
             ]
             top += _BAR_PITCH
         top += _GROUP_GAP
-    height = top - _GROUP_GAP
+    return wrap_in_document(elements, top - _GROUP_GAP, describe(groups))
+
+
+def wrap_in_document(elements: Iterable[str], height: int, description: str) -> str:
+    """Return an SVG document with ``elements``, and ``description`` as its text alternative."""
     root = (
-        f'<svg xmlns="http://www.w3.org/2000/svg" width="{_WIDTH}" height="{height}" viewBox="0 0 {_WIDTH} {height}"'
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height}" viewBox="0 0 {WIDTH} {height}"'
         f' role="img" font-family="sans-serif" font-size="14" fill="{_TEXT_COLOUR}">'
     )
-    return "\n".join((root, f"<title>{describe(groups)}</title>", *elements, "</svg>\n"))
+    return "\n".join((root, f"<title>{description}</title>", *elements, "</svg>\n"))

@@ -5,7 +5,11 @@
  *
  * Every field of struct options must be given; programs.py does that. Prints the line "started" before the first read
  * or write, and their IOPS and latencies as JSON after the last. Exits with 1 if a command fails.
+ *
+ * A traced run also ends when a line arrives on standard input. It prints the completions of each tick instead of the
+ * JSON, one number per line.
  */
+#include <poll.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -18,7 +22,8 @@ enum { MAX_SAMPLES = 1 << 22 };
 
 struct options options;
 static long sent, completed, finished_slots;
-static double deadline, latencies[MAX_SAMPLES];
+static double started, deadline, latencies[MAX_SAMPLES];
+static long *completions_by_tick, last_tick;
 
 static double now(void) {
     struct timespec time;
@@ -39,6 +44,7 @@ static void parse_options(char **arguments) {
     options = (struct options){
         .seconds = option(arguments, "seconds"),
         .count = option(arguments, "count"),
+        .tick_seconds = option(arguments, "tick_seconds"),
         .depth = option(arguments, "depth"),
         .sessions = option(arguments, "sessions"),
         .length = option(arguments, "length"),
@@ -52,7 +58,7 @@ static void parse_options(char **arguments) {
 }
 
 /* Send the slot's next read or write, unless the run is over. */
-static void send_next(struct slot *slot) {
+void send_next(struct slot *slot) {
     slot->sent_at = now();
     if ((sent >= options.depth && slot->sent_at >= deadline) || (options.count && sent == options.count)) {
         finished_slots++;
@@ -63,9 +69,24 @@ static void send_next(struct slot *slot) {
     send_transfer(slot, random() % 100 < options.write_percent, position * options.length);
 }
 
+/* Count a completion in its tick. Once per tick, end the run if standard input has a line. */
+static void trace(double time) {
+    if (time >= deadline)
+        return;
+    long tick = (time - started) / options.tick_seconds;
+    completions_by_tick[tick]++;
+    if (tick != last_tick && poll(&(struct pollfd){.fd = STDIN_FILENO, .events = POLLIN}, 1, 0) > 0)
+        deadline = time;
+    last_tick = tick;
+}
+
 void complete(struct slot *slot) {
-    if (!slot->is_flushing)
-        latencies[completed++ % MAX_SAMPLES] = now() - slot->sent_at;
+    if (!slot->is_flushing) {
+        double time = now();
+        latencies[completed++ % MAX_SAMPLES] = time - slot->sent_at;
+        if (options.tick_seconds)
+            trace(time);
+    }
     slot->is_flushing = options.is_flushed && !slot->is_flushing;
     if (slot->is_flushing)
         send_flush(slot);
@@ -82,8 +103,10 @@ static double run(void) {
         for (long byte = 0; byte < options.length; byte++)
             slots[i].data[byte] = random();
     }
+    if (options.tick_seconds)
+        completions_by_tick = calloc(options.seconds / options.tick_seconds + 2, sizeof *completions_by_tick);
     puts("started");
-    double started = now();
+    started = now();
     deadline = started + options.seconds;
     for (long i = 0; i < options.depth; i++)
         send_next(&slots[i]);
@@ -104,6 +127,11 @@ static void print_result(double seconds) {
            completed / seconds, latencies[samples / 2] * 1e6, latencies[samples * 99 / 100] * 1e6);
 }
 
+static void print_trace(void) {
+    for (long tick = 0; tick <= last_tick; tick++)
+        printf("%ld\n", completions_by_tick[tick]);
+}
+
 int main(int argc, char **argv) {
     if (argc < 3) {
         fprintf(stderr, "usage: load URL INITIATOR_NAME NAME=VALUE...\n");
@@ -113,7 +141,11 @@ int main(int argc, char **argv) {
     srandom(getpid()); /* a second run must not find the blocks of the first in a cache */
     setlinebuf(stdout);
     open_volume(argv[1], argv[2]);
-    print_result(run());
+    double seconds = run();
+    if (options.tick_seconds)
+        print_trace();
+    else
+        print_result(seconds);
     close_volume();
     return 0;
 }

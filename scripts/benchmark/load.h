@@ -5,17 +5,18 @@
 enum { RESPONSE_TIMEOUT_MS = 60000 };
 
 extern struct options {
-    double seconds;     /* stop after this time... */
-    long count;         /* ...or after this number of reads and writes; 0 for no limit */
-    long depth;         /* commands in flight, in all sessions together */
-    long sessions;      /* iSCSI only; each has its own initiator name */
-    long length;        /* bytes per command */
-    long span;          /* bytes at the start of the volume that the commands address */
-    long write_percent; /* the other commands are reads */
+    double seconds;      /* stop after this time... */
+    long count;          /* ...or after this number of reads and writes; 0 for no limit */
+    double tick_seconds; /* if not 0, trace the run: count the completions in each tick of this length */
+    long depth;          /* commands in flight, in all sessions together */
+    long sessions;       /* iSCSI only; each has its own initiator name */
+    long length;         /* bytes per command */
+    long span;           /* bytes at the start of the volume that the commands address */
+    long write_percent;  /* the other commands are reads */
     bool is_sequential;
-    bool is_flushed;    /* follow each command with a flush, as a database does with its log */
+    bool is_flushed;     /* follow each command with a flush, as a database does with its log */
     bool is_fua;
-    bool is_reserved;   /* iSCSI only; hold a Write Exclusive, Registrants Only reservation, as fence_scsi does */
+    bool is_reserved;    /* iSCSI only; hold a Write Exclusive, Registrants Only reservation, as fence_scsi does */
 } options;
 
 /* One position in the queue. It has one command in flight until the run ends. */
@@ -34,3 +35,4 @@ void wait_for_responses(void); /* calls complete() for each response */
 void close_volume(void);
 
 void complete(struct slot *slot);
+void send_next(struct slot *slot); /* instead of complete(), for a command that does not count */

@@ -4,10 +4,11 @@
 #include <poll.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <unistd.h>
 
 #include "load.h"
 
-enum { RESERVATION_KEY = 1, LOGINS_BETWEEN_POLLS = 20 };
+enum { RESERVATION_KEY = 1, LOGINS_BETWEEN_POLLS = 20, ASCQ_ALUA_TRANSITION = 0x040A, RETRY_DELAY_US = 1000 };
 
 static struct iscsi_context **sessions;
 static struct pollfd *sockets;
@@ -74,11 +75,27 @@ void open_volume(const char *url, const char *initiator_name) {
     }
 }
 
-static void on_response(struct iscsi_context *session, int status, void *task, void *slot) {
-    if (status != SCSI_STATUS_GOOD)
+/* Return true for the conditions that a failover causes, and after which a host retries. */
+static bool is_transient(int status, const struct scsi_sense *sense) {
+    if (status != SCSI_STATUS_CHECK_CONDITION)
+        return status == SCSI_STATUS_BUSY;
+    return sense->key == SCSI_SENSE_UNIT_ATTENTION ||
+           (sense->key == SCSI_SENSE_NOT_READY && sense->ascq == ASCQ_ALUA_TRANSITION);
+}
+
+/* Only a traced run continues after a transient condition, because its trace shows the pause. */
+static void on_response(struct iscsi_context *session, int status, void *response, void *slot) {
+    struct scsi_task *task = response;
+    bool is_retried = options.tick_seconds && task && is_transient(status, &task->sense);
+    if (status != SCSI_STATUS_GOOD && !is_retried)
         fail(session, "a command");
     scsi_free_scsi_task(task);
-    complete(slot);
+    if (is_retried) {
+        usleep(RETRY_DELAY_US);
+        send_next(slot);
+    } else {
+        complete(slot);
+    }
 }
 
 void send_transfer(struct slot *slot, bool is_write, uint64_t offset) {

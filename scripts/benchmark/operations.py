@@ -7,7 +7,6 @@ import re
 import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing
-from dataclasses import replace
 from pathlib import Path
 from statistics import median, quantiles
 from typing import NamedTuple
@@ -69,9 +68,9 @@ async def _finished_copy(array: SiteArray) -> _Copy:
 
 
 async def copies(build: Build, directory: Path, programs: Programs, size: int) -> dict[str, str]:
-    """Measure the initial copy and two resyncs of a full volume of ``size`` bytes."""
+    """Measure the initial copy and a resync of a full volume of ``size`` bytes."""
     pair = PairSpec("copies", str(size))
-    writes = Load(write_percent=100, span=size)
+    writes = Load(write_percent=100, length=REGION_BYTES, span=size)
     async with _two_sites(build, directory, pair) as sites:
         array = sites.a
         url = sites.a.urls[_LUN]
@@ -82,23 +81,14 @@ async def copies(build: Build, directory: Path, programs: Programs, size: int) -
 
         regions = size // REGION_BYTES // 100
         await _send(array, PairOut.SPLIT)
-        await programs.run(url, replace(writes, length=REGION_BYTES), count=regions)
+        await programs.run(url, writes, count=regions)
         await _send(array, PairOut.RESYNC)
         delta = await _finished_copy(array)
-
-        seconds = initial.seconds / 4  # shorter than the resync, which need not allocate blocks
-        alone = await programs.run(url, writes, seconds=seconds)
-        await _send(array, PairOut.SPLIT)
-        await programs.sweep(url, size, is_write=True)
-        await _send(array, PairOut.RESYNC)
-        during = await programs.run(url, writes, seconds=seconds)
-        await _until(array, PairState.PAIR)
     return {
         f"initial copy of {size // MIB} MiB": f"{size / initial.seconds / 1e6:,.0f} MB/s",
         "the same file copied locally with `dd conv=fsync`": f"{size / dd_seconds / 1e6:,.0f} MB/s",
         "resync after 1 % of the regions were overwritten": f"{delta.seconds:.2f} s",
         "bytes sent by that resync per byte written": f"{delta.link_bytes / (regions * REGION_BYTES):.2f}",
-        "write IOPS during a full resync, relative to none": f"{during.iops / alone.iops:.2f}",
     }
 
 

@@ -1,14 +1,15 @@
 """The programs that the benchmark runs besides pairvol: the load generator, the delaying relay, tgt and QEMU."""
 
 import json
+import math
 import secrets
 import shutil
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from scripts.benchmark.rows import MIB, ROUND_TRIP_SECONDS, Load
 from storage_model.errors import UserError
@@ -18,6 +19,9 @@ from target.harness.waiting import wait_until
 INITIATOR = "iqn.2026-11.org.example:benchmark"
 _TGT_TARGET = "iqn.2026-11.org.example:tgt"
 _TIMEOUT_SECONDS = 300.0
+_TICK_SECONDS = 0.01
+
+_T = TypeVar("_T")
 
 
 class Sample(NamedTuple):
@@ -26,6 +30,29 @@ class Sample(NamedTuple):
     iops: float
     median_us: float
     p99_us: float
+
+
+@dataclass(frozen=True, slots=True)
+class Trace:
+    """The commands that a run completed in each tick. Its times are those of ``time.monotonic``."""
+
+    started_at: float
+    ended_at: float
+    completions: tuple[int, ...]
+
+    @property
+    def seconds(self) -> float:
+        return self.ended_at - self.started_at
+
+    @property
+    def iops(self) -> float:
+        return self.get_iops_between(self.started_at, self.ended_at)
+
+    def get_iops_between(self, start: float, end: float) -> float:
+        """Return the mean IOPS in the ticks from ``start`` to ``end``, which are at least one."""
+        first = math.floor((start - self.started_at) / _TICK_SECONDS)
+        count = max(1, round((end - start) / _TICK_SECONDS))
+        return sum(self.completions[first : first + count]) / (count * _TICK_SECONDS)
 
 
 async def output_of(*command: object) -> str:
@@ -71,8 +98,8 @@ class Programs:
             await output_of("gcc", "-O2", "-o", directory / name, *arguments)
         return cls(directory)
 
-    def _load_command(self, url: str, load: Load, seconds: float, count: int = 0) -> list[str]:
-        options = asdict(load) | {"seconds": seconds, "count": count}
+    def _load_command(self, url: str, load: Load, seconds: float, count: int = 0, tick_seconds: float = 0) -> list[str]:
+        options = asdict(load) | {"seconds": seconds, "count": count, "tick_seconds": tick_seconds}
         program = self._directory / f"load-{url.partition(':')[0]}"
         return [str(program), url, INITIATOR, *(f"{name}={float(value)}" for name, value in options.items())]
 
@@ -80,6 +107,29 @@ class Programs:
         """Apply ``load`` to an iSCSI or NBD volume for ``seconds`` or ``count`` commands. Raises ProcessFailed."""
         output = await output_of(*self._load_command(url, load, seconds, count))
         return Sample(**json.loads(output.splitlines()[-1]))
+
+    async def run_during(self, url: str, load: Load, work: Callable[[], Awaitable[_T]]) -> tuple[Trace, _T]:
+        """Apply ``load`` until ``work`` returns. Return the trace and the result of the work. Raises ProcessFailed."""
+        command = self._load_command(url, load, _TIMEOUT_SECONDS, tick_seconds=_TICK_SECONDS)
+        generator = await ChildProcess.start("load", command, self._directory)
+        try:
+            await generator.read_line()
+            started_at = time.monotonic()
+            result = await work()
+            ended_at = time.monotonic()
+            if ended_at - started_at > _TIMEOUT_SECONDS:
+                raise ProcessFailed(f"{load} on {url}: the work has outlasted the load's {_TIMEOUT_SECONDS:g} s")
+            if generator.running:
+                await generator.write_line(b"stop\n")
+            completions = []
+            while line := await generator.read_line():
+                completions.append(int(line))
+            await wait_until(lambda: not generator.running, what="the exit of the load generator")
+            if generator.exit_status:
+                raise ProcessFailed(f"{load} on {url} failed:\n{generator.log_tail()}")
+            return Trace(started_at, ended_at, tuple(completions)), result
+        finally:
+            await generator.kill()
 
     async def cost_per_command(self, url: str, load: Load, seconds: float, clock: Callable[[], float]) -> float:
         """Return the advance of ``clock`` per command of ``load``, without the logins. Raises ProcessFailed."""

@@ -1,47 +1,69 @@
-"""The results of a benchmark run, their JSON file, and the tables and the chart of the documentation."""
+"""The results of a benchmark run, their JSON file, and the tables and the charts of the documentation."""
 
 import json
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from scripts.benchmark import chart
+import msgspec
+
+from scripts.benchmark import chart, timeline
+from scripts.benchmark.background import Background, Impact
 from scripts.benchmark.chart import Contender, format_figure
-from scripts.benchmark.rows import CHART_RUNS, MAIN_ROWS, OTHER_ROWS, Row
+from scripts.benchmark.rows import CHART_RUNS, MAIN_ROWS, MIB, OTHER_ROWS, Row
 from scripts.benchmark.scale import Figure, Figures
 from scripts.benchmark.servers import Result
 
 PUBLISHED = Path(__file__).with_name("results.json")
 """The results that the documentation shows."""
-CHART = "target/docs/performance.svg"
-"""The path of the README's chart in the checkout."""
+_BAR_CHART = "target/docs/performance.svg"
+_TIMELINE_CHART = "target/docs/performance-timeline.svg"
 _NOT_MEASURED = "The published run does not include these figures.\n"
 _VERSUS_TGT = [row for row in MAIN_ROWS if row.reference is not None]
 _VERSUS_LINK = [row for row in MAIN_ROWS if row.reference is None]
 
 
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """The code and the machine of a run. The facts in ``environment`` are separated by semicolons."""
+
+    commit: str = ""
+    environment: str = ""
+
+    def format_caption(self) -> str:
+        return f"\nMeasured at commit {self.commit}.\n"
+
+
 @dataclass
 class Report:
-    """The results of one run: ``rows`` by the name of their run, and the other figures by description."""
+    """The results of a run: ``rows`` by the name of their run, and the other figures by description.
 
-    environment: str
+    ``background`` has an origin of its own, because it can be published without the other parts.
+    """
+
+    origin: Origin
     rows: dict[str, Result] = field(default_factory=dict)
     operations: dict[str, str] = field(default_factory=dict)
     scale: Figures = field(default_factory=dict)
+    background_origin: Origin = Origin()
+    background: Background = field(default_factory=Background)
 
     def save(self, path: Path) -> None:
         rows, scale = (
             {name: {key: value for key, value in each._asdict().items() if value is not None} for name, each in part}
             for part in (self.rows.items(), self.scale.items())
         )
-        path.write_text(json.dumps(vars(self) | {"rows": rows, "scale": scale}, indent=1) + "\n")
+        saved = msgspec.to_builtins(self) | {"rows": rows, "scale": scale}
+        path.write_text(json.dumps(saved, indent=1) + "\n")
 
     @classmethod
     def load(cls, path: Path) -> "Report":
         saved = json.loads(path.read_text())
         rows = {name: Result(**result) for name, result in saved["rows"].items()}
         scale = {name: Figure(**figure) for name, figure in saved.get("scale", {}).items()}
-        return cls(saved["environment"], rows, saved["operations"], scale)
+        background_origin = Origin(**saved["background_origin"])
+        background = msgspec.convert(saved["background"], Background)
+        return cls(Origin(**saved["origin"]), rows, saved["operations"], scale, background_origin, background)
 
     def table(self, rows: Sequence[Row]) -> str:
         """Return a table of ``rows``, which must have the same kind of reference."""
@@ -51,8 +73,8 @@ class Report:
         for row in rows:
             result = self.rows[str(row.run)]
             figures = map(format_figure, result[:4])
-            lines.append([row.run.volume, str(row.run.load), *figures, _ratio(row, result), *_goal(row, result)])
-        return _table([*columns, "goal"] if rows[0].goal else columns, lines)
+            lines.append([row.run.volume, str(row.run.load), *figures, _ratio(row, result)])
+        return _table(columns, lines)
 
     def qemu_table(self) -> str:
         """Return a table of the rows that QEMU has run too."""
@@ -65,8 +87,20 @@ class Report:
         return _table(["load", "primary IOPS", "QEMU IOPS", "ratio"], lines) if lines else _NOT_MEASURED
 
     def scale_table(self) -> str:
-        lines = [(name, str(figure)) for name, figure in self.scale.items()]
-        return _table(["measurement", "result"], lines) if lines else _NOT_MEASURED
+        return _figure_table(self.scale)
+
+    def impact_table(self) -> str:
+        columns = ["during", "host IOPS", "undisturbed IOPS", "ratio", "seconds", "MiB/s"]
+        return _table(columns, ([name, *_format_impact(each)] for name, each in self.background.impacts.items()))
+
+    def environment_table(self) -> str:
+        parts = {"background work": self.background_origin, "all others": self.origin}
+        lines = ([name, origin.commit, origin.environment] for name, origin in parts.items())
+        return _table(["tables", "commit", "machine and software"], lines)
+
+    def get_timeline(self) -> timeline.Timeline:
+        assert self.background.timeline is not None, "the report has no timeline"
+        return self.background.timeline
 
     def chart_groups(self) -> chart.Groups:
         groups = {}
@@ -77,21 +111,45 @@ class Report:
         return groups
 
 
-PAGE_PARTS: dict[str, Callable[[Report], str]] = {
-    "bench-chart": lambda report: f"![{chart.describe(report.chart_groups())}\n]({CHART})\n",
-    "bench-versus-qemu": Report.qemu_table,
-    "bench-scale": Report.scale_table,
-    "bench-versus-tgt": lambda report: report.table(_VERSUS_TGT),
-    "bench-delayed-link": lambda report: report.table(_VERSUS_LINK),
-    "bench-other-loads": lambda report: report.table(OTHER_ROWS),
-    "bench-operations": lambda report: _table(["operation", "result"], report.operations.items()),
-    "bench-environment": lambda report: "".join(f"- {fact}\n" for fact in report.environment.split("; ")),
+_Part = Callable[[Report], str]
+
+
+def _add_caption(part: _Part) -> _Part:
+    return lambda report: part(report) + report.origin.format_caption()
+
+
+def _add_background_caption(part: _Part) -> _Part:
+    return lambda report: part(report) + report.background_origin.format_caption()
+
+
+def _link_timeline(report: Report) -> str:
+    return f"![{timeline.describe(report.get_timeline())}\n]({Path(_TIMELINE_CHART).name})\n"
+
+
+PAGE_PARTS: dict[str, _Part] = {
+    "bench-chart": lambda report: f"![{chart.describe(report.chart_groups())}\n]({_BAR_CHART})\n",
+    "bench-timeline": _add_background_caption(_link_timeline),
+    "bench-background-work": _add_background_caption(Report.impact_table),
+    "bench-background-costs": _add_background_caption(lambda report: _figure_table(report.background.figures)),
+    "bench-versus-qemu": _add_caption(Report.qemu_table),
+    "bench-scale": _add_caption(Report.scale_table),
+    "bench-versus-tgt": _add_caption(lambda report: report.table(_VERSUS_TGT)),
+    "bench-delayed-link": _add_caption(lambda report: report.table(_VERSUS_LINK)),
+    "bench-other-loads": _add_caption(lambda report: report.table(OTHER_ROWS)),
+    "bench-operations": _add_caption(lambda report: _table(["operation", "result"], report.operations.items())),
+    "bench-environment": Report.environment_table,
 }
 """The generated parts of the documentation, by name."""
 
+CHARTS: dict[str, _Part] = {
+    _BAR_CHART: lambda report: chart.draw(report.chart_groups()),
+    _TIMELINE_CHART: lambda report: timeline.draw(report.get_timeline()),
+}
+"""The generated SVG files, by their path in the checkout."""
+
 
 def is_missed(row: Row, result: Result) -> bool:
-    return row.goal is not None and result.ratio < row.goal
+    return row.limit is not None and result.ratio < row.limit
 
 
 def _ratio(row: Row, result: Result) -> str:
@@ -102,8 +160,16 @@ def _bold_if_slower(ratio: float) -> str:
     return f"**{ratio:.2f}**" if ratio < 1 else f"{ratio:.2f}"
 
 
-def _goal(row: Row, result: Result) -> list[str]:
-    return [] if row.goal is None else [f"{row.goal:g}{' (missed)' * is_missed(row, result)}"]
+def _format_impact(impact: Impact) -> list[str]:
+    """Return the cells of a row. Those that do not apply to its work are empty."""
+    seconds = f"{impact.seconds:.1f}" if impact.seconds else ""
+    speed = format_figure(impact.copied_bytes / MIB / impact.seconds) if impact.copied_bytes else ""
+    return [format_figure(impact.iops), format_figure(impact.undisturbed_iops), f"{impact.ratio:.2f}", seconds, speed]
+
+
+def _figure_table(figures: Figures) -> str:
+    lines = [(name, str(figure)) for name, figure in figures.items()]
+    return _table(["measurement", "result"], lines) if lines else _NOT_MEASURED
 
 
 def _table(columns: Sequence[str], lines: Iterable[Sequence[str]]) -> str:

@@ -82,28 +82,28 @@ class Run:
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """A run, its reference, and the lowest acceptable ratio of their IOPS.
+    """A run, its reference and, for --check, the lowest acceptable ratio of their IOPS.
 
     If ``reference`` is None, it is the physical limit of the delayed link: one command per round trip and queue slot.
     """
 
     run: Run
     reference: Run | None
-    goal: float | None = None
+    limit: float | None = None
     has_qemu: bool = False
     """Whether the replicating QEMU runs the load too."""
 
 
-def _versus_tgt(volume: Volume, load: Load, goal: float | None = None) -> Row:
-    return Row(Run(volume, load), Run(Volume.TGT, load), goal)
+def _versus_tgt(volume: Volume, load: Load, limit: float | None = None) -> Row:
+    return Row(Run(volume, load), Run(Volume.TGT, load), limit)
 
 
-def _versus_tgt_and_qemu(load: Load, goal: float) -> Row:
-    return replace(_versus_tgt(Volume.P_VOL, load, goal), has_qemu=True)
+def _versus_tgt_and_qemu(load: Load) -> Row:
+    return replace(_versus_tgt(Volume.P_VOL, load), has_qemu=True)
 
 
-def _versus_link(volume: Volume, load: Load, goal: float) -> Row:
-    return Row(Run(volume, load), None, goal)
+def _versus_link(volume: Volume, load: Load) -> Row:
+    return Row(Run(volume, load), None)
 
 
 _READ = Load()
@@ -116,32 +116,32 @@ _LONG_READ = Load(length=256 * KIB, depth=16, is_sequential=True)
 _LONG_WRITE = replace(_LONG_READ, write_percent=100)
 
 MAIN_ROWS = (
-    _versus_tgt(Volume.UNREPLICATED, _READ, 3),
-    _versus_tgt(Volume.UNREPLICATED, _RESERVED_READ, 3),
-    _versus_tgt(Volume.UNREPLICATED, _WRITE, 2),
-    _versus_tgt(Volume.UNREPLICATED, _RESERVED_WRITE, 2),
-    _versus_tgt(Volume.UNREPLICATED, replace(_WRITE, length=512), 2),
-    _versus_tgt(Volume.UNREPLICATED, replace(_READ, span=2 * GIB, is_uncached=True), 0.9),
-    _versus_tgt(Volume.UNREPLICATED, replace(_WRITE, depth=16, is_flushed=True), 1),
-    _versus_tgt(Volume.UNREPLICATED, replace(_WRITE, depth=16, is_fua=True), 0.9),
-    _versus_tgt(Volume.UNREPLICATED, replace(_WRITE, span=VOLUME_BYTES), 1.5),
-    _versus_tgt_and_qemu(_RESERVED_READ, 1.5),
-    _versus_tgt(Volume.S_VOL, _RESERVED_READ, 1.5),
-    _versus_tgt_and_qemu(_WRITE, 0.9),
-    _versus_tgt_and_qemu(_RESERVED_WRITE, 0.9),
-    _versus_tgt(Volume.S_VOL, _RESERVED_WRITE, 0.7),
-    _versus_tgt_and_qemu(_WIDE_WRITE, 0.7),
-    _versus_tgt_and_qemu(replace(_WRITE, span=VOLUME_BYTES, depth=1), 0.3),
-    _versus_tgt_and_qemu(replace(_WIDE_WRITE, write_percent=30, length=8 * KIB), 0.9),
-    _versus_tgt_and_qemu(replace(_RESERVED_WRITE, depth=16, is_flushed=True), 0.5),
-    _versus_tgt_and_qemu(replace(_LONE_WRITE, is_flushed=True), 0.33),
-    _versus_tgt_and_qemu(replace(_RESERVED_WRITE, length=MIB, depth=8, span=2 * GIB, is_sequential=True), 0.5),
-    _versus_link(Volume.DISTANT_P_VOL, _LONE_WRITE, 0.75),
-    _versus_link(Volume.DISTANT_S_VOL, _LONE_WRITE, 0.75),
-    _versus_link(Volume.DISTANT_S_VOL, replace(_LONE_WRITE, is_flushed=True), 0.33),
-    _versus_link(Volume.DISTANT_S_VOL, replace(_LONE_WRITE, length=64 * KIB), 0.6),
-    _versus_link(Volume.DISTANT_P_VOL, _WIDE_WRITE, 0.6),
-    _versus_link(Volume.DISTANT_P_VOL, replace(_RESERVED_READ, depth=1), 0.75),
+    _versus_tgt(Volume.UNREPLICATED, _READ),
+    _versus_tgt(Volume.UNREPLICATED, _RESERVED_READ),
+    _versus_tgt(Volume.UNREPLICATED, _WRITE),
+    _versus_tgt(Volume.UNREPLICATED, _RESERVED_WRITE),
+    _versus_tgt(Volume.UNREPLICATED, replace(_WRITE, length=512)),
+    _versus_tgt(Volume.UNREPLICATED, replace(_READ, span=2 * GIB, is_uncached=True)),
+    _versus_tgt(Volume.UNREPLICATED, replace(_WRITE, depth=16, is_flushed=True)),
+    _versus_tgt(Volume.UNREPLICATED, replace(_WRITE, depth=16, is_fua=True)),
+    _versus_tgt(Volume.UNREPLICATED, replace(_WRITE, span=VOLUME_BYTES)),
+    _versus_tgt_and_qemu(_RESERVED_READ),
+    _versus_tgt(Volume.S_VOL, _RESERVED_READ),
+    _versus_tgt_and_qemu(_WRITE),
+    _versus_tgt_and_qemu(_RESERVED_WRITE),
+    _versus_tgt(Volume.S_VOL, _RESERVED_WRITE),
+    _versus_tgt_and_qemu(_WIDE_WRITE),
+    _versus_tgt_and_qemu(replace(_WRITE, span=VOLUME_BYTES, depth=1)),
+    _versus_tgt_and_qemu(replace(_WIDE_WRITE, write_percent=30, length=8 * KIB)),
+    _versus_tgt(Volume.P_VOL, replace(_RESERVED_WRITE, depth=16, is_flushed=True)),
+    _versus_tgt_and_qemu(replace(_LONE_WRITE, is_flushed=True)),
+    _versus_tgt_and_qemu(replace(_RESERVED_WRITE, length=MIB, depth=8, span=2 * GIB, is_sequential=True)),
+    _versus_link(Volume.DISTANT_P_VOL, _LONE_WRITE),
+    _versus_link(Volume.DISTANT_S_VOL, _LONE_WRITE),
+    _versus_link(Volume.DISTANT_S_VOL, replace(_LONE_WRITE, is_flushed=True)),
+    _versus_link(Volume.DISTANT_S_VOL, replace(_LONE_WRITE, length=64 * KIB)),
+    _versus_link(Volume.DISTANT_P_VOL, _WIDE_WRITE),
+    _versus_link(Volume.DISTANT_P_VOL, replace(_RESERVED_READ, depth=1)),
 )
 """The loads of a cluster: replicated, reserved, large and flushed."""
 

@@ -38,7 +38,7 @@ _VOLCHK_P_VOL_IN_PAIR = 23
 
 
 class Figure(NamedTuple):
-    """A measured value. ``remark`` says so if the operation was cut short."""
+    """A measured value. ``remark`` qualifies it, for example if the operation was cut short."""
 
     value: float
     unit: str = ""

@@ -40,10 +40,14 @@ class ManagedSite(SiteProcess):
 
     def put_link_behind(self, proxy: LinkProxy) -> None:
         """Make the peer reach this site's link through the listening ``proxy``, as through NAT. Precedes the setup."""
+        proxy.target = self.advertise_link_port(proxy.address[1])
+
+    def advertise_link_port(self, port: int) -> Address:
+        """Make the peer connect to ``port``, and return the address to which a relay there must lead."""
         assert self.options.link_port is not None
         listen = Address(self.options.host, self.options.link_port)
-        proxy.target = listen
-        self.options = replace(self.options, link_port=proxy.address[1], listen=listen)
+        self.options = replace(self.options, link_port=port, listen=listen)
+        return listen
 
     def use_file(self, text: str) -> Path:
         """Write a hand-written configuration, which the array reads from its next start on. Return its path."""

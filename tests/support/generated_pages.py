@@ -21,8 +21,7 @@ from tempfile import TemporaryDirectory
 from prometheus_client.parser import text_string_to_metric_families
 
 from pairvol.testing import ArrayPair
-from scripts.benchmark import chart
-from scripts.benchmark.report import CHART, PAGE_PARTS, PUBLISHED, Report
+from scripts.benchmark.report import CHARTS, PAGE_PARTS, PUBLISHED, Report
 from storage_model.options.broker import FORBIDDEN_KEY
 from storage_model.pair import timeouts
 from storage_model.pair.states import TRANSITIONS, PairVerb, Refusal
@@ -220,9 +219,9 @@ GENERATORS: dict[str, Callable[[], str]] = {
 }
 
 
-def draw_chart() -> str:
-    """Return the up-to-date contents of the file ``CHART``."""
-    return chart.draw(Report.load(PUBLISHED).chart_groups())
+def draw_chart(path: str) -> str:
+    """Return the up-to-date contents of one of the files in ``CHARTS``."""
+    return CHARTS[path](Report.load(PUBLISHED))
 
 
 def regenerate(text: str) -> str:
@@ -232,7 +231,8 @@ def regenerate(text: str) -> str:
 
 if __name__ == "__main__":
     logging.disable()  # the arrays that export the metrics log their shutdown
-    (ROOT / CHART).write_text(draw_chart())
+    for chart in CHARTS:
+        (ROOT / chart).write_text(draw_chart(chart))
     for each in pages():
         if (updated := regenerate(each.text)) != each.text:
             each.path.write_text(updated)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.benchmark.report import CHART
+from scripts.benchmark.report import CHARTS
 from storage_model.pair.states import FenceLevel, PairRole, PairState, Refusal
 from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_cdb import PairOut
@@ -69,8 +69,9 @@ def test_generated_parts_are_up_to_date(each: Page) -> None:
     assert each.text == regenerate(each.text), f"run {UPDATE_COMMAND}"
 
 
-def test_chart_is_up_to_date() -> None:
-    assert (ROOT / CHART).read_text() == draw_chart(), f"run {UPDATE_COMMAND}"
+@pytest.mark.parametrize("path", CHARTS)
+def test_chart_is_up_to_date(path: str) -> None:
+    assert (ROOT / path).read_text() == draw_chart(path), f"run {UPDATE_COMMAND}"
 
 
 def test_every_generator_is_used() -> None:

@@ -12,10 +12,11 @@ from pathlib import Path
 import pytest
 
 from scripts.benchmark import __main__ as command
-from scripts.benchmark import operations, scale
+from scripts.benchmark import background, operations, scale
+from scripts.benchmark.background import Background, Impact
 from scripts.benchmark.builds import THIS_BUILD
 from scripts.benchmark.programs import Programs, replicating_qemu
-from scripts.benchmark.report import Report
+from scripts.benchmark.report import PUBLISHED, Origin, Report
 from scripts.benchmark.rows import KIB, MIB, ROUND_TRIP_SECONDS, Load, Row, Run, Volume
 from scripts.benchmark.servers import Result, Servers
 from target.harness.arrays import ArrayProgram
@@ -23,7 +24,7 @@ from target.harness.processes import READY_SECONDS, ROOT, ChildProcess, ProcessF
 from target.harness.waiting import wait_until
 
 SHORT = "--rounds=1", "--seconds=0.1"
-ROW = Row(Run(Volume.UNREPLICATED, Load()), Run(Volume.TGT, Load()), goal=1)
+ROW = Row(Run(Volume.UNREPLICATED, Load()), Run(Volume.TGT, Load()), limit=1)
 
 
 @pytest.fixture
@@ -118,6 +119,40 @@ def test_scale_experiment_reports_its_figures(
     assert processes_in(directory) == [] and list(directory.iterdir()) == []
 
 
+@pytest.mark.slow
+def test_background_experiments_trace_a_failover_and_distant_copies(tools: None, tmp_path: Path) -> None:
+    directory = tmp_path / "volumes"
+    results = tmp_path / "results.json"
+    directory.mkdir()
+    options = f"--directory={directory}", f"--json={results}", "--size=0.01"
+    assert command.main([*SHORT, *options, "--background", "distant", "failover"]) == 0
+    report = Report.load(results)
+    assert len(report.background.impacts) == 3 and report.rows == {}
+    phases = report.get_timeline().phases
+    assert [phase.name for phase in phases if phase.is_event] == ["failover", "resync", "backup"]
+    assert phases[2].name == "one site" and phases[2].iops > 0
+    assert processes_in(directory) == [] and list(directory.iterdir()) == []
+
+
+def test_publishing_the_background_part_keeps_the_other_results(
+    tools: None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    measured = Background({"a resync": Impact(1, 2)}, {"latency": scale.Figure(3, "ms")})
+    results = tmp_path / "results.json"
+    before = replace(Report.load(PUBLISHED), background_origin=Origin())
+    before.save(results)
+
+    async def experiment(_: scale.Setup) -> Background:
+        return measured
+
+    monkeypatch.setattr(command, "PUBLISHED", results)
+    monkeypatch.setattr(background, "EXPERIMENTS", {"resync": experiment})
+    assert command.main(["--publish", "--background", f"--directory={tmp_path}"]) == 0
+    after = Report.load(results)
+    assert after == replace(before, background=measured, background_origin=after.background_origin)
+    assert after.background_origin.commit
+
+
 @pytest.mark.parametrize(("ratios", "status"), [([1.0], 0), ([0.9, 0.9, 0.9, 1.0], 0), ([0.9, 0.9, 0.9, 0.9], 1)])
 def test_check_fails_only_if_every_attempt_misses_the_limit(
     tools: None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, ratios: list[float], status: int
@@ -156,10 +191,11 @@ async def test_sigterm_stops_the_servers_and_removes_the_volumes(tools: None, tm
         ("--directory=/none", "not a writable"),
         ("--size=2", "at most 1"),
         ("--against=/none", "no pairvol there"),
+        ("--publish --background move", "needs complete tables"),
     ],
 )
 def test_invalid_argument_is_rejected(argument: str, message: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert command.main([argument]) == 2
+    assert command.main(argument.split()) == 2
     assert message in capsys.readouterr().err
 
 
@@ -179,6 +215,12 @@ async def test_load_writes_only_its_span_and_count(programs: Programs, url: str,
 async def test_failed_command_fails_the_run(programs: Programs, url: str) -> None:
     with pytest.raises(ProcessFailed, match="a command failed"):
         await programs.sweep(url, 5 * MIB, is_write=False)
+
+
+async def test_failed_command_fails_a_traced_run(programs: Programs, url: str) -> None:
+    beyond_the_end = Load(length=MIB, span=64 * MIB, is_sequential=True)
+    with pytest.raises(ProcessFailed, match="a command failed"):
+        await programs.run_during(url, beyond_the_end, lambda: asyncio.sleep(0))
 
 
 async def test_relay_delivers_a_long_stream_unchanged(programs: Programs) -> None:

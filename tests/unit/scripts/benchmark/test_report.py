@@ -1,14 +1,20 @@
 """The benchmark's rows and the tables and the chart that the documentation shows."""
 
 import re
+from dataclasses import replace
 from pathlib import Path
 
-from scripts.benchmark import chart
+import pytest
+
+from scripts.benchmark import chart, timeline
+from scripts.benchmark.background import Background, Impact
 from scripts.benchmark.chart import Contender
-from scripts.benchmark.report import PUBLISHED, Report
-from scripts.benchmark.rows import GIB, MAIN_ROWS, OTHER_ROWS, Load, Row, Run, Volume
+from scripts.benchmark.programs import Trace
+from scripts.benchmark.report import PAGE_PARTS, PUBLISHED, Origin, Report
+from scripts.benchmark.rows import GIB, MAIN_ROWS, MIB, OTHER_ROWS, Load, Row, Run, Volume
 from scripts.benchmark.scale import Figure
 from scripts.benchmark.servers import Result
+from scripts.benchmark.timeline import Phase, Timeline
 
 
 def test_rows_have_distinct_names() -> None:
@@ -16,19 +22,19 @@ def test_rows_have_distinct_names() -> None:
     assert len(set(names)) == len(names)
 
 
-def test_table_marks_a_faster_tgt_and_a_missed_goal() -> None:
+def test_table_marks_a_faster_tgt() -> None:
     loads = Load(), Load(write_percent=100, span=32 * GIB, is_flushed=True, is_reserved=True)
-    rows = [Row(Run(Volume.P_VOL, load), Run(Volume.TGT, load), goal=1) for load in loads]
+    rows = [Row(Run(Volume.P_VOL, load), Run(Volume.TGT, load)) for load in loads]
     results = Result(12345, 80, 1234, 12345, 1.0), Result(900, 80, 1234, 1000, 0.9)
-    report = Report("", {str(row.run): result for row, result in zip(rows, results, strict=True)})
+    report = Report(Origin(), {str(row.run): result for row, result in zip(rows, results, strict=True)})
     assert report.table(rows).splitlines()[2:] == [
-        "| primary | read | 12,300 | 80 | 1,230 | 12,300 | 1.00 | 1 |",
-        "| primary | write + flush, over 32 GiB, reserved | 900 | 80 | 1,230 | 1,000 | **0.90** | 1 (missed) |",
+        "| primary | read | 12,300 | 80 | 1,230 | 12,300 | 1.00 |",
+        "| primary | write + flush, over 32 GiB, reserved | 900 | 80 | 1,230 | 1,000 | **0.90** |",
     ]
 
 
 def test_figures_of_qemu_and_scale_are_shown_only_if_measured(tmp_path: Path) -> None:
-    report = Report("", {str(row.run): Result(3000, 1, 1, 6000, 0.5) for row in MAIN_ROWS})
+    report = Report(Origin(), {str(row.run): Result(3000, 1, 1, 6000, 0.5) for row in MAIN_ROWS})
     assert "|" not in report.qemu_table() + report.scale_table()
     assert "QEMU" not in chart.draw(report.chart_groups())
 
@@ -58,3 +64,39 @@ def test_published_chart_has_at_most_six_loads_and_one_that_tgt_wins() -> None:
     groups = Report.load(PUBLISHED).chart_groups().values()
     assert len(groups) <= 6
     assert any(bars[Contender.TGT] > bars[Contender.PAIRVOL] for bars in groups)
+
+
+def test_impact_table_has_a_duration_and_a_speed_only_if_they_are_known() -> None:
+    impacts = {"split": Impact(3000, 2000), "crash": Impact(200, 2000, 4), "move": Impact(500, 2000, 4, 512 * MIB)}
+    assert Report(Origin(), background=Background(impacts)).impact_table().splitlines()[2:] == [
+        "| split | 3,000 | 2,000 | 1.50 |  |  |",
+        "| crash | 200 | 2,000 | 0.10 | 4.0 |  |",
+        "| move | 500 | 2,000 | 0.25 | 4.0 | 128 |",
+    ]
+
+
+def test_each_table_names_the_commit_of_its_own_run() -> None:
+    report = replace(Report.load(PUBLISHED), origin=Origin("older"), background_origin=Origin("newer"))
+    commits = {name: re.findall(r"Measured at commit (\w+)", part(report)) for name, part in PAGE_PARTS.items()}
+    newer = [name for name, found in commits.items() if found == ["newer"]]
+    assert newer == ["bench-timeline", "bench-background-work", "bench-background-costs"]
+    assert [name for name, found in commits.items() if not found] == ["bench-chart", "bench-environment"]
+
+
+def test_trace_counts_the_time_without_completions() -> None:
+    trace = Trace(started_at=100, ended_at=102, completions=(10,) * 50 + (30,) * 50)
+    assert trace.get_iops_between(100.5, 101) == pytest.approx(3000)
+    assert trace.iops == pytest.approx(1000)
+
+
+def test_timeline_highlights_an_event_over_its_own_samples() -> None:
+    phases = Phase("in sync", 2, 900, is_event=False), Phase("failover", 1, 0, is_event=True)
+    phases_after = (Phase("one site", 1, 1800, is_event=False),)
+    svg = timeline.draw(Timeline(phases + phases_after, 1, (900, 900, 0, 1800)))
+    ((left, width),) = re.findall(r'<rect x="([\d.]+)" y="\d+" width="([\d.]+)"', svg)
+    (line,) = re.findall(r'points="(.*?)"', svg)
+    points = [tuple(map(float, point.split(","))) for point in line.split()]
+    assert [float(left) < x < float(left) + float(width) for x, _ in points] == [False, False, True, False]
+    heights = [points[2][1] - y for _, y in points]
+    assert [height / max(heights) for height in heights] == pytest.approx([0.5, 0.5, 0, 1], abs=0.01)
+    assert all(f">{name}</text>" in svg for name in ("in sync", "failover", "one site"))
