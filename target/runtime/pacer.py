@@ -27,9 +27,9 @@ class CopyPriority(Enum):
     HIGH = "high"
 
 
-SHARES = {CopyPriority.LOW: 0.16, CopyPriority.NORMAL: 0.65}
+SHARES = {CopyPriority.LOW: 0.2, CopyPriority.NORMAL: 0.8}
 """The average number of steps in flight while hosts are busy."""
-RESYNC_WEIGHT = 2.5
+RESYNC_WEIGHT = 1.75
 """The factor by which the share of a resync is larger, because its volume is unprotected until it ends."""
 MIN_BYTES_PER_SECOND = 4 << 20
 """The rate of all jobs together below which the pacer delays no step, like ``c-min-rate`` of DRBD."""
