@@ -145,7 +145,10 @@ class PairControl:
         self.settings = SettingsChange(self.pair, group, get_group, on_regrouped)
         self.forwarding = self.pair.forwarding
         self._long_writes = LongWriteWindow(
-            replica.peer.clock, replica.hooks.count_neighbour_commands, self._is_replicating
+            replica.peer.clock,
+            replica.hooks.count_neighbour_commands,
+            self._is_replicating,
+            replica.link.scheduler.get_round_trip,
         )
         self.suspect_check = SuspectCheck(replica, lambda: self.group.on_disk_recovered())
         self.before_resync: Callable[[PairControl, PairRequest], Awaitable[PairRequest]] | None = None

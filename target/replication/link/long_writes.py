@@ -52,7 +52,7 @@ class LongWriteWindow:
     """The long writes of one pair that yield. The waiting ones are bounded by the LU's task set.
 
     ``count_neighbour_commands`` returns the number of short commands to other volumes so far. ``is_replicating``
-    returns whether the pair's writes cross the link.
+    returns whether the pair's writes cross the link. ``get_link_round_trip`` returns its least round trip in seconds.
     """
 
     def __init__(
@@ -60,10 +60,12 @@ class LongWriteWindow:
         clock: Callable[[], float],
         count_neighbour_commands: Callable[[], int],
         is_replicating: Callable[[], bool],
+        get_link_round_trip: Callable[[], float],
     ) -> None:
         self.clock = clock
         self._count_neighbour_commands = count_neighbour_commands
         self._is_replicating = is_replicating
+        self._get_link_round_trip = get_link_round_trip
         self._seen_commands = 0
         self._yield_bytes = 0  # still to be written in pieces
         self._waiting: list[YieldingTransfer] = []  # oldest first
@@ -132,7 +134,8 @@ class LongWriteWindow:
         if piece.sent_at is None or not self._is_replicating():
             return
         now = self.clock()
-        round_trip = max(now - piece.sent_at, 1e-6)
+        # A piece that is left to the resync ends without crossing the link, and must not make the link look short.
+        round_trip = max(now - piece.sent_at, self._get_link_round_trip(), 1e-6)
         self._least_round_trip = min(self._least_round_trip, round_trip)
         if piece.is_probe:
             self._probes_left -= 1

@@ -84,7 +84,9 @@ class Direction:
     def load_beside_neighbour(self, pair: str, depth: int, commands_per_second: float) -> None:
         """Keep ``depth`` long writes in flight, while another volume receives short commands."""
         clock = self._loop.time
-        self.long_writes[pair] = LongWriteWindow(clock, lambda: int(clock() * commands_per_second), lambda: True)
+        self.long_writes[pair] = LongWriteWindow(
+            clock, lambda: int(clock() * commands_per_second), lambda: True, self.scheduler.get_round_trip
+        )
         self.load(pair, Traffic.LOCAL_HOSTS, depth, MIB)
 
     def load(self, pair: str, traffic: Traffic, depth: int, length_bytes: int) -> None:
@@ -197,6 +199,19 @@ def test_one_short_command_per_second_costs_long_writes_little(rate: float, late
         out.load_beside_neighbour("data0", 32, 1)
         await out.measure(5)
         assert sum((await out.measure(10)).values()) > 0.85
+
+    run(test())
+
+
+def test_write_that_is_left_to_the_resync_does_not_shrink_the_window() -> None:
+    async def test() -> None:
+        out, _ = make_link(25e6, 0.02)
+        out.load_beside_neighbour("data0", 8, 1000)
+        await out.measure(2)
+        with out.long_writes["data0"].transfer(out.scheduler.transfer("data0", Traffic.LOCAL_HOSTS)) as transfer:
+            await transfer.admit(MIB, is_divisible=True)  # the piece ends without crossing the link
+        await out.measure(1)
+        assert sum((await out.measure(3)).values()) > 0.7
 
     run(test())
 
