@@ -147,12 +147,13 @@ class LongWriteWindow:
                 self._start_probing()
 
     def _take_piece(self, length_bytes: int) -> _Piece | None:
-        """Return the next piece of a write, or None if the window is full. The last piece may overdraw the window."""
+        """Return the next piece of a write, or None if the window is full. It may overdraw it by less than a step."""
         is_probe = self._probes_left > 0
         size_bytes = MIN_WINDOW_BYTES if is_probe else self._size_bytes // WINDOW_STEP_BYTES * WINDOW_STEP_BYTES
         if self._in_flight_bytes >= size_bytes or (is_probe and self._in_flight_bytes):
             return None
-        piece = _Piece(min(length_bytes, size_bytes), is_probe)
+        free_bytes = size_bytes - self._in_flight_bytes // WINDOW_STEP_BYTES * WINDOW_STEP_BYTES
+        piece = _Piece(min(length_bytes, free_bytes), is_probe)
         self._in_flight_bytes += piece.length_bytes
         return piece
 
