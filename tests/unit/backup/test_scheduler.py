@@ -13,6 +13,8 @@ from target.management.backup import scheduler
 from target.management.backup.scheduler import MAX_RETRY_SECONDS, Scheduler
 from target.model.backup.retention import Retention
 from target.model.management.catalog import BackupSchedule, SnapshotSchedule
+from target.runtime.host_load import HostLoad
+from target.runtime.pacer import Pacer
 from tests.support.snapshot_storage import Bench
 from tests.support.vault_bench import VaultBench
 
@@ -32,6 +34,7 @@ def make_array(source: Bench) -> MagicMock:
     volumes = MagicMock(values=lambda: [volume], list_controls=lambda _: [], stamp=AsyncMock())
     volumes.__getitem__.return_value = volumes.get.return_value = volume
     volumes.eviction.evicted = {}
+    volumes.pacer = Pacer(HostLoad(lambda: False), asyncio.get_running_loop().time, asyncio.sleep)
     volumes.__contains__.return_value = True
     volumes.groups.select.return_value = [MagicMock(volume="v", shared_name="v")]
     array = MagicMock(volumes=volumes, snapshots=source.snapshots, peer=None)
