@@ -53,8 +53,8 @@ async def running_installation(directory: Path, keep: str = "400s") -> AsyncIter
 
 
 @asynccontextmanager
-async def small_file_system(path: Path) -> AsyncIterator[None]:
-    await run_tool("mount", "--mkdir", "-t", "tmpfs", "-o", "size=32M,mode=700", "tmpfs", path)
+async def small_file_system(path: Path, size_bytes: int = 32 << 20) -> AsyncIterator[None]:
+    await run_tool("mount", "--mkdir", "-t", "tmpfs", "-o", f"size={size_bytes},mode=700", "tmpfs", path)
     try:
         yield
     finally:

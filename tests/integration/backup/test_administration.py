@@ -110,18 +110,15 @@ async def small_vault(tmp_path: Path, require_root: None) -> AsyncIterator[None]
 
 
 @pytest.mark.usefixtures("require_root")
-async def test_slow_transfer_leaves_the_space_to_older_snapshots(
-    installation: Installation, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr("target.backup.copier.MAX_BATCHES", 1)  # or it reads and releases the whole volume at once
-    # so two copies fit, and three do not
+async def test_slow_transfer_leaves_the_space_to_older_snapshots(installation: Installation, tmp_path: Path) -> None:
     berlin = installation.sites.berlin
-    size_bytes = 12 << 20
+    size_bytes = 64 << 20  # a transfer reads 32 MiB ahead, and its snapshot preserves only the rest
+    space_bytes = 2 * size_bytes + (16 << 20)  # so the volume and one snapshot fit, and that rest does not
 
     async def is_sending() -> bool:
         return bool((await berlin.manage("backup list"))["schedules"][0]["total_bytes"])
 
-    async with small_file_system(tmp_path / "small"):
+    async with small_file_system(tmp_path / "small", space_bytes):
         await berlin.manage("volume add", name="big", size=str(size_bytes), file=str(tmp_path / "small/big.img"))
         await scribble(berlin, "big", 0, size_bytes)
         data = await read_all(berlin, "big")
@@ -129,9 +126,9 @@ async def test_slow_transfer_leaves_the_space_to_older_snapshots(
         await scribble(berlin, "big", 0, size_bytes)
         await berlin.manage("backup add", name="big", token=installation.token, every=RARELY, rate="64K")
         await wait_until(is_sending, within=SECONDS, what="the transfer")
-        for offset_bytes in range(0, size_bytes, 1 << 17):
+        for offset_bytes in range(size_bytes // 2, size_bytes, 1 << 17):
             await scribble(berlin, "big", offset_bytes, 1 << 17)
-        assert "aborting the transfer" in caplog.text
+        assert "aborting the transfer" in berlin.log
         await installation.add_backup("big", rate="1G")
         await berlin.manage("snapshot restore", name="big", snapshot="kept", force=True)
         assert await read_all(berlin, "big") == data

@@ -204,6 +204,7 @@ async def test_resync_after_scattered_writes_to_4_tib_and_a_crash_compares_littl
         await arrays.b.start()
         await arrays.a.start()
         await arrays.a.until(0, PairState.PAIR, within=120)
+        await arrays.b.until(0, PairState.PAIR)
         compared_bytes = int(re.findall(r"comparing (\d+) dirty regions", arrays.a.log)[-1]) * REGION_BYTES
         print(f"the resync compared {compared_bytes / (1 << 30):.1f} GiB")
         assert compared_bytes < 5 << 30
