@@ -47,6 +47,11 @@ def test_seed_passes(seed: int) -> None:
     assert result.events > 1000 and result.checked > 20
 
 
+def test_write_that_was_read_during_a_copy_is_read_at_the_s_vol_once_it_is_in_sync() -> None:
+    """Seed 283: the copy ended while that write was in flight, and the S-VOL then returned the older data."""
+    assert not run_seed(283).violations
+
+
 def test_seeds_cover_each_fault_schedule_and_option() -> None:
     drawn = [draw_features(seed) for seed in range(200)]
     active_active = [features for features in drawn if features.is_active_active]

@@ -192,8 +192,19 @@ class Resync:
                 # Or the pair would stay in COPY with no copy running.
                 await replica.suspend(f"cannot save the state 'in sync': {error}")
                 return
-            await self._send_state(value.epoch, PairState.PAIR)
+            await self._drain_visible_writes()
+            if replica.state is PairState.PAIR:  # one of those writes may have suspended the pair
+                await self._send_state(value.epoch, PairState.PAIR)
         self._on_copy_done()
+
+    async def _drain_visible_writes(self) -> None:
+        """Wait for the writes in flight at the end of a copy, before an active/active S-VOL starts to serve reads.
+
+        During the copy, hosts can read a write that the S-VOL still lacks. A later read there would return older data.
+        """
+        if self._replica.is_active_active:
+            await self._replica.host_gate.close()
+            self._replica.host_gate.open()
 
     async def _send_state(self, epoch: int, state: PairState) -> None:
         replica = self._replica
