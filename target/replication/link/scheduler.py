@@ -44,11 +44,6 @@ class LinkScheduler:
         self._admitted_bytes = 0  # of the transfers that have not ended
         self._unsent_bytes = 0  # admitted, but still waiting for a lock or for the local disk
 
-    @property
-    def is_congested(self) -> bool:
-        """Whether any data is waiting for admission."""
-        return self._waiting_count > 0
-
     def try_admit(self, length_bytes: int) -> bool:
         """Admit data that the caller sends at once, as one frame. Return False if it must use :meth:`transfer`."""
         window = self._window

@@ -29,6 +29,7 @@ from target.replication.replica.dirty_regions import DirtyRegions
 from target.replication.replica.replica import Replica
 from target.replication.replica.throttle import Sleep, Throttle
 from target.replication.resync.resync_queue import ResyncQueue
+from target.runtime.background_tasks import run_inline
 from target.runtime.pacer import Pacer
 from target.runtime.state_watchdog import StateWatchdog
 from target.scsi.device_server import DeviceServer
@@ -167,10 +168,6 @@ class _BitmapStore:
         await asyncio.sleep(0)
 
 
-async def _run_inline(work: Callable[[], T]) -> T:
-    return work()
-
-
 class Array:
     """One array. ``members`` has its side of each pair, by pair name.
 
@@ -232,7 +229,7 @@ class Array:
             now=lambda: 0,
             sleep=lambda seconds: (self._resync_sleep or sleep)(seconds),
             wait_for=self._wait_for,
-            run_in_thread=_run_inline,
+            run_in_thread=run_inline,
             find_group=self._get_group,
             on_regrouped=self._on_regrouped,
         )

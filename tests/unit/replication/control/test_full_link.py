@@ -37,7 +37,7 @@ async def queue_write(site: Site, text: str) -> "asyncio.Task[TaskOutcome]":
     site.array.link.scheduler.set_window(window)
     task = ScsiTask(site.nexus(), 0, 7, bytes.fromhex(WRITE_BLOCK_0), block(text))
     write = asyncio.create_task(site.server.execute(task))
-    await wait_until(lambda: site.array.link.scheduler.is_congested, what="a waiting write")
+    await wait_until(lambda: site.array.link.scheduler._waiting_count > 0, what="a waiting write")
     return write
 
 

@@ -257,4 +257,4 @@ async def test_cancelled_transfer_and_link_loss_end_the_wait() -> None:
     assert not waiting.done()
     scheduler.set_window(None)
     await waiting
-    assert not scheduler.is_congested
+    assert scheduler._waiting_count == 0
