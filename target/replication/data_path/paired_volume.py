@@ -5,7 +5,7 @@ While the pair is in SMPL, commands go directly to the local volume.
 
 from collections.abc import Awaitable, Callable, Sequence
 from operator import itemgetter
-from typing import TypeVar, cast
+from typing import TypeAlias, TypeVar, cast
 
 from storage_model.errors import CheckCondition
 from storage_model.pair.states import PairRole, PairState
@@ -33,6 +33,7 @@ from target.snapshots.snapshot_volume import has_snapshots
 from target.volumes.zeroing import write_zeros
 
 T = TypeVar("T")
+_Source: TypeAlias = Callable[[int, int], Awaitable[T]]
 _DATA = itemgetter(1)
 # enum lookups are slow in Python 3.11
 _SMPL = PairRole.SMPL
@@ -83,8 +84,14 @@ class PairedVolume:
         )
 
     def file_range_now(self, offset_bytes: int, length_bytes: int) -> FileRange | None:
-        """Return a file range for a zero-copy send, or None unless the replica can be read without further checks."""
-        if self._direct is None or not self._replica.can_read_locally or self._atomic_writes.is_in_use:
+        """Return a file range for a zero-copy send, or None unless the replica can be read without further checks.
+
+        An active/active pair never has one, because the socket may read the file after the pair has reached PAIR.
+        """
+        replica = self._replica
+        if self._direct is None or not replica.can_read_locally:
+            return None
+        if replica.identity.is_active_active or self._atomic_writes.is_in_use:
             return None
         return self._direct.file_range_now(offset_bytes, length_bytes)
 
@@ -117,10 +124,12 @@ class PairedVolume:
         An active/active pair checks that the peer has not taken over. A P-VOL that is being resynced from the S-VOL
         first copies the regions that it lacks. In PAIR, a bad block is read from the peer.
         """
+        source = self._secondary.read_repair.read
+        return await self._read_current(source, self._read_unconfirmed, offset_bytes, length_bytes)
+
+    async def _read_unconfirmed(self, offset_bytes: int, length_bytes: int) -> Buffer:
+        """Read a byte range of a replica that is not, or no longer, in an active/active PAIR."""
         replica = self._replica
-        data = await self._read_confirmed(self._secondary.read_repair.read, offset_bytes, length_bytes)
-        if data is not None:
-            return data
         if replica.is_active_active_s_vol:
             raise InTransition(f"the primary has moved to {replica.sites.peer}; the host must retry")
         if replica.is_fenced or replica.group.is_yielding:
@@ -265,26 +274,37 @@ class PairedVolume:
     async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
         """Return the allocated and unallocated extents of the local volume. The peer's allocation may differ."""
         source = self._replica.watched_disk.block_status
-        extents = await self._read_confirmed(source, offset_bytes, length_bytes)
-        return await source(offset_bytes, length_bytes) if extents is None else extents
+        return await self._read_current(source, source, offset_bytes, length_bytes)
 
-    async def _read_confirmed(
-        self, source: Callable[[int, int], Awaitable[T]], offset_bytes: int, length_bytes: int
-    ) -> T | None:
-        """Read a byte range by calling ``source``, and retry until it is certain that the peer has not taken over.
+    async def _read_current(
+        self, confirmed_source: _Source[T], unconfirmed_source: _Source[T], offset_bytes: int, length_bytes: int
+    ) -> T:
+        """Read a byte range, and retry until it is certain that no later read at the peer returns older data.
 
-        Return None if the pair is not, or no longer, active/active, so that this check does not apply.
+        An active/active pair in PAIR calls ``confirmed_source``, and checks that the peer has not taken over. In any
+        other state, ``unconfirmed_source`` is called without the range lock. If the pair reaches PAIR meanwhile, that
+        read can see a write that the S-VOL still lacks, so an active/active pair repeats it after any change of state.
         """
         replica = self._replica
-        while replica.is_active_active:
-            found = await self._confirmed_reads.read(source, offset_bytes, length_bytes)
-            if found is not None:
-                return found
-            await replica.group.wait_for_tiebreak()
-            async with replica.change_lock:
-                self._check_wwid_kept()
-                check_read(replica)
-        return None
+        while True:
+            if replica.is_active_active:
+                found = await self._confirmed_reads.read(confirmed_source, offset_bytes, length_bytes)
+                if found is not None:
+                    return found
+                await replica.group.wait_for_tiebreak()
+                async with replica.change_lock:
+                    self._check_read_again()
+            else:
+                began_in = replica.record.committed.epoch, replica.state
+                found = await unconfirmed_source(offset_bytes, length_bytes)
+                if not replica.identity.is_active_active or began_in == (replica.record.committed.epoch, replica.state):
+                    return found
+                self._check_read_again()
+
+    def _check_read_again(self) -> None:
+        """Raise CheckCondition or VolumeError if a read must fail instead of being repeated after a pair change."""
+        self._check_wwid_kept()
+        check_read(self._replica)
 
     async def close(self) -> None:
         """Close the local volume."""
