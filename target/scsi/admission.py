@@ -111,7 +111,12 @@ class Admission:
         return _GOOD
 
     def admits(self, lu: LogicalUnit, nexus: ITNexus, row: CommandRow) -> bool:
-        """Return True if :meth:`check` admits a valid block command from a nexus that has no unit attention pending."""
+        """Return True if :meth:`check` admits a valid block command from a nexus that has no unit attention pending.
+
+        A nexus with a stale LUN mapping is never admitted.
+        """
+        if lu.stale_nexuses and nexus in lu.stale_nexuses:
+            return False
         try:
             return self.check(lu, nexus, row, b"", None) is _GOOD
         except (CheckCondition, VolumeError):

@@ -313,7 +313,6 @@ class DeviceServer:
             or lu.tasks.is_full
             or lu.tasks.ordered
             or lu.tasks.holds
-            or (lu.stale_nexuses and nexus in lu.stale_nexuses)
             or nexus in lu.unit_attentions.pending
             or lu.range_lock.exclusive
             or lu.range_lock.read_locking is not None

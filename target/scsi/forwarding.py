@@ -152,6 +152,8 @@ class _OutgoingCommand:
             await _renew_date(task, pair, self._transports)
             if task.is_aborted:
                 return pieces or TaskOutcome(ScsiStatus.BUSY)
+            if pieces and not self._has_access():
+                return pieces  # the command may end only after them
             if not pieces:
                 if not self._has_written and isinstance(refusal := self._admit_again(), TaskOutcome):
                     return refusal

@@ -12,6 +12,7 @@ from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.standards.scsi_sense import AscAscq
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from target.harness.waiting import wait_until
+from target.replication.link.scheduler import Traffic
 from target.replication.link.send_window import MIN_WINDOW_BYTES, SendWindow
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from tests.support.plain_write import submit_write
@@ -132,6 +133,27 @@ async def test_partly_forwarded_write_does_not_report_a_unit_attention(
     count = 2 * MIN_WINDOW_BYTES // BLOCK
     task = ScsiTask(pair.b.nexus(), 0, 7, bytes.fromhex(f"2a000000000000{count:04x}00"), block("new") * count)
     assert (await pair.b.server.execute(task)).status is ScsiStatus.GOOD
+
+
+async def test_partly_forwarded_write_stops_if_its_lun_mapping_becomes_stale_while_it_waits(pair: ActiveActive) -> None:
+    scheduler = pair.b.array.link.scheduler
+    window = SendWindow()
+    window.piece_bytes = window.free_bytes = MIN_WINDOW_BYTES
+    scheduler.set_window(window)
+    count = 2 * MIN_WINDOW_BYTES // BLOCK
+    with scheduler.transfer("another", Traffic.COPY) as blocker, scheduler.transfer("another", Traffic.COPY) as later:
+        await blocker.admit(MIN_WINDOW_BYTES)
+        write = asyncio.create_task(execute(pair.b, f"2a000000000000{count:04x}00", block("new") * count))
+        await pair.quiet()
+        waiting = asyncio.create_task(later.admit(MIN_WINDOW_BYTES))  # passes between the two pieces
+        await pair.quiet()
+        blocker.cancel()
+        await waiting
+        await pair.quiet()
+        assert [pair.a.stored(lba) for lba in (0, count - 1)] == ["new", ""]
+        pair.b.lu.stale_nexuses.add(pair.b.nexus())
+    assert (await write).status is ScsiStatus.CHECK_CONDITION
+    assert pair.a.stored(count - 1) == ""
 
 
 async def test_write_that_expires_on_the_link_is_sent_again_if_its_host_replies_to_a_ping(

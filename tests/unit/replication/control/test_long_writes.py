@@ -129,6 +129,15 @@ async def test_yielding_write_at_the_s_vol_stops_when_its_host_loses_access(pair
     assert pair.a.stored(LAST) == pair.b.stored(LAST) == "old"
 
 
+async def test_yielding_write_at_the_s_vol_stops_when_its_lun_mapping_becomes_stale(pair: ActiveActive) -> None:
+    blocker = await pair.a.replica.range_lock.acquire(0, BLOCK)
+    writing = await start_yielding(pair, pair.b)
+    pair.b.lu.stale_nexuses.add(pair.b.nexus())
+    pair.a.replica.range_lock.release(blocker)
+    assert (await writing).status is ScsiStatus.CHECK_CONDITION
+    assert pair.a.stored(LAST) == pair.b.stored(LAST) == "old"
+
+
 @SITES
 @pytest.mark.parametrize("event", ["link loss", "split"])
 async def test_interrupted_yielding_write_is_complete_or_is_retried(pair: ActiveActive, name: str, event: str) -> None:
