@@ -313,7 +313,7 @@ class SnapshotChain:
         """Return True if a snapshot may read any of ``regions`` from ``file`` after a restart."""
         if file.kind is not SnapshotKind.TRANSFER:
             return True
-        files = [each for each in self._files if each.number <= file.number]
+        files = self._list_up_to(file)
         return any(self._find_needs(files, region, region + 1)[1] for region in regions)
 
     async def _check_space(self, file: SideFile, length_bytes: int) -> None:
@@ -340,7 +340,7 @@ class SnapshotChain:
         """Return a region for ``file``. If it is lost, record that for the snapshots that share it, and return None."""
         data = await self._salvage(region * REGION_BYTES, file.region_bytes(region))
         if data is None and self._record_lost is not None:
-            earlier = (each for each in reversed(self._files) if each.number <= file.number)
+            earlier = reversed(self._list_up_to(file))
             sharing = takewhile(lambda each: region < each.region_count and region not in each, earlier)
             await self._record_lost([each.number for each in sharing], region)
         return data
@@ -459,7 +459,7 @@ class SnapshotChain:
         if file in self._files and (index := self._files.index(file)):
             older = self._files[index - 1]
             try:
-                await self._move_regions(file, self._files[:index])
+                await self._move_regions(file, older)
             except VolumeError as error:
                 if older in self._files and not isinstance(error, SideFileDamaged):
                     raise
@@ -470,21 +470,20 @@ class SnapshotChain:
             self._inactive[file.number] = file
             self._choose_receiver()
 
-    async def _move_regions(self, source: SideFile, earlier: Sequence[SideFile]) -> None:
-        """Copy the regions that the ``earlier`` snapshots need to the last of them, and free each one in ``source``.
+    async def _move_regions(self, source: SideFile, older: SideFile) -> None:
+        """Copy the regions that the snapshots up to ``older`` need to that file, and free each one in ``source``.
 
         The merge then needs space for one batch, and may take that from the reserve, if the file system has holes.
         """
-        older = earlier[-1]
         is_freeing = True
         for first, end in _split_scan(older):
             await _yield_unless_first(first)
-            needed, _ = self._find_needs(earlier, first, end)
+            needed, _ = self._find_needs(self._list_up_to(older), first, end)
             for run in _find_runs(_unite([source], first, end) & ~needed, first):
                 is_freeing = is_freeing and await source.try_free(run)
         for first, end in _split_scan(older):
             await _yield_unless_first(first)
-            needed, _ = self._find_needs(earlier, first, end)
+            needed, _ = self._find_needs(self._list_up_to(older), first, end)
             for index, batch in enumerate(_find_batches(_unite([source], first, end) & needed, first)):
                 await _yield_unless_first(index)
                 data = {each: _cut(await source.read(each), older.region_bytes(each)) for each in batch}
@@ -570,6 +569,10 @@ class SnapshotChain:
     def _list_files(self, number: int) -> list[SideFile]:
         """Return the side file of a snapshot, and the newer ones."""
         return self._files[self._files.index(self._require(number)) :]
+
+    def _list_up_to(self, file: SideFile) -> list[SideFile]:
+        """Return the start of the chain, up to ``file``. Do not keep it across a wait, in which it can lose files."""
+        return [each for each in self._files if each.number <= file.number]
 
     def _locate(self, number: int, region: int) -> SideFile | None:
         """Return the side file with a snapshot's data for a region, or None if the volume still has that data."""

@@ -108,3 +108,23 @@ async def test_merge_into_a_volatile_region_is_resumed_after_a_power_loss(bench:
     await bench.settle()
     assert bench.states == ["valid", "valid"]
     assert (await bench.read(1), await bench.read(2)) == (block(1), block(2))
+
+
+async def test_loss_of_an_older_transfer_during_a_merge_leaves_the_newer_transfer_valid() -> None:
+    bench = Bench()
+    await bench.start()
+    await bench.volume.write(0, b"\1" * 2 * REGION_BYTES)
+    lost = await start_transfer(bench)
+    running = await start_transfer(bench)
+    for number in (lost, running):
+        release(bench, number)
+    deleted = await bench.create("deleted")
+    await bench.volume.write(0, b"\2" * 2 * REGION_BYTES)
+    file = bench.store.files[deleted]
+    file.hold("unmap", times=1)  # the merge frees the first region, which neither transfer needs
+    deleting = asyncio.create_task(bench.snapshots.delete(deleted))
+    await file.until_held("unmap")
+    await bench.volume.chain.invalidate(lost, "no space")
+    file.release()
+    await deleting
+    assert await bench.read(running, REGION_BYTES) == block(1)
