@@ -19,7 +19,10 @@ from target.model.management.command import Request
 from target.snapshots.change_tracker import ChangeTracker, TrackedPoint
 
 MAX_BITMAP_BYTES = 4 << 20
-"""The limit for the compressed bitmaps of one request. A volume that exceeds its share waits for the next transfer."""
+"""The limit for the compressed bitmaps of one request. A volume that exceeds its share waits for the next transfer.
+
+Base64 adds a third, which leaves the request far below the largest frame of the link (``MAX_PAYLOAD_LENGTH``).
+"""
 
 
 class FollowRequest(Request, frozen=True):

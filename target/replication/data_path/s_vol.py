@@ -444,7 +444,8 @@ class SecondaryVolume:
     ) -> None:
         """Apply a host's write to an S-VOL that was split read-write, and mark the written regions out of sync.
 
-        If ``data`` is None, the range is unmapped or, with ``allocate``, filled with zeros.
+        If ``data`` is None, the range is unmapped or, with ``allocate``, filled with zeros. No range lock is
+        needed, because only this replica is written, and SIMPLE commands have no order (QUEUE ALGORITHM MODIFIER 1).
         """
         replica = self._replica
         await replica.dirty.mark_out_of_sync(replica.dirty.bitmap.regions(offset_bytes, length_bytes))
