@@ -245,10 +245,14 @@ class PairRecord(Stored, frozen=True):
     It may have returned with other data, so it serves no host, and only an operator can make it a resync source.
     """
     needs_rewrite: bool = False
-    """True if a resync copies the out-of-sync regions without comparing them, until a copy has reached PAIR.
+    """True if ``disk_failed`` listed an array in an earlier epoch, and no copy has reached PAIR since.
 
-    That is necessary if ``disk_failed`` listed an array in an earlier epoch, because the lost data may be readable from
-    a cache. It is faster if the pair or a replica's store is new, because hardly any region is equal then.
+    The lost data may be readable from a cache, so a resync must write even the regions that compare equal.
+    """
+    has_new_store: bool = False
+    """True if the pair or a replica's store is new, and no copy has reached PAIR since.
+
+    Hardly any region is equal then, so a resync saves time if it does not compare them. This is no sign of damage.
     """
     image: int = 0
     """The snapshot number of the local replica's resync image, or 0 (``storage_model.pair.resync_image``)."""
@@ -418,12 +422,13 @@ def transition_in_epoch(record: PairRecord, epoch: int, states: tuple[PairState,
     """Return ``record`` with its pair state changed to ``to``, as a compare-and-set that starts no new epoch.
 
     The record is returned unchanged unless its epoch number is ``epoch`` and its state is one of ``states``. A change
-    to PAIR also sets ``was_in_sync`` and clears ``disk_failed``, ``needs_rewrite`` and ``image_problem``.
+    to PAIR also sets ``was_in_sync`` and clears the fields that last until a copy has ended.
     """
     if record.committed.epoch != epoch or record.state not in states:
         return record
     if to is PairState.PAIR:
-        return replace(record, state=to, was_in_sync=True, disk_failed=(), needs_rewrite=False, image_problem="")
+        copied = replace(record, disk_failed=(), needs_rewrite=False, has_new_store=False, image_problem="")
+        return replace(copied, state=to, was_in_sync=True)
     return replace(record, state=to)
 
 
@@ -446,7 +451,7 @@ def with_rolled_back(record: PairRecord, serial: str) -> PairRecord:
 
 def with_new_store(record: PairRecord, serial: str) -> PairRecord:
     """Return ``record`` noting that the rolled-back replica at ``serial`` has a new store, not worth comparing."""
-    return replace(record, needs_rewrite=True) if serial in record.rolled_back else record
+    return replace(record, has_new_store=True) if serial in record.rolled_back else record
 
 
 def with_disk_failed(record: PairRecord, serials: Collection[str]) -> PairRecord:
@@ -498,8 +503,9 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
     keeps_p_vol = value.p_serial == record.committed.p_serial
     writers = (value.superseded, value.p_serial if keeps_p_vol and not record.is_peer_ahead_assumed else "")
     ahead = (each for each in record.ahead if stays_suspended and (not value.superseded or each in writers))
-    has_new_replica = record.state is PairState.SMPL or bool(value.empty_at)
-    needs_rewrite = record.needs_rewrite or bool(record.disk_failed) or has_new_replica
+    awaits_copy = value.state not in (PairState.SMPL, PairState.PAIR)
+    needs_rewrite = record.needs_rewrite or bool(record.disk_failed)
+    has_new_store = record.has_new_store or record.state is PairState.SMPL or bool(value.empty_at)
     pending = record.pending_restore if stays_suspended and keeps_p_vol else None
     stays_larger = value.state in SUSPENDED_STATES and value.size_bytes < record.grown_bytes
     return PairRecord(
@@ -508,7 +514,8 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
         was_in_sync=_starts_in_sync(record, value),
         rolled_back=rolled_back,
         disk_failed=_remaining_disk_failures(record, value),
-        needs_rewrite=needs_rewrite and value.state not in (PairState.SMPL, PairState.PAIR),
+        needs_rewrite=needs_rewrite and awaits_copy,
+        has_new_store=has_new_store and awaits_copy,
         # A handover requires that the new P-VOL has every acknowledged write, so neither replica is stale.
         ahead=() if is_handover(record.committed, value) else tuple(ahead),
         suspended_at=record.suspended_at if is_psue else 0,

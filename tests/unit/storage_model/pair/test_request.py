@@ -9,7 +9,15 @@ from hypothesis import strategies as st
 
 from storage_model.nexus import ITNexus
 from storage_model.pair.agreement import epoch_to_adopt
-from storage_model.pair.record import Owner, PairEpoch, PairRecord, PairRefused, PendingRestore, commit_epoch
+from storage_model.pair.record import (
+    Owner,
+    PairEpoch,
+    PairRecord,
+    PairRefused,
+    PendingRestore,
+    commit_epoch,
+    transition_in_epoch,
+)
 from storage_model.pair.request import PairRequest, keeps_ownership, next_epoch
 from storage_model.pair.states import ROLE_STATES, TRANSITIONS, FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
 
@@ -396,3 +404,9 @@ def test_forced_delete_at_the_peer_does_not_return_the_old_wwid_to_restored_data
 def test_split_for_a_restore_does_not_let_a_rival_win_the_quorum_volume() -> None:
     assert refusal_of(restored(owner=OWNER_A), PairVerb.SWAP_RESYNC, B, claim=HOST_B) is Refusal.OWNED
     assert next_of(restored(owner=OWNER_A), PairVerb.RESYNC).owner == OWNER_A
+
+
+def test_initial_copy_has_a_new_store_but_no_sign_of_damage() -> None:
+    copying = commit_epoch(PairRecord(), PairEpoch(1, A, COPY))
+    assert copying.has_new_store and not copying.has_sign_of_damage
+    assert not transition_in_epoch(copying, 1, (COPY,), PAIR).has_new_store
