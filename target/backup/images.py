@@ -223,17 +223,6 @@ class VaultImage:
 
 
 @dataclass(frozen=True, slots=True)
-class RecordingImage(VaultImage):
-    """A ``VaultImage`` that adds the regions that it writes to ``written``."""
-
-    written: DirtyBitmap
-
-    async def write(self, regions: list[int], data: bytes | None) -> None:
-        self.written.set_each(regions)
-        await VaultImage.write(self, regions, data)
-
-
-@dataclass(frozen=True, slots=True)
 class SalvagedImage(VaultImage):
     """A ``VaultImage`` whose damaged regions read as zeros. It adds them to ``lost``."""
 

@@ -33,20 +33,18 @@ class FollowRequest(Request, frozen=True):
 
 
 class Inheritance(Message, frozen=True):
-    """One volume of a new recovery point. The bitmaps are compressed, and as for ``ChangeTracker.inherit``."""
+    """One volume of a new recovery point. The bitmap is compressed, and as for ``ChangeTracker.inherit``."""
 
     pair: str
     size_bytes: Unsigned
     compared_at: float
     in_flight: bytes
-    sent: bytes
 
     def apply(self, transfer: str, tracker: ChangeTracker) -> None:
         """Make the point of ``transfer`` the base of the peer's ``tracker``. Raises ValueError."""
         point = TrackedPoint(transfer, self.pair, self.size_bytes, self.compared_at, is_inherited=True)
         in_flight = DirtyBitmap.decompress(self.in_flight, self.size_bytes)
-        sent = DirtyBitmap.decompress(self.sent, self.size_bytes)
-        tracker.inherit(point, in_flight, sent)
+        tracker.inherit(point, in_flight)
 
 
 class InheritRequest(Request, frozen=True):

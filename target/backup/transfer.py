@@ -23,7 +23,7 @@ from storage_model.errors import ErrorCode, UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.snapshot import TRANSFER_NAME, SnapshotKind, SnapshotState
 from target.backup.copier import Copier, select_all
-from target.backup.images import RecordingImage, SalvagedImage, SalvagedSnapshotImage, VaultImage, VolumeImage
+from target.backup.images import SalvagedImage, SalvagedSnapshotImage, VaultImage, VolumeImage
 from target.backup.peer_tracking import MAX_BITMAP_BYTES, FollowRequest, Inheritance, InheritRequest, PeerTrackers
 from target.model.backup.damage import with_damage
 from target.model.backup.protocol import (
@@ -80,12 +80,10 @@ class _VolumePlan:
     volume: str
     tracker: ChangeTracker
     point: TrackedPoint
-    """The base of ``tracker`` after the commit."""
+    """The new recovery point, for ``ChangeTracker.on_committed``."""
     regions: DirtyBitmap
     cause: FullComparison | None
     """None if the transfer is incremental."""
-    sent: DirtyBitmap
-    """The regions that this transfer, or an earlier one since the base, has changed at the vault."""
     in_flight: Sequence[tuple[int, int]] | None
     """The result of ``PeerTrackers.list_in_flight`` at the snapshot point."""
 
@@ -95,8 +93,7 @@ class _VolumePlan:
             return None
         point = self.point
         in_flight = DirtyBitmap.from_ranges(point.size_bytes, self.in_flight)
-        sent = DirtyBitmap(0) if self.cause is None else self.sent
-        return Inheritance(point.volume, point.size_bytes, point.compared_at, in_flight.compress(), sent.compress())
+        return Inheritance(point.volume, point.size_bytes, point.compared_at, in_flight.compress())
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,7 +158,7 @@ class Upload:
         size_bytes = plan.point.size_bytes
         chain = self.snapshots.get_snapshots(plan.volume)
         source = SalvagedSnapshotImage(size_bytes, chain, number, DirtyBitmap(size_bytes))
-        target = RecordingImage(self.vault, self.name, transfer, plan.point.volume, plan.sent)
+        target = VaultImage(self.vault, self.name, transfer, plan.point.volume)
         await self.copier.upload(source, target, plan.regions, self.offload)
         await target.mark_missing(list(source.lost))
 
@@ -175,9 +172,6 @@ class Upload:
         tracker = self.snapshots.volumes[volume].start_tracking()
         base = self._find_base(volume, shape)
         at_vault = begun.bases.get(shape.name)
-        overwritten = DirtyBitmap(shape.size_bytes)
-        if at_vault is not None:
-            overwritten = DirtyBitmap.decompress(at_vault.overwritten, shape.size_bytes)
         regions = tracker.checkpoint(begun.id, shape.size_bytes)
         point = TrackedPoint(begun.id, shape.name, shape.size_bytes, now)
         cause = None
@@ -189,11 +183,11 @@ class Upload:
             cause = FullComparison.WEEKLY
         else:
             point = replace(base, id=begun.id, size_bytes=shape.size_bytes)
-            regions.union(overwritten)
+            regions.union(DirtyBitmap.decompress(at_vault.overwritten, shape.size_bytes))
         if cause is not None:
             regions.set_all_dirty()
         in_flight = None if self.peer is None else self.peer.list_in_flight(shape.name)
-        return _VolumePlan(volume, tracker, point, regions, cause, overwritten, in_flight)
+        return _VolumePlan(volume, tracker, point, regions, cause, in_flight)
 
     async def _start_at_peer(self, transfer: str, shapes: Iterable[VolumeShape]) -> list[str]:
         """Have the peer set its checkpoints. Return the pairs for which it has confirmed the request."""
@@ -211,7 +205,7 @@ class Upload:
     async def _commit_at_peer(self, transfer: str, plans: Sequence[_VolumePlan]) -> None:
         """Pass the new point on to the peer, which has set the checkpoints of ``plans`` before the snapshot."""
         described = filter(None, (each.describe_for_peer() for each in plans))
-        volumes = [each for each in described if len(each.in_flight) + len(each.sent) <= MAX_BITMAP_BYTES // len(plans)]
+        volumes = [each for each in described if len(each.in_flight) <= MAX_BITMAP_BYTES // len(plans)]
         try:
             if self.peer is not None and volumes:
                 await self.peer.inherit(InheritRequest(transfer, tuple(volumes)))

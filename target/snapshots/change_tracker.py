@@ -6,7 +6,8 @@ tracker. A backup then compares the whole volume by checksum, and logs the ``Ful
 
 While the volume is served, the state is only in memory, so it costs hosts no I/O and cannot be stale after a crash.
 A clean close saves it (``target.state.closed_volumes``). The secondary site *inherits* its base from the transfers of
-the primary site (``target.backup.peer_tracking``).
+the primary site (``target.backup.peer_tracking``). The invariant then rests on equal replicas, which silent damage can
+break. An inherited base therefore serves only one transfer, and the next one compares the whole volume.
 """
 
 from enum import Enum
@@ -16,8 +17,6 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.volume import Writes
 
 _MAX_RECENT_REGIONS = 4096
-_RECHECKED_DIVISOR = 32
-"""The regions of the peer's latest transfers stay marked as long as they are at most this part of the volume."""
 
 
 class FullComparison(Enum):
@@ -28,6 +27,7 @@ class FullComparison(Enum):
     RESTORED = "it was restored"
     DATA_LOST = "its store has lost data"
     REPLICAS_DIFFER = "its replicas may have differed"
+    NEW_PRIMARY = "this site has become the primary"
     BASE_MISSING = "the vault lacks the point since which changes were tracked"
     WEEKLY = "the last full comparison is a week old"
 
@@ -45,11 +45,10 @@ class TrackedPoint(Stored, frozen=True):
 
 
 class SavedTracker(Stored, frozen=True):
-    """A ``ChangeTracker`` of a closed volume. The bitmaps are compressed."""
+    """A ``ChangeTracker`` of a closed volume. The bitmap is compressed."""
 
     base: TrackedPoint
     changed: bytes
-    unexplained: bytes
 
 
 class ChangeTracker:
@@ -63,8 +62,6 @@ class ChangeTracker:
         self._before_checkpoint = DirtyBitmap(0)
         self._after_checkpoint = DirtyBitmap(0)
         self._recent: set[int] = set()  # not in _after_checkpoint yet, because a set is several times as fast
-        self._sent_by_peer = DirtyBitmap(0)
-        self._unexplained = DirtyBitmap(0)
 
     def record(self, offset_bytes: int, length_bytes: int) -> None:
         """Note a change before it starts."""
@@ -90,6 +87,11 @@ class ChangeTracker:
         self._after_checkpoint.set_each(self._recent)
         self._recent.clear()
 
+    def _drop_base(self, cause: FullComparison) -> None:
+        self.base = None
+        self.cause = cause
+        self._own_transfer = ""
+
     def _set_checkpoint(self, *, own_transfer: str = "", peer_transfer: str = "") -> None:
         self._move_recent()
         self._before_checkpoint.union(self._after_checkpoint)
@@ -102,18 +104,25 @@ class ChangeTracker:
     def checkpoint(self, transfer: str, size_bytes: int) -> DirtyBitmap:
         """Return the changes in the first ``size_bytes``. Call this at the snapshot point of ``transfer``."""
         self._set_checkpoint(own_transfer=transfer)
-        changes = _merge(size_bytes, self._before_checkpoint, self._sent_by_peer, self._unexplained)
+        changes = _merge(size_bytes, self._before_checkpoint)
         if self.base is not None:  # a store can grow by a range that has data
             changes.set_range(changes.regions(self.base.size_bytes, size_bytes - self.base.size_bytes))
         return changes
 
     def on_committed(self, point: TrackedPoint) -> None:
-        """Make ``point`` the base, unless its transfer no longer has the checkpoint."""
-        if point.id == self._own_transfer:
+        """Make ``point`` the base, unless its transfer no longer has the checkpoint, or had an inherited base."""
+        if point.id != self._own_transfer:
+            return
+        self._before_checkpoint.clear_all()
+        if point.is_inherited:
+            self._drop_base(FullComparison.NEW_PRIMARY)
+        else:
             self.base = point
-            self._before_checkpoint.clear_all()
-            self._sent_by_peer.clear_all()
-            self._unexplained.clear_all()
+
+    @property
+    def is_comparison_pending(self) -> bool:
+        """True if the latest point of this site rests on an inherited base, so a full comparison must follow soon."""
+        return self.base is None and self.cause is FullComparison.NEW_PRIMARY
 
     # The transfers of the peer
 
@@ -121,44 +130,22 @@ class ChangeTracker:
         """Set the checkpoint of the peer's ``transfer``, which has not taken its snapshot yet."""
         self._set_checkpoint(peer_transfer=transfer)
 
-    def inherit(self, point: TrackedPoint, in_flight: DirtyBitmap, sent: DirtyBitmap) -> None:
+    def inherit(self, point: TrackedPoint, in_flight: DirtyBitmap) -> None:
         """Make the peer's ``point`` the base, unless its transfer no longer has the checkpoint.
 
-        The replicas were equal at the snapshot point, except for ``in_flight``. ``sent`` has the regions that a full
-        comparison has found to differ.
+        The replicas were equal at the snapshot point, except for ``in_flight``.
         """
         if point.id != self._peer_transfer:
             return
-        if self.base is not None:
-            self._keep_for_recheck(sent)
         self.base = point
         self._before_checkpoint = in_flight.copy()
         self._peer_transfer = ""
-
-    def _keep_for_recheck(self, sent: DirtyBitmap) -> None:
-        """Keep regions marked that the peer may have read from a damaged disk, so that a failover repairs the backup.
-
-        A region that differed although nothing has written it is kept without limit.
-        """
-        self._move_recent()
-        unexplained = sent.copy()
-        unexplained.subtract(self._before_checkpoint)
-        unexplained.subtract(self._after_checkpoint)
-        self._unexplained.union(unexplained)
-        limit = -(-sent.region_count // _RECHECKED_DIVISOR)
-        if len(self._before_checkpoint) > limit:
-            return
-        self._sent_by_peer.union(self._before_checkpoint)
-        if len(self._sent_by_peer) > limit:
-            self._sent_by_peer = self._before_checkpoint.copy()
 
     def distrust_peer(self) -> None:
         """Drop whatever relies on equal replicas. A base that this site has compared itself stays valid."""
         self._peer_transfer = ""
         if self.base is not None and self.base.is_inherited:
-            self.base = None
-            self.cause = FullComparison.REPLICAS_DIFFER
-            self._own_transfer = ""
+            self._drop_base(FullComparison.REPLICAS_DIFFER)
 
     # A clean restart
 
@@ -168,8 +155,8 @@ class ChangeTracker:
             return None
         self._move_recent()
         size_bytes = self.base.size_bytes  # any range beyond it counts as changed
-        changed = _merge(size_bytes, self._before_checkpoint, self._after_checkpoint, self._sent_by_peer)
-        return SavedTracker(self.base, changed.compress(), _merge(size_bytes, self._unexplained).compress())
+        changed = _merge(size_bytes, self._before_checkpoint, self._after_checkpoint)
+        return SavedTracker(self.base, changed.compress())
 
     @classmethod
     def load(cls, saved: SavedTracker) -> "ChangeTracker":
@@ -177,7 +164,6 @@ class ChangeTracker:
         tracker = cls()
         tracker.base = saved.base
         tracker._before_checkpoint = DirtyBitmap.decompress(saved.changed, saved.base.size_bytes)
-        tracker._unexplained = DirtyBitmap.decompress(saved.unexplained, saved.base.size_bytes)
         return tracker
 
 

@@ -2,12 +2,14 @@
 
 Both sites follow every schedule, but only the primary site of its volumes is *active*, so a failover moves the work
 without any coordination. Work is due if the newest snapshot or recovery point is not from the current period. Missed
-periods and a jump of the clock in either direction therefore cause exactly one run.
+periods and a jump of the clock in either direction therefore cause exactly one run. The only other scheduled run is
+the full comparison that follows the first transfer of a new primary site.
 """
 
 import asyncio
 import heapq
 import logging
+import math
 import secrets
 import time
 from abc import ABC, abstractmethod
@@ -77,6 +79,8 @@ MAX_RETRY_SECONDS = 15.0
 """After each failure, the pause before the next attempt doubles from one tick up to this, or to the interval."""
 REFRESH_SECONDS = 60.0
 """How often the inactive site checks the results of the active one."""
+COMPARISON_DELAY_SECONDS = 300.0
+"""The longest pause between the first transfer of a new primary site and its full comparison. Hosts recover in it."""
 MAX_TRANSFERS_PER_VAULT = 4
 EVICTION_REPORT_SECONDS = 86400.0
 """How long health reports that a snapshot was deleted for space, unless the schedule changes."""
@@ -335,6 +339,7 @@ class BackupJob(_Job[BackupSchedule]):
         self._copier: Copier | None = None
         self._is_requested = False
         self._newest: RecoveryPoint | None = None
+        self._transferred_at = -math.inf  # monotonic
         self._observed: list[tuple[str, DataState | None]] = []
         self._identities: list[tuple[str, bool]] = []
         self.inventory: Inventory | None = None
@@ -354,7 +359,18 @@ class BackupJob(_Job[BackupSchedule]):
         if observed != self._observed and not self._is_running:
             self._observed = observed
             self._look_again()
+        if self._is_comparison_due(members):
+            self._done_period = None
         super().tick(members)
+
+    def _is_due(self) -> bool:
+        return super()._is_due() or self._is_comparison_due(find_served(self._array, self.name))
+
+    def _is_comparison_due(self, members: Sequence[ServedVolume]) -> bool:
+        """Return True if the newest point still relies on the former primary site, and has done so for long enough."""
+        trackers = filter(None, (each.filter.tracker for each in members))
+        has_waited = time.monotonic() >= self._transferred_at + COMPARISON_DELAY_SECONDS
+        return self._status.is_active and has_waited and any(each.is_comparison_pending for each in trackers)
 
     @property
     def status(self) -> ScheduleStatus:
@@ -490,6 +506,7 @@ class BackupJob(_Job[BackupSchedule]):
             self._newest = point = await upload.run(time.time())
         finally:
             self._copier = None
+        self._transferred_at = time.monotonic()
         if self._status.newer is not None:
             with suppress(UserError):  # the next attempt repeats it
                 await self._compare(vault)

@@ -19,9 +19,9 @@ _MUTANTS = {
         Mutant(ExtentLock, "list_locked", lambda lock: []),
         scenarios.write_in_flight_at_the_snapshot_point_stays_marked,
     ),
-    "sent-damage-untracked": (
-        Mutant(ChangeTracker, "_keep_for_recheck", lambda *arguments: None),
-        scenarios.failover_repairs_damage_that_the_weekly_comparison_has_sent,
+    "inherited-base-never-compared": (
+        Mutant(ChangeTracker, "is_comparison_pending", False),
+        scenarios.damage_that_the_former_primary_has_sent_is_corrected_without_a_command,
     ),
 }
 """Each mutant, with a scenario in which it loses one changed region at a failover."""

@@ -6,7 +6,7 @@ Each scenario starts with the volumes of ``invocations.SETUP``.
 import asyncio
 import os
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -16,10 +16,11 @@ from storage_model.options.token import VaultToken
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from target.backup import transfer
 from target.backup.copier import Copier
+from target.management.backup.scheduler import COMPARISON_DELAY_SECONDS
 from target.management.backup.transport import VaultClient
 from target.management.commands.table import PEER_STEPS
 from target.model.backup.periods import DAY_SECONDS
-from target.model.backup.protocol import LIST, ListRequest
+from target.model.backup.protocol import LIST, ListRequest, RecoveryPoint
 from target.snapshots.change_tracker import ChangeTracker, FullComparison
 from tests.simulation.management.world import START_SECONDS, World
 from tests.support.fake_disk import FakeDisk
@@ -80,13 +81,24 @@ class _Backup:
             await self.world.must(f"backup run {self.name}", site)
         logged = [each.args[-1] for each in info.call_args_list if "comparing all" in each.args[0]]
         assert logged == ([] if cause is None else [cause.value]), logged
+        await self.expect_exact(site)
+
+    async def expect_exact(self, site: str) -> None:
+        """Check that the newest point equals the file at ``site``."""
         data = await self.world.sites[site].process.start(self._download())
         await asyncio.sleep(START_SECONDS)  # until its connections have closed
         assert data == self.locate(site).read_bytes(), "the point is not exact"
 
-    async def _download(self) -> bytes:
+    async def count_points(self, site: str) -> int:
+        return len(await self.world.sites[site].process.start(self._list_points()))
+
+    async def _list_points(self) -> Sequence[RecoveryPoint]:
         with VaultClient(VaultToken.decode(self.token)) as vault:
-            point = (await vault.call(LIST, ListRequest(self.name))).points[-1]
+            return (await vault.call(LIST, ListRequest(self.name))).points
+
+    async def _download(self) -> bytes:
+        point = (await self._list_points())[-1]
+        with VaultClient(VaultToken.decode(self.token)) as vault:
             disk = FakeDisk(point.volumes[0].size_bytes)
             await transfer.download(vault, point, {self.name: as_image(disk)}, Copier())
         return bytes(disk.contents())
@@ -185,6 +197,7 @@ async def backup_after_failover_and_failback_is_incremental(world: World) -> Non
     await backup.expect("paris", None)
     await world.sites["berlin"].start_and_wait()
     await world.must("pair wait db protected")
+    await backup.expect("paris", FullComparison.NEW_PRIMARY)
     await backup.expect("paris", None)
     await backup.write("paris", 4)
     await _swap(world, "berlin")
@@ -223,7 +236,6 @@ async def write_in_flight_at_the_snapshot_point_stays_marked(world: World) -> No
         has_snapshot.set()
         return checkpoint(*arguments)
 
-    await backup.write("berlin", 3, 4)  # too many to stay marked for a recheck
     with patch.object(disk, "write", write_late), patch.object(ChangeTracker, "checkpoint", report_checkpoint):
         writing = asyncio.create_task(backup.write("berlin", 2))
         await asyncio.sleep(0.05)
@@ -234,27 +246,30 @@ async def write_in_flight_at_the_snapshot_point_stays_marked(world: World) -> No
 
 
 @scenario
-async def failover_repairs_damage_that_was_sent_with_a_recent_write(world: World) -> None:
+async def damage_that_the_former_primary_has_sent_is_corrected_without_a_command(world: World) -> None:
     backup = await _Backup.add(world, "db")
     backup.damage("berlin", 2)
     await backup.write("berlin", 2)
-    for _ in range(3):
-        await backup.expect("berlin", None)
+    await backup.expect("berlin", None)
     await _kill(world, "berlin")
-    await backup.expect("paris", None)
+    await world.must("backup run db", "paris")
+    count = await backup.count_points("paris")
+    await asyncio.sleep(COMPARISON_DELAY_SECONDS - _SETTLE_SECONDS)
+    assert await backup.count_points("paris") == count, "the hosts get no time to recover"
+    await asyncio.sleep(2 * _SETTLE_SECONDS)
+    await backup.expect_exact("paris")
+    assert await backup.count_points("paris") == count + 1
 
 
 @scenario
-async def failover_repairs_damage_that_the_weekly_comparison_has_sent(world: World) -> None:
+async def second_backup_after_swap_and_restart_finds_that_the_replicas_differ(world: World) -> None:
     backup = await _Backup.add(world, "db")
-    backup.damage("berlin", 9)
-    with patch.object(transfer, "FULL_COMPARISON_SECONDS", 0):
-        await backup.expect("berlin", FullComparison.WEEKLY)
-    for region in (2, 3):
-        await backup.write("berlin", region)
-        await backup.expect("berlin", None)
-    await _kill(world, "berlin")
-    await backup.expect("paris", None)
+    backup.damage("paris", 9)
+    await _restart(world, "paris")
+    await world.must("pair wait db protected")
+    await _swap(world, "paris")
+    await world.must("backup run db", "paris")
+    await backup.expect("paris", FullComparison.NEW_PRIMARY)
 
 
 @scenario
