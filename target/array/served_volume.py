@@ -166,33 +166,36 @@ class ServedVolume:
                 await context.snapshots.invalidate(config.name, problem)  # last, because they are the evidence
             elif pair and stored and backend.content is not None and backend.content.is_doubtful:
                 await context.storage.verifications.doubt(pair.name)
-            volume._load_tracker(pair, has_file_changed=has_file_changed)
+            await volume._load_tracker(pair, has_file_changed=has_file_changed)
             return volume
         except BaseException:
             await _close_filter(context, config, side_files)
             raise
 
-    def _load_tracker(self, pair: PairConfig | None, *, has_file_changed: bool) -> None:
-        """Continue the tracking of changes, if the file's mtime and its samples are those of its last close."""
+    async def _load_tracker(self, pair: PairConfig | None, *, has_file_changed: bool) -> None:
+        """Continue the tracking of changes, if the file is exactly as at its last close. Raises StoreUnresponsive."""
         storage = self._context.storage
-        if not (saved := storage.closed_volumes.get_tracker(self.backend.volume_id)):
+        volume_id = self.backend.volume_id
+        if (path := self._own_file) is None or not storage.closed_volumes.has_tracker(volume_id):
             return
+        saved = await storage.closed_volumes.find_tracker(volume_id, path)
         content = self.backend.content
         has_same_samples = content is not None and content.record.is_closed and not content.differing
         is_doubted = pair is not None and storage.verifications.get(pair.name).doubted_at is not None
         tracker = ChangeTracker(FullComparison.STORE_CHANGED)
-        if self._own_file is not None and has_same_samples and not (has_file_changed or is_doubted):
+        if saved is not None and has_same_samples and not (has_file_changed or is_doubted):
             with suppress(ValueError):
                 tracker = ChangeTracker.load(SavedTracker.decode(saved))
         self.filter.set_tracker(tracker)
 
     async def _save_tracker(self) -> None:
-        """Store the tracked changes of a closed file. Other stores have no mtime that could reveal a change."""
+        """Store the tracked changes of a closed file. Other stores have no ctime that could reveal a change."""
         tracker = self.filter.tracker
-        if tracker is None or self._own_file is None or self.filter.has_lost_writes or not self.filter.is_idle:
+        path = self._own_file
+        if tracker is None or path is None or self.filter.has_lost_writes or not self.filter.is_idle:
             return
         if (saved := tracker.save()) is not None:
-            await self._context.storage.closed_volumes.add_tracker(self.backend.volume_id, saved.encode())
+            await self._context.storage.closed_volumes.add_tracker(self.backend.volume_id, path, saved.encode())
 
     async def _check_state_is_current(self, pair: PairConfig | None, stored: StoredPair | None) -> None:
         """Give up the stored WWID if the file has a later data generation. Raises UserError or VolumeError.

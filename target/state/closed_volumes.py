@@ -5,7 +5,12 @@ write that bypasses the array also changes the volume's snapshots, because nothi
 
 The size and mtime of a file are therefore recorded when it is closed, and compared when it is opened. The record
 is deleted before the array itself changes the file. The record of a changed file remains until the array has stored the
-consequences. A record also has the changes that the file's backup has tracked, which thus never outlast a write.
+consequences.
+
+A record also has the changes that the file's backup has tracked, which thus never outlast a write. They are valid only
+for the same *version* of the file: its inode and its ctime, which no program can set. That test is too strict for the
+other consequences, because chmod and a move to another disk also change the version. Here, such a false alarm costs
+only one full comparison.
 
 After a crash there is no such record, and the mtime cannot tell a foreign write from the array's last one. An open file
 therefore has a *stamp*, an increasing number in an extended attribute. Each stamp is durable in the file before it is
@@ -21,10 +26,11 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from threading import Lock
+from typing import NamedTuple
 
 from storage_model.errors import UserError
 from storage_model.volume import VolumeError
-from target.state.metadata_store import ClosedVolume, MetadataStore
+from target.state.metadata_store import ClosedTracker, ClosedVolume, MetadataStore
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, StoreUnresponsive, access_store
 from target.volumes.volume_identity import advance_stamp, read_stamp, read_volume_id
 
@@ -33,6 +39,21 @@ log = logging.getLogger("pairvol.array")
 _NS_PER_SECOND = 10**9
 MAX_TRACKER_LENGTH = 4 << 20
 """The limit for an encoded tracker. It is reached by about two million scattered changes."""
+
+
+class _UnchangedFile(NamedTuple):
+    """A file that matches its record ``closed``. ``tracker`` is the encoded tracker of that record, if it is valid."""
+
+    closed: ClosedVolume
+    path: Path
+    tracker: str | None
+
+    def renew(self) -> ClosedVolume:
+        """Return the record with the current size, mtime and version of the file. Blocks."""
+        closed = self.closed
+        if not (closed.stat and _is_unchanged(self.path, closed.stat)):
+            closed = closed._replace(stat=_sync_and_stat(self.path))
+        return closed if self.tracker is None else _with_tracker(closed, self.path, self.tracker)
 
 
 class ClosedVolumes:
@@ -48,10 +69,13 @@ class ClosedVolumes:
         """Return the name under which a volume was last served, or None if it has no record."""
         return self._closed[volume_id].name if volume_id in self._closed else None
 
-    def get_tracker(self, volume_id: str) -> str:
-        """Return the encoded tracker of a closed file, or "". It is valid only if the file has not changed."""
-        closed = self._closed.get(volume_id)
-        return closed.tracker if closed and closed.stat else ""
+    def has_tracker(self, volume_id: str) -> bool:
+        """Return True if the record of a volume has a tracker, valid or not."""
+        return volume_id in self._closed and self._closed[volume_id].tracker is not None
+
+    async def find_tracker(self, volume_id: str, path: Path) -> str | None:
+        """Return the encoded tracker of a closed file, unless the file may have changed. Raises StoreUnresponsive."""
+        return await access_store(path, partial(_find_valid_tracker, self._closed[volume_id], path))
 
     def find_record(self, name: str) -> ClosedVolume | None:
         """Return the record of the volume that was last served under ``name``, if any."""
@@ -98,15 +122,15 @@ class ClosedVolumes:
     async def opening(self, files: Mapping[str, Path]) -> AsyncIterator[None]:
         """Accept the changes that opening ``files``, by volume name, makes in the body. Raises MediumFailure.
 
-        Preallocation and growth change a file's mtime. The records of unchanged files therefore have no mtime during
-        the body, and get the current one afterwards.
+        Preallocation and growth change a file's mtime and version. The records of unchanged files therefore have
+        neither during the body, and get the current ones afterwards.
         """
         ids_by_name = {closed.name: volume_id for volume_id, closed in self._closed.items()}
-        unchanged: dict[str, tuple[ClosedVolume, Path]] = {}
+        unchanged: dict[str, _UnchangedFile] = {}
         for name, path in files.items() if self._closed else ():
             with suppress(StoreUnresponsive):  # opening the file reports it
                 unchanged |= await access_store(path, partial(self._find_unchanged, path, ids_by_name.get(name, "")))
-        cleared = {key: ClosedVolume(closed.name, None) for key, (closed, _) in unchanged.items()}
+        cleared = {key: ClosedVolume(each.closed.name, None) for key, each in unchanged.items()}
         await self._store.save_closed_volumes(cleared)  # the body still needs the mtimes to recognize a file
         try:
             yield
@@ -116,16 +140,19 @@ class ClosedVolumes:
         finally:
             self._closed |= cleared
             renewed = {}
-            for key, (closed, path) in unchanged.items():
+            for key, each in unchanged.items():
                 with suppress(StoreUnresponsive):
-                    renewed[key] = await access_store(path, partial(_renew, closed, path), CHANGE_TIMEOUT_SECONDS)
+                    renewed[key] = await access_store(each.path, each.renew, CHANGE_TIMEOUT_SECONDS)
             await self._save(renewed)
 
-    def _find_unchanged(self, path: Path, volume_id: str) -> dict[str, tuple[ClosedVolume, Path]]:
+    def _find_unchanged(self, path: Path, volume_id: str) -> dict[str, _UnchangedFile]:
         """Return the file's record by ID, if it matches. ``volume_id`` is for a file without a stored ID. Blocks."""
         with suppress(UserError):  # opening the file reports it
             volume_id = read_volume_id(path) or volume_id
-        return {volume_id: (self._closed[volume_id], path)} if self.is_as_closed(volume_id, path) else {}
+        if not self.is_as_closed(volume_id, path):
+            return {}
+        closed = self._closed[volume_id]
+        return {volume_id: _UnchangedFile(closed, path, _find_valid_tracker(closed, path))}
 
     async def clear(self, ids_by_name: Mapping[str, str]) -> None:
         """Durably delete the records and stamps with one of these volume names or IDs. Raises MediumFailure.
@@ -150,13 +177,13 @@ class ClosedVolumes:
         except VolumeError as error:
             log.warning("volume %s: %s; the next start cannot detect a modified or restored file", name, error)
 
-    async def add_tracker(self, volume_id: str, tracker: str) -> None:
+    async def add_tracker(self, volume_id: str, path: Path, tracker: str) -> None:
         """Add an encoded tracker to the result of :meth:`record`. That is stored first, because it needs less space."""
         closed = self._closed[volume_id]
         if len(tracker) <= MAX_TRACKER_LENGTH:
             try:
-                await self._save({volume_id: closed._replace(tracker=tracker)})
-            except VolumeError as error:
+                await self._save({volume_id: await access_store(path, partial(_with_tracker, closed, path, tracker))})
+            except (StoreUnresponsive, VolumeError) as error:
                 log.warning("volume %s: %s; its next backup compares the whole volume", closed.name, error)
 
     async def _save(self, changes: Mapping[str, ClosedVolume | None]) -> None:
@@ -168,9 +195,25 @@ class ClosedVolumes:
                 self._closed[volume_id] = closed
 
 
-def _renew(closed: ClosedVolume, path: Path) -> ClosedVolume:
-    """Return the record with the current size and mtime of its file. Blocks."""
-    return closed if closed.stat and _is_unchanged(path, closed.stat) else closed._replace(stat=_sync_and_stat(path))
+def _read_version(path: Path) -> str | None:
+    """Return the inode and ctime of a file, or None if stat fails. The device number can change at a reboot."""
+    try:
+        status = path.stat()
+    except OSError:
+        return None
+    return f"{status.st_ino} {status.st_ctime_ns}"
+
+
+def _with_tracker(closed: ClosedVolume, path: Path, tracker: str) -> ClosedVolume:
+    """Return the record with an encoded tracker that is valid for the present version of its file. Blocks."""
+    version = _read_version(path) if closed.stat else None  # without a stat, the sync has failed
+    return closed._replace(tracker=None if version is None else ClosedTracker(version, tracker))
+
+
+def _find_valid_tracker(closed: ClosedVolume, path: Path) -> str | None:
+    """Return the encoded tracker of a record, if its file still has the same version. Blocks."""
+    tracker = closed.tracker
+    return tracker.record if tracker is not None and tracker.file_version == _read_version(path) else None
 
 
 def _is_unchanged(path: Path, recorded: tuple[int, int]) -> bool | None:

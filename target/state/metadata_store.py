@@ -113,9 +113,9 @@ CREATE TABLE IF NOT EXISTS point_restore (volume TEXT PRIMARY KEY, record TEXT N
 CREATE TABLE IF NOT EXISTS closed_volume (
     volume_id TEXT PRIMARY KEY, name TEXT NOT NULL, size_bytes INTEGER, mtime_ns INTEGER
 ) STRICT;
--- The SavedTracker of a closed file, as JSON. It is void unless its row in closed_volume has this size and mtime.
-CREATE TABLE IF NOT EXISTS saved_tracker (
-    volume_id TEXT PRIMARY KEY, size_bytes INTEGER NOT NULL, mtime_ns INTEGER NOT NULL, record TEXT NOT NULL
+-- The SavedTracker of a closed file, as JSON. It is void unless the file still has this version: its inode and ctime.
+CREATE TABLE IF NOT EXISTS closed_tracker (
+    volume_id TEXT PRIMARY KEY, file_version TEXT NOT NULL, record TEXT NOT NULL
 ) STRICT;
 -- The stamp that each volume file is known to have reached since it was last opened.
 CREATE TABLE IF NOT EXISTS volume_stamp (volume_id TEXT PRIMARY KEY, stamp INTEGER NOT NULL) STRICT;
@@ -190,13 +190,19 @@ class ServedFile(NamedTuple):
     size_bytes: int
 
 
+class ClosedTracker(NamedTuple):
+    """The encoded ``SavedTracker`` of a closed file, and the only version of that file for which it is valid."""
+
+    file_version: str
+    record: str
+
+
 class ClosedVolume(NamedTuple):
     """A closed file, or volume with snapshots. ``stat`` is the size in bytes and mtime in ns of its file, if any."""
 
     name: str
     stat: tuple[int, int] | None
-    tracker: str = ""
-    """The encoded ``SavedTracker`` of the file as ``stat`` describes it, or ""."""
+    tracker: ClosedTracker | None = None
 
 
 def get_state_format() -> int:
@@ -669,13 +675,12 @@ class MetadataStore:
 
     def load_closed_volumes(self) -> dict[str, ClosedVolume]:
         """Return the records of the closed volumes, by volume ID."""
-        rows = self._fetch_all(
-            "SELECT volume_id, name, size_bytes, mtime_ns, record"
-            " FROM closed_volume LEFT JOIN saved_tracker USING (volume_id, size_bytes, mtime_ns)"
-        )
+        tracker_rows = self._fetch_all("SELECT volume_id, file_version, record FROM closed_tracker")
+        trackers = {key: ClosedTracker(file_version, record) for key, file_version, record in tracker_rows}
+        rows = self._fetch_all("SELECT volume_id, name, size_bytes, mtime_ns FROM closed_volume")
         return {
-            key: ClosedVolume(name, None if size is None else (size, mtime), tracker or "")
-            for key, name, size, mtime, tracker in rows
+            key: ClosedVolume(name, None if size is None else (size, mtime), trackers.get(key))
+            for key, name, size, mtime in rows
         }
 
     def save_changed_volume(self, volume_id: str, name: str) -> ClosedVolume:
@@ -692,9 +697,9 @@ class MetadataStore:
             for key, closed in changes.items()
         ]
         statements += [
-            ("REPLACE INTO saved_tracker VALUES (?, ?, ?, ?)", (key, *closed.stat, closed.tracker))
-            if closed is not None and closed.stat and closed.tracker
-            else ("DELETE FROM saved_tracker WHERE volume_id = ?", (key,))
+            ("REPLACE INTO closed_tracker VALUES (?, ?, ?)", (key, *closed.tracker))
+            if closed is not None and closed.tracker is not None
+            else ("DELETE FROM closed_tracker WHERE volume_id = ?", (key,))
             for key, closed in changes.items()
         ]
         if statements:

@@ -5,7 +5,6 @@ Each scenario starts with the volumes of ``invocations.SETUP``.
 
 import asyncio
 import os
-import time
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -140,12 +139,13 @@ async def backup_after_restart_and_crash_compares_all(world: World) -> None:
 
 
 @scenario
-async def backup_of_file_that_changed_while_stopped_compares_all(world: World) -> None:
+async def backup_of_file_that_changed_while_stopped_and_kept_its_mtime_compares_all(world: World) -> None:
     backup = await _Backup.add(world, "solo")
     await world.sites["berlin"].stop()
-    modified_at = backup.locate("berlin").stat().st_mtime
-    backup.damage("berlin", 5)
-    os.utime(backup.locate("berlin"), (time.time(), modified_at + 2))
+    before = backup.locate("berlin").stat()
+    while backup.locate("berlin").stat().st_ctime_ns == before.st_ctime_ns:  # the kernel's clock may be coarse
+        backup.damage("berlin", 5)
+        os.utime(backup.locate("berlin"), ns=(before.st_atime_ns, before.st_mtime_ns))
     await world.sites["berlin"].start_and_wait()
     await backup.expect("berlin", FullComparison.STORE_CHANGED)
 

@@ -110,3 +110,18 @@ async def test_file_with_a_damaged_id_does_not_keep_the_others_from_opening(stor
         read_volume_id(file)
     async with ClosedVolumes(store).opening({"data": file}):
         pass
+
+
+@pytest.mark.parametrize("is_overwritten", [False, True])
+async def test_tracker_survives_an_allocation_but_no_write_that_keeps_the_mtime(
+    store: MetadataStore, file: Path, is_overwritten: bool
+) -> None:
+    await ClosedVolumes(store).add_tracker(ID, file, "changes")
+    closed_at = file.stat().st_ctime_ns
+    while is_overwritten and file.stat().st_ctime_ns == closed_at:  # the kernel's clock may be coarse
+        file.write_bytes(b"x" * 4096)
+        os.utime(file, ns=(0, WRITTEN))
+    async with ClosedVolumes(store).opening({"data": file}):
+        os.truncate(file, 8192)
+        assert not ClosedVolumes(store).has_tracker(ID), "after a crash during the allocation"
+    assert await ClosedVolumes(store).find_tracker(ID, file) == (None if is_overwritten else "changes")
