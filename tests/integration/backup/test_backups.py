@@ -139,6 +139,26 @@ async def test_failover_during_a_transfer_continues_it_from_the_other_site(insta
 
 
 @pytest.mark.slow
+async def test_first_backup_after_restart_and_swap_is_incremental_and_second_is_not(installation: Installation) -> None:
+    berlin = installation.sites.berlin
+    paris = installation.sites.paris
+    for name in ("db", "log"):
+        await scribble(berlin, name)
+    await installation.add_backup()
+    await berlin.manage("backup run", name="shop")  # it waits for the end of the first transfer
+    await paris.stop()
+    await berlin.stop()
+    await berlin.start()
+    await paris.start()
+    assert (await berlin.cli("pair", "wait", "shop", "protected")).status == 0
+    assert (await paris.cli("pair", "swap", "shop", "--to", "paris")).status == 0
+    await paris.manage("backup run", name="shop")
+    assert "comparing all" not in paris.log
+    await paris.manage("backup run", name="shop")
+    assert "comparing all of volume db: this site has become the primary" in paris.log
+
+
+@pytest.mark.slow
 async def test_backups_follow_growth_departure_and_replacement_of_volumes(installation: Installation) -> None:
     berlin = installation.sites.berlin
     await scribble(berlin, "log", 0, SIZE_BYTES)
