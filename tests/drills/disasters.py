@@ -272,7 +272,7 @@ class BadBlockIsOverwritten(BadBlock):
 
 
 class BadBlockInBackup(BadBlock):
-    """After a restart, the backup reads everything, and is the first to find the bad block."""
+    """The second backup after a swap reads everything, and is the first to find the bad block."""
 
     name = "bad-block-in-backup"
     stores = (Store,)
@@ -284,7 +284,8 @@ class BadBlockInBackup(BadBlock):
         await shop.berlin.start()
         await shop.must(shop.berlin, f"pair wait {GROUP} in-sync -t 30")
         await shop.must(shop.berlin, f"pair swap {GROUP}")
-        shop.check(await shop.pass_time(INTERVAL_SECONDS), Property.BACKED_UP, "one bad block stops the backups")
+        for _ in range(2):
+            shop.check(await shop.pass_time(INTERVAL_SECONDS), Property.BACKED_UP, "one bad block stops the backups")
 
 
 class DiskFills(Disaster):
