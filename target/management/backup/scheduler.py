@@ -78,7 +78,7 @@ TICK_SECONDS = 1.0
 MAX_RETRY_SECONDS = 15.0
 """After each failure, the pause before the next attempt doubles from one tick up to this, or to the interval."""
 REFRESH_SECONDS = 60.0
-"""How often the inactive site checks the results of the active one."""
+"""How often a site checks for changes that others make: the results of the active site, and the state of the vault."""
 COMPARISON_DELAY_SECONDS = 300.0
 """The longest pause between the first transfer of a new primary site and its full comparison. Hosts recover in it."""
 MAX_TRANSFERS_PER_VAULT = 4
@@ -179,10 +179,17 @@ class _Job(ABC, Generic[_ScheduleT]):
             self._status = replace(self._status, is_active=is_active)
             self._look_again()
             self._error = None
-        has_finding = self._error is not None or self._status.has_vault_finding  # only another attempt can clear it
-        is_wanted = not is_active or has_finding or self._done_period != self._find_period(time.time())
+        is_wanted = self._needs_refresh() or not self._is_period_done()
         if is_wanted and time.monotonic() >= self._paused_until and not self._is_running:
             _ = self._start()
+
+    def _needs_refresh(self) -> bool:
+        """Return True if the status may be out of date, so that an attempt is wanted even if no work is due."""
+        has_finding = self._error is not None or self._status.has_vault_finding  # only another attempt can clear it
+        return has_finding or not self._status.is_active
+
+    def _is_period_done(self) -> bool:
+        return self._done_period == self._find_period(time.time())
 
     def _look_again(self) -> None:
         self._done_period = None
@@ -342,6 +349,7 @@ class BackupJob(_Job[BackupSchedule]):
         self._transferred_at = -math.inf  # monotonic
         self._observed: list[tuple[str, DataState | None]] = []
         self._identities: list[tuple[str, bool]] = []
+        self._compared_at = 0.0  # monotonic
         self.inventory: Inventory | None = None
         """The latest reply of the vault."""
 
@@ -399,12 +407,26 @@ class BackupJob(_Job[BackupSchedule]):
     def connect(self) -> VaultClient:
         return VaultClient(VaultToken.decode(self.schedule.token), self.schedule.vault)
 
+    async def refresh_damage(self) -> None:
+        """Update the status from the damage that the vault knows now, unless it is unreachable. A transfer may run."""
+        with suppress(UserError), self.connect() as vault:
+            self._note_damage((await vault.call(LIST, ListRequest(self.name))).points)
+
+    def _note_damage(self, points: Sequence[RecoveryPoint]) -> None:
+        damaged_point = next((each.point for each in reversed(points) if each.problem), "")
+        self._status = replace(self._status, damaged_point=damaged_point, is_repairable=is_repairable(points))
+
+    def _needs_refresh(self) -> bool:
+        return super()._needs_refresh() or time.monotonic() >= self._compared_at + REFRESH_SECONDS
+
     async def _work(self) -> None:
         is_requested = self._is_requested
         self._is_requested = False
         with self.connect() as vault:
             provenance = await self._compare(vault)
-        if is_requested or self._is_due() or self._is_history_outdated(provenance):
+        # A refresh adds no point, because that would change what `latest` means while an operator prepares a restore.
+        is_due = self._is_due() and not self._is_period_done()
+        if is_requested or is_due or self._is_history_outdated(provenance):
             async with self.slots:
                 with vault:
                     await self._transfer(vault, is_manual=is_requested)
@@ -422,7 +444,9 @@ class BackupJob(_Job[BackupSchedule]):
     async def _compare(self, vault: VaultClient) -> Provenance:
         """Update the status from the vault's points, and return the provenance that a transfer would have now."""
         self.inventory = inventory = await vault.call(LIST, ListRequest(self.name))
+        self._compared_at = time.monotonic()
         points = inventory.points
+        self._note_damage(points)
         provenance, mark = self._place(points)
         if self._status.is_active and provenance.wwids:
             self._marks.set(self.name, mark)
@@ -436,8 +460,6 @@ class BackupJob(_Job[BackupSchedule]):
         self._status = replace(
             self._status,
             newest_at=time.time() - (inventory.now - intact[-1].created_at) if intact else None,
-            damaged_point=next((each.point for each in reversed(points) if each.problem), ""),
-            is_repairable=is_repairable(points),
             newer=self._find_reported_newer(),
             promotion=Promotion.of(inventory) if inventory.promoted else None,
         )
@@ -507,7 +529,7 @@ class BackupJob(_Job[BackupSchedule]):
         finally:
             self._copier = None
         self._transferred_at = time.monotonic()
-        if self._status.newer is not None:
+        if self._status.has_vault_finding:
             with suppress(UserError):  # the next attempt repeats it
                 await self._compare(vault)
         self._status = replace(self._status, newest_at=started_at)

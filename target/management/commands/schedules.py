@@ -325,7 +325,11 @@ async def run_backup(context: Context, request: BackupRequest) -> RecoveryPoint:
     await context.present(await context.peer.run(_plan_run, request))
     peer = replace(context.peer, timeout_seconds=None)
     line = f"{peer.site} is backing up {job.name}; pairvol health shows the progress"
-    return await report_while(context, peer.run(_run, request), lambda: line)
+    point = await report_while(context, peer.run(_run, request), lambda: line)
+    if job.status.damaged_point:
+        await job.refresh_damage()
+        context.scheduler.update()
+    return point
 
 
 def _find_job(context: Context, name: str) -> BackupJob:

@@ -39,6 +39,9 @@ async def verify_backups(context: Context, request: BackupListRequest) -> Verify
         verified: list[RecoveryPoint] = []
         for vault, points in backups:
             verified += await _verify(context, vault, points)
+    jobs = context.scheduler.list_backups()
+    for job in [jobs[name] for name in {each.name for each in verified} if name in jobs]:
+        await job.refresh_damage()
     context.scheduler.update()
     return VerifyResult(tuple(verified))
 

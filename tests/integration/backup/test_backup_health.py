@@ -98,6 +98,7 @@ async def test_damage_is_reported_until_the_source_has_repaired_it(installation:
     flip_bit(oslo.state, data[0][:4096])
     verified = await berlin.cli("backup", "verify")
     assert verified.status == 1 and "volume db has lost 64.0 KiB, in the blocks 0-127" in verified.output
+    assert [each.kind for each in (await berlin.fetch_health()).findings] == [Kind.BACKUP_DAMAGED]
     with pytest.raises(UserError, match=r"damaged.*--force"):
         await berlin.manage("backup restore", name="shop", new_name="copy")
     await oslo.kill()
@@ -107,6 +108,24 @@ async def test_damage_is_reported_until_the_source_has_repaired_it(installation:
     await wait_for_findings(oslo)
     await berlin.manage("backup restore", name="shop", point=first["point"], new_name="copy")
     assert await read_all(berlin, "copy-db", "copy-log") == data
+
+
+@pytest.mark.parametrize("name", ["berlin", "paris"])
+async def test_site_knows_damage_after_its_verify_and_the_repair_after_its_run(
+    installation: Installation, name: str
+) -> None:
+    site = installation.sites[name]
+
+    async def get_damaged_point() -> str:
+        return str((await site.manage("backup list"))["schedules"][0]["damaged_point"])
+
+    await scribble(site, "db")
+    first = await installation.add_backup()
+    flip_bit(installation.oslo.state, (await read_all(site, "db"))[0][:4096])
+    await site.manage("backup verify", name="shop")
+    assert await get_damaged_point() == first["point"]
+    await site.manage("backup run", name="shop")
+    assert not await get_damaged_point()
 
 
 async def test_promoted_volumes_are_at_risk_until_the_operator_declines_a_backup(installation: Installation) -> None:

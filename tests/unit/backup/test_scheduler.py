@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock, MagicMock
 import pytest
 
 from target.management.backup import scheduler
-from target.management.backup.scheduler import MAX_RETRY_SECONDS, Scheduler
+from target.management.backup.scheduler import MAX_RETRY_SECONDS, REFRESH_SECONDS, Scheduler
 from target.model.backup.retention import Retention
 from target.model.management.catalog import BackupSchedule, SnapshotSchedule
 from target.runtime.host_load import HostLoad
@@ -163,3 +163,16 @@ async def test_point_of_a_superseded_peer_is_displaced_after_a_failed_attempt(si
     assert await site.count_runs(5) == 0
     site.bench.source.store.is_full = False
     assert await site.count_runs(2 * MAX_RETRY_SECONDS) == 1
+
+
+@pytest.mark.parametrize("site", ["backup"], indirect=True)
+async def test_damage_is_reported_between_transfers_and_adds_no_point(site: Site) -> None:
+    await site.bench.source.volume.write(0, b"x" * 512)
+    assert await site.count_runs(EVERY // 2) == 1
+    for name, content in site.bench.files.contents.items():
+        if name.endswith(".data"):
+            content[:] = bytes(len(content))
+    damaged = (await site.bench.verify())[-1]
+    assert await site.count_runs(REFRESH_SECONDS + 2) == 0
+    assert site.scheduler.update()[0].damaged_point == damaged.point
+    assert await site.count_runs(2 * MAX_RETRY_SECONDS) == 0
