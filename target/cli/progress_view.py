@@ -8,14 +8,14 @@ from dataclasses import replace
 from storage_model.options.sizes import format_bytes
 from target.cli.command import print_error
 from target.cli.live_output import LiveOutput
-from target.model.management.progress import Progress
+from target.model.management.progress import Progress, format_time_left
 
 _BAR_WIDTH = 20
 _LATEST_SAMPLE_WEIGHT = 0.3
 
 
 def format_progress(progress: Progress, *, has_bar: bool = False) -> str:
-    """Return a line such as ``copying db: 50%, 8.0 MiB of 16.0 MiB, 2.0 MiB/s, 4 s remaining``."""
+    """Return a line such as ``copying db: 50%, 8.0 MiB of 16.0 MiB, 2.0 MiB/s, about 4 s``."""
     total_bytes = progress.total_bytes
     if not total_bytes:
         return f"{progress.text}: {format_bytes(progress.done_bytes)}" if progress.done_bytes else progress.text
@@ -25,7 +25,7 @@ def format_progress(progress: Progress, *, has_bar: bool = False) -> str:
     text = f"{progress.text}: {bar}{100 * done_bytes // total_bytes}%"
     text += f", {format_bytes(done_bytes)} of {format_bytes(total_bytes)}"
     if (rate := progress.bytes_per_second) and done_bytes < total_bytes:
-        text += f", {format_bytes(rate)}/s, {(total_bytes - done_bytes) / rate:.0f} s remaining"
+        text += f", {format_bytes(rate)}/s{format_time_left((total_bytes - done_bytes) // rate)}"
     return text
 
 

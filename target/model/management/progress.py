@@ -20,6 +20,8 @@ class Progress(Message, frozen=True):
 
 def format_time_left(seconds: int) -> str:
     """Return a suffix such as ``, about 25 s``, or "" for 0."""
+    if seconds >= 7200:
+        return f", about {seconds / 3600:.1f} h"
     if seconds >= 120:
         return f", about {seconds // 60} min"
     return f", about {seconds} s" if seconds else ""

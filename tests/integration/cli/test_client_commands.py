@@ -174,7 +174,7 @@ async def test_copy_rate_can_be_changed_and_progress_is_displayed(tmp_path: Path
         await wait_until(moving, within=15, what="a copy with a speed")
         _, output, _ = await cli(a, "cci", "pairdisplay", "-v", "data0")
         assert "data0: copy_rate 64.0 KiB/s; " in output and " to copy\n" in output
-        assert re.search(r"^copying data0: \d+%, .*/s, \d+ s remaining$", output, re.MULTILINE)
+        assert re.search(r"^copying data0: \d+%, .*/s, about [\d.]+ (s|min|h)$", output, re.MULTILINE)
         assert (await cli(a, "pair", "throttle", "data0", "unlimited"))[::2] == (0, "")
         await arrays.a.until(0, PairState.PAIR)  # this would take four minutes at the old rate
         assert (await cli(b, "pair", "throttle", "data0", "2MiB"))[::2] == (0, "")

@@ -536,8 +536,8 @@ def test_copy_and_verify_progress_is_shown() -> None:
     copy = replace(P_VOL, state=PairState.COPY, differing_bytes=8 << 20, bytes_per_second=2 << 20)
     assert format_copy_details([PairUnit(1, copy)]) == "quorum0: copy_rate unlimited; 8.0 MiB to copy\n"
     assert list(map(format_progress, list_progress([copy, RUNNING, VERIFIED]))) == [
-        "copying quorum: 50%, 8.0 MiB of 16.0 MiB, 2.0 MiB/s, 4 s remaining",
-        "verifying quorum: 25%, 4.0 MiB of 16.0 MiB, 1.0 MiB/s, 12 s remaining",
+        "copying quorum: 50%, 8.0 MiB of 16.0 MiB, 2.0 MiB/s, about 4 s",
+        "verifying quorum: 25%, 4.0 MiB of 16.0 MiB, 1.0 MiB/s, about 12 s",
     ]
     assert [is_copying_or_verifying([unit]) for unit in units] == [True, False, False]
 

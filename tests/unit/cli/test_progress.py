@@ -26,9 +26,14 @@ def test_copy_progress_shows_bar_rate_and_remaining_time() -> None:
 
     assert format_at(10.0, 8 << 20) == "copying quorum: [##########..........] 50%, 8.0 MiB of 16.0 MiB"
     assert format_at(14.0, 4 << 20) == (
-        "copying quorum: [###############.....] 75%, 12.0 MiB of 16.0 MiB, 1.0 MiB/s, 4 s remaining"
+        "copying quorum: [###############.....] 75%, 12.0 MiB of 16.0 MiB, 1.0 MiB/s, about 4 s"
     )
     assert format_at(15.0, 0) == "copying quorum: [####################] 100%, 16.0 MiB of 16.0 MiB"
+
+
+@pytest.mark.parametrize(("seconds", "text"), [(119, "119 s"), (250, "4 min"), (37800, "10.5 h")])
+def test_long_remaining_time_is_shown_in_larger_units(seconds: int, text: str) -> None:
+    assert format_progress(Progress("copying db", 0, seconds << 20, 1 << 20)).endswith(f"/s, about {text}")
 
 
 def test_progress_of_a_group_is_the_sum_of_its_copies() -> None:
