@@ -57,8 +57,10 @@ moves as a whole, unless you add --single. To change the owner while that site i
 example:
   pairvol pair takeover cluster --force --owner node2"""
 _THROTTLE_EPILOG = """\
+Each volume of a group gets this limit, in place of the copy_rate of the configuration. The lowest limit is 64K.
+
 The limit applies to both sites if they are connected. At each, it lasts until the array exits, or reloads a different
-copy_rate from its configuration."""
+copy_rate for the pair from its configuration."""
 _VERIFY_EPILOG = """\
 Run this at either site, while the volume is in sync or armed. The arrays exchange digests, not data. Regions that
 differ are reported, and not repaired. The exit status is 1 if regions differ, or if the comparison was aborted."""

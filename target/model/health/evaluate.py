@@ -114,7 +114,10 @@ def _add_progress(finding: Finding, views: Sequence[VolumeView]) -> Finding:
     left = sum(each.differing_bytes for each in statuses)
     seconds = max(seconds_left(status) or 0 for status in statuses)
     remaining = format_time_left(seconds)
-    return replace(finding, text=f"copying: {100 * (size - left) // size}% done, {format_bytes(left)} left{remaining}")
+    text = f"copying: {100 * (size - left) // size}% done, {format_bytes(left)} left{remaining}"
+    if limits := [each.copy_rate for each in statuses if each.copy_rate and each.role is PairRole.P_VOL]:
+        text += f"; throttled to {format_bytes(min(limits))}/s"  # the limit of an S-VOL has no effect
+    return replace(finding, text=text)
 
 
 def _summarize_sites(local: SiteFacts, peer: SiteFacts | None) -> tuple[SiteSummary, ...]:

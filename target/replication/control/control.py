@@ -8,6 +8,7 @@ from enum import IntFlag
 from typing import Any
 
 from storage_model.nexus import ITNexus
+from storage_model.options.sizes import format_bytes
 from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import VERIFY_REFUSALS, PairRole, PairVerb, Refusal, Side
@@ -439,9 +440,8 @@ class PairControl:
     def set_copy_rate(self, bytes_per_second: int) -> None:
         """Give this pair its own copy rate limit; 0 means unlimited."""
         self.replica.copy.set_throttle(self.replica.copy.throttle.with_rate(bytes_per_second))
-        log.info(
-            "pair %s: copy_rate set to %d bytes/s (0 means unlimited)", self.replica.identity.name, bytes_per_second
-        )
+        limit = f"{format_bytes(bytes_per_second)}/s" if bytes_per_second else "unlimited"
+        log.info("pair %s: copy_rate set to %s", self.replica.identity.name, limit)
 
     # Link events and life cycle
 

@@ -139,6 +139,12 @@ def test_target_of_a_copy_reports_the_progress_and_that_it_depends_on_the_peer()
     ]
 
 
+def test_source_of_a_copy_reports_its_rate_limit() -> None:
+    copying = replace(MIRRORED, role=PairRole.P_VOL, state=PairState.COPY, differing_bytes=25 * GIB, copy_rate=20 << 20)
+    assert evaluate(PARIS, BERLIN, copying).findings[0].text.endswith("25.0 GiB left; throttled to 20.0 MiB/s")
+    assert "throttled" not in evaluate(PARIS, BERLIN, replace(copying, role=PairRole.S_VOL)).findings[0].text
+
+
 def test_pairs_with_the_same_problem_share_one_finding_and_can_be_selected() -> None:
     many = tuple(VolumeFacts(f"v{lun}", lun, GIB, f"p{lun}") for lun in range(256))
     split = replace(MIRRORED, state=PairState.PSUS, is_active_active=False, protection=Protection.NONE)
