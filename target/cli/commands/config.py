@@ -15,8 +15,15 @@ from target.pair_control.exit_codes import OK
 
 
 def _format_reload(result: ReloadResult) -> str:
-    changes = result.changes
-    return "\n".join((*changes, f"{result.site}: configuration reloaded{'' if changes else '; nothing changed'}"))
+    summary = f"{result.site}: configuration reloaded"
+    if result.changes:
+        return "\n".join((*result.changes, summary))
+    if result.has_file:
+        return f"{summary}; nothing changed"
+    return (
+        f"{summary}; nothing changed, and the array has no settings from a file\n"
+        "To use a new file, restart the array. The service reads /etc/pairvol/array.toml; otherwise add --config FILE."
+    )
 
 
 def _format_config(document: JsonObject) -> str:

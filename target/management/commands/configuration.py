@@ -49,7 +49,8 @@ async def reload(context: Context, request: Request) -> ReloadResult:
         await context.present(await _plan_reload(context, config))
 
     with context.job.protected():
-        return ReloadResult(context.site, tuple(await context.reloader.reload(present)))
+        changes = await context.reloader.reload(present)
+    return ReloadResult(context.site, tuple(changes), has_file=bool(context.reloader.sources.file))
 
 
 async def _plan_reload(context: Context, new: ArrayConfig) -> Plan:

@@ -13,6 +13,8 @@ class ReloadResult(Message, frozen=True):
 
     site: str
     changes: tuple[str, ...]
+    has_file: bool = True
+    """False if the array has no settings from a configuration file."""
 
 
 class PortalSetRequest(Request, frozen=True):
