@@ -121,8 +121,12 @@ class InitiatorSession:
         self._is_ping_outstanding = False
         self._logout_deadline: float | None = None  # set when the target requests a logout
         self._logout_itt: int | None = None  # ITT of the Logout Request sent in response
-        self.has_ended = False
+        self._end_reason: str | None = None
         self._sender.send(self._login.first_request())
+
+    @property
+    def has_ended(self) -> bool:
+        return self._end_reason is not None
 
     # Requests
 
@@ -423,14 +427,14 @@ class InitiatorSession:
 
     def _check_open(self) -> None:
         if self.has_ended:
-            raise SessionLost("the session has ended")
+            raise SessionLost(f"the session of {self.parameters.initiator_name} has ended: {self._end_reason}")
         if self._logout_deadline is not None:
             raise SessionLost("the target has requested a logout")
 
     def _end(self, error: SessionError) -> None:
         if self.has_ended:
             return
-        self.has_ended = True
+        self._end_reason = str(error)
         for itt in [*self._tasks, *(task.itt for task in self._queued), *self._requests]:
             self._events.append(Failed(itt, error))
         self._tasks.clear()

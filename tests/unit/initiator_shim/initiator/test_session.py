@@ -413,6 +413,13 @@ def test_async_message_that_drops_the_connection_ends_the_session(bench: Bench, 
     assert isinstance(failure(bench.receive(AsyncMessagePdu(async_event=event, stat_sn=2, max_cmd_sn=32))), SessionLost)
 
 
+def test_command_after_the_end_fails_with_the_initiator_and_the_first_cause(bench: Bench) -> None:
+    bench.session.connection_lost("the target closed the connection")
+    bench.session.connection_lost("the session was closed")
+    with pytest.raises(SessionLost, match="example:host has ended: the target closed the connection"):
+        bench.command()
+
+
 BROKEN = {
     "status lost": lambda itt: [good(itt, 9)],
     "unknown task": lambda itt: [good(itt + 1, 2)],
