@@ -72,13 +72,15 @@ class Campaign:
             await self._episode(kind, int(worker), int(number))
             return
         tasks = [asyncio.create_task(self._worker(index)) for index in range(self._workers)]
-        tasks += [asyncio.create_task(self._watch_canary()), asyncio.create_task(self._watch_array())]
+        tasks.append(asyncio.create_task(self._watch_array()))
+        canary = asyncio.create_task(self._watch_canary())
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(minutes * 60):
                 await self._enough.wait()
+        self.stop()  # the canary is not cancelled, because the final check needs its session
         for task in tasks:
             task.cancel()
-        for result in await asyncio.gather(*tasks, return_exceptions=True):
+        for result in await asyncio.gather(*tasks, canary, return_exceptions=True):
             if isinstance(result, BaseException) and not isinstance(result, asyncio.CancelledError):
                 raise result
 
@@ -108,7 +110,7 @@ class Campaign:
     async def _watch_canary(self) -> None:
         assert self._canary is not None
         try:
-            await self._canary.run()
+            await self._canary.run(self._enough)
         except Finding as finding:
             self._found(f"canary: {finding}; recent episodes: {' '.join(self._recent)}")
             self.stop()

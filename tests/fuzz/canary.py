@@ -16,6 +16,7 @@ BLOCK = 512
 BLOCKS = 64
 ANSWER_SECONDS = 10.0
 _PAUSE = 0.1
+_NEW_LOGIN_PROBABILITY = 0.02
 _GOOD = 0
 _CHECK_CONDITION = 2
 _RESERVATION_CONFLICT = 0x18
@@ -42,23 +43,18 @@ class Canary:
         self._session: IscsiSession | None = None
         self._lost_at = time.monotonic()
 
-    async def run(self) -> None:
-        """Repeat :meth:`step` until cancelled. Raises Finding."""
-        while True:
+    async def run(self, stop: asyncio.Event) -> None:
+        """Repeat :meth:`step` until ``stop`` is set. The current step is completed first. Raises Finding."""
+        while not stop.is_set():
             await self.step()
             await asyncio.sleep(_PAUSE)
 
     async def step(self) -> None:
         """Write one block and read one block, logging in first if necessary."""
-        try:
-            if self._session is None or self._chance.random() < 0.02:
-                await self._reconnect()
-            await self._write(self._chance.randrange(BLOCKS))
-            await self._read(self._chance.randrange(BLOCKS))
-        except SessionLost:
-            # Any logged-in initiator may reset the target, so only a late reconnect is a finding.
-            self.counts["sessions lost"] += 1
-            self._forget_session()
+        if self._session is None or self._chance.random() < _NEW_LOGIN_PROBABILITY:
+            await self._reconnect()
+        await self._write(self._chance.randrange(BLOCKS))
+        await self._read(self._chance.randrange(BLOCKS))
 
     async def check_all(self) -> None:
         """Read and verify every block."""
@@ -122,6 +118,11 @@ class Canary:
             outcome = await self._session.execute(CANARY_LUN, cdb, data_out, data_in_length, ANSWER_SECONDS)
         except CommandTimeout:
             raise Finding(f"the canary's CDB {cdb.hex(' ')} was not answered within {ANSWER_SECONDS:g} s") from None
+        except SessionLost as error:
+            # No fuzzer may end this session. Each has a LUN list, so the array refuses its TARGET COLD RESET.
+            reason = await self._array.find_drop_reason(self._session)
+            self._forget_session()
+            raise Finding(f"the canary's session was lost: {error}; logged reason: {reason}") from None
         self.slowest = max(self.slowest, time.monotonic() - started)
         return outcome
 

@@ -290,7 +290,6 @@ async def commands(rng: random.Random, context: FuzzContext) -> None:
     session = await _valid_session(
         context, rng.choice(context.array.addresses), f"{FUZZ}-{rng.randrange(4)}", isid, rng.random() < 0.3
     )
-    port = local_port(session)
     try:
         lun, grammar = context.grammar(rng)
         for _ in range(rng.choice((5, 20, 80))):
@@ -314,7 +313,7 @@ async def commands(rng: random.Random, context: FuzzContext) -> None:
         if rng.random() < 0.7:
             await session.logout()
     except SessionLost as error:
-        await _check_session_loss(context.array, port, error)
+        await _check_session_loss(context.array, session, error)
     finally:
         with contextlib.suppress(SessionError):
             session.close()
@@ -329,21 +328,11 @@ async def _reports_reset(session: IscsiSession, lun: int) -> bool:
     return False
 
 
-async def _check_session_loss(array: LiveArray, port: int, error: SessionLost) -> None:
+async def _check_session_loss(array: LiveArray, session: IscsiSession, error: SessionLost) -> None:
     """Raise Finding unless the array's log shows that another initiator legitimately ended the session."""
-    for _ in range(100):
-        if port in array.drop_reasons:
-            break
-        await asyncio.sleep(0.02)
-    reason = array.drop_reasons.get(port, "")
+    reason = await array.find_drop_reason(session)
     if not reason.startswith(_EXCUSED):
-        raise Finding(f"a proper session was lost: {error}; logged reason: {reason or 'none'}")
-
-
-def local_port(session: IscsiSession) -> int:
-    """Return the session's local TCP port, which identifies the connection in the array's log."""
-    transport = session._transport
-    return int(transport.get_extra_info("sockname")[1]) if transport is not None else 0
+        raise Finding(f"a proper session was lost: {error}; logged reason: {reason}")
 
 
 async def _restore_unit(session: IscsiSession, lun: int) -> None:
@@ -378,13 +367,12 @@ async def _restore_unit(session: IscsiSession, lun: int) -> None:
 async def restore(rng: random.Random, context: FuzzContext) -> None:
     """Restore all LUs, so that later commands do not all fail at the same early state or reservation check."""
     session = await _valid_session(context, context.array.addresses[0], f"{FUZZ}-0", rng.randbytes(6), False)
-    port = local_port(session)
     try:
         for lun in LUNS:
             await _restore_unit(session, lun)
         await session.logout()
     except SessionLost as error:
-        await _check_session_loss(context.array, port, error)
+        await _check_session_loss(context.array, session, error)
     except SessionError as error:
         raise Finding(f"while the units were restored: {error}") from None
     finally:

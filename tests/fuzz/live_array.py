@@ -8,9 +8,11 @@ from collections import Counter
 from pathlib import Path
 from typing import Self
 
+from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.configuration import section
 from target.harness.arrays import ArrayProgram, NamedTarget
 from target.harness.processes import free_port
+from target.harness.waiting import WaitTimeout, wait_until
 
 END_SECONDS = 5.0
 PROTECTED_BYTES = 8 << 20
@@ -22,6 +24,7 @@ LUNS = (0, 1, 2, 3, 4, 5, 7, 8)
 PAIRED_BYTES = 4 << 20
 CANARY_LUN = 6
 _LOG_POLL_SECONDS = 0.02
+_LOG_DELAY_SECONDS = 10.0
 
 
 def _configuration(directory: Path, link_port: int) -> str:
@@ -98,6 +101,13 @@ class LiveArray(ArrayProgram):
             self.bad_lines.append(line)
         if found and found[2] and "connection dropped: " in line:
             self.drop_reasons[int(found[2])] = line.partition("connection dropped: ")[2]
+
+    async def find_drop_reason(self, session: IscsiSession) -> str:
+        """Return the logged reason for which the array has dropped ``session``, or "none"."""
+        own, _ = session.tcp_ends
+        with contextlib.suppress(WaitTimeout):
+            await wait_until(lambda: own.port in self.drop_reasons, within=_LOG_DELAY_SECONDS)
+        return self.drop_reasons.get(own.port, "none")
 
     def resident_bytes(self) -> int:
         """Return the array's VmRSS in bytes, or 0 if it has exited."""

@@ -1,11 +1,15 @@
 """The ``scripts/fuzz`` command: short, interrupted and replayed campaigns, and its memory and log checks."""
 
 import re
+from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
 
 import pytest
 
+from tests.fuzz.campaign import Campaign
+from tests.fuzz.canary import Canary
+from tests.fuzz.findings import Finding
 from tests.fuzz.live_array import LiveArray
 from tests.fuzz.memory_trend import trend
 from tests.support.client_tools import run_script
@@ -31,6 +35,42 @@ async def test_interrupted_campaign_prints_summary_and_exits_130() -> None:
     status, output = await run_fuzz("--minutes", "5", "--seed", "2", "--progress", "1", interrupt_after="episodes,")
     assert status == 130, output
     assert re.search(r"^findings +none$", output, re.MULTILINE)
+
+
+@pytest.mark.slow
+async def test_campaign_that_ends_during_a_logout_of_the_canary_has_no_findings(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    campaign = Campaign(1, 1, tmp_path)
+    close = Canary.close
+
+    async def stop_and_close(canary: Canary) -> None:
+        campaign.stop()
+        await close(canary)
+
+    monkeypatch.setattr("tests.fuzz.canary._NEW_LOGIN_PROBABILITY", 1.0)
+    monkeypatch.setattr(Canary, "close", stop_and_close)
+    await campaign.run(minutes=1)
+    assert campaign.findings == []
+
+
+@pytest.fixture
+async def array(tmp_path: Path) -> AsyncIterator[LiveArray]:
+    array = await LiveArray(tmp_path).start()
+    yield array
+    await array.end()
+
+
+@pytest.mark.slow
+async def test_lost_session_of_the_canary_is_a_finding_with_the_logged_reason(array: LiveArray) -> None:
+    canary = Canary(array, seed=1)
+    await canary.step()
+    session = canary._session
+    assert session is not None and session._transport is not None
+    session._transport.write(b"\xff" * 4096)
+    await session.ended
+    with pytest.raises(Finding, match=r"example:canary has ended: .*; logged reason: (?!none)"):
+        await canary.step()
 
 
 @pytest.mark.parametrize(
