@@ -1,7 +1,8 @@
 """Two complete arrays and a vault, management included, on the simulator's loop, network and witness.
 
 The state directories are real, and come from ``pairvol init`` and ``join``. The link and the vault have TLS, hosts use
-CHAP, and the operator runs ``pairvol`` on the admin socket. :meth:`World.installed` replaces the threads and the syncs.
+CHAP, and the operator runs ``pairvol`` on the admin socket. :meth:`World.installed` replaces the threads and the syncs,
+and hides the state of the real page cache and the real free space, which would make two runs of a seed differ.
 """
 
 import asyncio
@@ -11,7 +12,7 @@ import os
 import shlex
 import sqlite3
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -22,6 +23,7 @@ from typing import Any, cast
 from unittest.mock import patch
 
 import target.array.array
+import target.array.health
 import target.array.reload
 import target.iscsi.portal
 from storage_model.errors import PairvolError
@@ -43,8 +45,8 @@ from target.pair_control.exit_codes import USER_ERROR
 from target.replication.link import transport as link_transport
 from target.runtime.eager import EagerFuture
 from target.runtime.worker_threads import WorkerThreads
-from target.volumes import file_volume, store_access, volume_identity
-from target.volumes.file_system import RWF_DSYNC
+from target.volumes import file_system, file_volume, store_access, volume_identity
+from target.volumes.file_system import RWF_DSYNC, PageCache
 from tests.simulation.arrays import substituted
 from tests.simulation.event_loop import PROCESS, Process
 from tests.simulation.management.state_disk import Image, StateDisk, read_image
@@ -61,6 +63,7 @@ START_SECONDS = 2.0
 """The time after which a started array serves, and has reached its peer."""
 _SOCKET_PORTS = {ADMIN_SOCKET: 1, ISCSI_SOCKET: 2}
 _THREAD_SECONDS = 0.001
+_FILE_SYSTEM_BYTES = 128 << 30
 
 
 @dataclass(frozen=True, slots=True)
@@ -238,6 +241,11 @@ class World(Environment):
             (volume_identity, "Thread", self._make_thread),
             (store_access, "monotonic", self.loop.time),
             (file_volume, "monotonic", self.loop.time),
+            (file_system, "read_cached", _read_as_if_cached),
+            (file_volume, "read_cached", _read_as_if_cached),
+            (PageCache, "_cachestat", lambda *arguments: False),  # as on a kernel without cachestat(2)
+            (target.array.health, "count_allocated_bytes", lambda status: status.st_size),  # writeback changes it
+            (os, "statvfs", partial(_report_constant_space, os.statvfs)),
             (os, "fsync", self._fsync),
             (os, "fdatasync", self._fdatasync),
             (os, "pwritev", partial(self._pwritev, os.pwritev)),
@@ -306,6 +314,17 @@ class World(Environment):
         if flags & RWF_DSYNC:
             self._fdatasync(descriptor)
         return length_bytes
+
+
+def _read_as_if_cached(descriptor: int, buffers: Sequence[bytearray | memoryview], offset_bytes: int) -> int:
+    return os.preadv(descriptor, buffers, offset_bytes)
+
+
+def _report_constant_space(statvfs: Callable[[Path], os.statvfs_result], path: Path) -> os.statvfs_result:
+    """Return the status of the file system of ``path``, as if that were half full."""
+    real = statvfs(path)
+    blocks = _FILE_SYSTEM_BYTES // real.f_frsize
+    return os.statvfs_result((real.f_bsize, real.f_frsize, blocks, blocks // 2, blocks // 2, *real[5:]))
 
 
 def _ignore_synchronous(action: int, name: str | None, *details: str | None) -> int:
