@@ -4,13 +4,17 @@ The model's state is the owner and whether the pair is armed (PSUS). The checker
 requests may have taken effect. A request takes effect between its start and its response. A request with an unknown
 outcome may take effect at any time until :meth:`OwnershipHistory.settle`, or never.
 
+Such *late* effects are optional, so a state with more of them left explains every history that the same state with
+fewer explains. The search keeps only the former (an antichain). Otherwise each timeout would multiply the states.
+
 If no order explains a response, there were two owners, or a non-owner wrote. Checking stops at the first violation.
 """
 
-from collections import deque
-from collections.abc import Container, Iterable
-from dataclasses import dataclass
+from collections import defaultdict, deque
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
 from enum import Enum, auto
+from typing import NamedTuple
 
 from storage_model.errors import PairvolError
 
@@ -54,65 +58,149 @@ class _Pending:
         return _Pending(self.number, self.request, self.who, stage)
 
 
+class _Effect(Enum):
+    WIN = auto()
+    WITHDRAW = auto()
+    RELEASE = auto()
+    SPLIT = auto()
+    RESYNC = auto()
+
+
+class _Late(NamedTuple):
+    """An effect that a request may still have, although no response is to come."""
+
+    number: int
+    who: str
+    effect: _Effect
+
+
+_REMAINING_EFFECTS = {
+    (Request.RESERVE, _Stage.OPEN): (_Effect.WIN, _Effect.WITHDRAW),
+    (Request.RESERVE, _Stage.DONE): (_Effect.WITHDRAW,),
+    (Request.RELEASE, _Stage.OPEN): (_Effect.RELEASE,),
+    (Request.SPLIT, _Stage.OPEN): (_Effect.SPLIT,),
+    (Request.RESYNC, _Stage.OPEN): (_Effect.RESYNC,),
+}
+
+
 @dataclass(frozen=True)
 class _World:
-    """One possible model state. ``pending`` holds requests that may still take effect or await their response."""
+    """One possible model state. ``pending`` holds the requests that await their response."""
 
     owner: str | None
     armed: bool
     pending: frozenset[_Pending] = frozenset()
+    late: frozenset[_Late] = frozenset()
 
-    def after(self, old: _Pending, new: _Pending | None, owner: str | None, armed: bool) -> "_World":
-        pending = self.pending - {old}
-        return _World(owner, armed, pending if new is None else pending | {new})
+    def find(self, number: int) -> _Pending:
+        return next(each for each in self.pending if each.number == number)
 
-    def _overtaken(self, release: _Pending) -> bool:
-        """Return True if a later RESERVE from the same I_T nexus has won and so supersedes this RELEASE."""
-        won = (p for p in self.pending if p.request is Request.RESERVE and p.stage is _Stage.DONE)
-        return any(p.who == release.who and p.number > release.number for p in won)
+    def without(self, number: int) -> "_World":
+        """Return the state in which a request has ended, and has no further effect."""
+        return replace(self, pending=self.pending - {self.find(number)})
 
-    def steps(self, in_flight: Container[int]) -> "Iterable[_World]":
-        """Yield the successors. ``in_flight`` has the numbers of the requests whose response is still to come.
+    def with_late_effects(self, number: int) -> "_World":
+        """Return the state in which a request has ended, and may still do what it has not done yet."""
+        pending = self.find(number)
+        effects = _REMAINING_EFFECTS.get((pending.request, pending.stage), ())
+        late = {_Late(number, pending.who, effect) for effect in effects}
+        return replace(self.without(number), late=self.late | late)
 
-        The other requests need never take effect, so a step of theirs that changes nothing is left out. Of the
-        operator's, which are interchangeable, only the oldest of each type takes a step. Otherwise each timeout would
-        double the number of states.
-        """
-        operator_requests: set[Request] = set()
-        for pending in sorted(self.pending, key=lambda pending: pending.number):
-            if pending.number in in_flight or pending.stage is not _Stage.OPEN:
-                yield from self._step(pending)
-            elif pending.request not in operator_requests:
-                operator_requests |= {pending.request} & {Request.SPLIT, Request.RESYNC}
-                for world in self._step(pending):
-                    has_won = pending.request is Request.RESERVE and pending.at(_Stage.DONE) in world.pending
-                    if has_won or (world.owner, world.armed) != (self.owner, self.armed):
-                        yield world
+    def steps(self) -> "Iterator[_World]":
+        """Yield the successors."""
+        for pending in self.pending:
+            for stage, owner, armed in self._step(pending):
+                yield _World(owner, armed, self.pending - {pending} | {pending.at(stage)}, self.late)
+        for spent, owner, armed in self._late_steps():
+            yield _World(owner, armed, self.pending, self.late - spent)
 
-    def _step(self, pending: _Pending) -> "Iterable[_World]":
+    def _step(self, pending: _Pending) -> Iterator[tuple[_Stage, str | None, bool]]:
+        """Yield each next stage of a request, with the owner and the armed flag that result."""
         owner = self.owner
         armed = self.armed
         who = pending.who
-        done = pending.at(_Stage.DONE)
         released = (None, True) if owner == who else (owner, armed)
         match pending.request, pending.stage:
             case Request.RESERVE, _Stage.OPEN:
                 if armed or owner == who:
-                    yield self.after(pending, done, who, False)
+                    yield _Stage.DONE, who, False
                 # Patent figure 5, step 116: the shim withdraws a claim that may already have committed.
-                yield self.after(pending, pending.at(_Stage.WITHDRAWN), *released)
+                yield _Stage.WITHDRAWN, *released
             case Request.RESERVE, _Stage.DONE:
-                yield self.after(pending, pending.at(_Stage.WITHDRAWN), *released)
-            case Request.RELEASE, _Stage.OPEN if not self._overtaken(pending):
-                yield self.after(pending, done, *released)
+                yield _Stage.WITHDRAWN, *released
+            case Request.RELEASE, _Stage.OPEN if pending.number > self._find_latest_win(who):
+                yield _Stage.DONE, *released
             case Request.WRITE, _Stage.OPEN if owner in (None, who):
-                yield self.after(pending, done, owner, armed)
+                yield _Stage.DONE, owner, armed
             case Request.SPLIT, _Stage.OPEN:
-                yield self.after(pending, done, owner, True)
+                yield _Stage.DONE, owner, True
             case Request.RESYNC, _Stage.OPEN:
-                yield self.after(pending, done, owner, False)
+                yield _Stage.DONE, owner, False
                 if owner is None:  # the disk arms itself again
-                    yield self.after(pending, done, owner, True)
+                    yield _Stage.DONE, owner, True
+
+    def _late_steps(self) -> Iterator[tuple[set[_Late], str | None, bool]]:
+        """Yield the late effects that change the state, with the owner and the armed flag that result.
+
+        Of an actor's effects of one kind, the oldest stands for all.
+        """
+        oldest = {(each.who, each.effect): each for each in sorted(self.late, key=_get_number, reverse=True)}
+        for late in oldest.values():
+            match late.effect:
+                case _Effect.WIN if self.armed:
+                    yield {late}, late.who, False
+                case _Effect.SPLIT if not self.armed:
+                    yield {late}, self.owner, True
+                case _Effect.RESYNC if self.armed or self.owner is None:
+                    yield {late}, self.owner, not self.armed
+        if self.owner is not None and (spent := self._choose_release(self.owner)):
+            yield spent, None, True
+
+    def _choose_release(self, who: str) -> set[_Late]:
+        """Return the late effects that a release by ``who`` uses up, chosen so that the most useful ones remain."""
+        latest_win = self._find_latest_win(who)
+        if releases := [number for number in self._list_late(who, _Effect.RELEASE) if number > latest_win]:
+            return {_Late(min(releases), who, _Effect.RELEASE)}
+        if claims := self._list_late_winners(who) or self._list_late(who, _Effect.WITHDRAW):
+            return {_Late(max(claims), who, effect) for effect in (_Effect.WIN, _Effect.WITHDRAW)}
+        return set()
+
+    def _find_latest_win(self, who: str) -> int:
+        """Return the number of the host's latest RESERVE that has won, or 0. It supersedes earlier releases."""
+        won = (p.number for p in self.pending if (p.who, p.request, p.stage) == (who, Request.RESERVE, _Stage.DONE))
+        return max((*won, *self._list_late_winners(who)), default=0)
+
+    def _list_late_winners(self, who: str) -> set[int]:
+        return self._list_late(who, _Effect.WITHDRAW) - self._list_late(who, _Effect.WIN)
+
+    def _list_late(self, who: str, effect: _Effect) -> set[int]:
+        return {each.number for each in self.late if each.effect is effect and each.who == who}
+
+
+def _get_number(late: _Late) -> int:
+    return late.number
+
+
+class _Antichain:
+    """A set of states without those that differ from another one only by having fewer late effects."""
+
+    def __init__(self) -> None:
+        self.worlds: set[_World] = set()
+        self._similar: defaultdict[object, list[_World]] = defaultdict(list)
+
+    def add(self, world: _World) -> bool:
+        """Add ``world`` unless a member covers it, and return whether it was added. Raises TooUncertain."""
+        similar = self._similar[world.owner, world.armed, world.pending]
+        if any(world.late <= other.late for other in similar):
+            return False
+        for covered in [other for other in similar if other.late < world.late]:
+            similar.remove(covered)
+            self.worlds.remove(covered)
+        similar.append(world)
+        self.worlds.add(world)
+        if len(self.worlds) > _WORLDS_MAX:
+            raise TooUncertain(f"more than {_WORLDS_MAX} states of the quorum pair are possible")
+        return True
 
 
 class TooUncertain(PairvolError):
@@ -126,7 +214,6 @@ class OwnershipHistory:
         self._worlds = {_World(None, False)}
         self._explained = True
         self._numbers = 0
-        self._in_flight: set[int] = set()
         self._tail: deque[str] = deque(maxlen=_TAIL)
 
     def begin(self, request: Request, who: str) -> int:
@@ -135,9 +222,8 @@ class OwnershipHistory:
         if not self._explained:
             return self._numbers
         pending = _Pending(self._numbers, request, who)
-        self._in_flight.add(self._numbers)
         self._tail.append(f"{self._numbers} {who} asks {request.name}")
-        self._worlds = {_World(world.owner, world.armed, world.pending | {pending}) for world in self._worlds}
+        self._worlds = {replace(world, pending=world.pending | {pending}) for world in self._worlds}
         return self._numbers
 
     def end(self, number: int, request: Request, who: str, answer: Answer) -> str:
@@ -145,32 +231,20 @@ class OwnershipHistory:
         if not self._explained:
             return ""
         self._tail.append(f"{number} {who} is told {answer.name}")
-        pending = _Pending(number, request, who)
-        if answer is Answer.UNKNOWN:  # the request stays pending, except a write, which cannot change the state
-            self._in_flight.discard(number)
-            if request is Request.WRITE:
-                self._worlds = {_without(world, pending) for world in self._worlds}
+        if answer is Answer.UNKNOWN:
+            self._worlds = {world.with_late_effects(number) for world in self._worlds}
             return ""
-        done = pending.at(_Stage.DONE)
         worlds = self._reachable()
-        self._in_flight.discard(number)
-        if answer is Answer.DONE:
-            left = {_without(world, done) for world in worlds if done in world.pending}
-            if request is Request.RELEASE:
-                # GOOD covers only the local reservation; the arrays commit the release afterwards.
-                left |= {world for world in worlds if pending in world.pending}
-        elif request is Request.RESERVE:
+        if answer is Answer.DONE and request is Request.RELEASE:
+            # GOOD covers only the local reservation; the arrays commit the release afterwards.
+            left = {world.with_late_effects(number) for world in worlds}
+        elif answer is Answer.REFUSED and request is Request.RESERVE:
             # The shim keeps retrying the withdrawal until this host sends another RESERVE.
-            left = {
-                _World(
-                    world.owner,
-                    world.armed,
-                    world.pending - {pending, done, pending.at(_Stage.WITHDRAWN)} | {_owed(number, who)},
-                )
-                for world in worlds
-            }
+            owed = _Late(number, who, _Effect.RELEASE)
+            left = {replace(world.without(number), late=world.late | {owed}) for world in worlds}
         else:
-            left = {_without(world, pending) for world in worlds if pending in world.pending}
+            stage = _Stage.DONE if answer is Answer.DONE else _Stage.OPEN
+            left = {world.without(number) for world in worlds if world.find(number).stage is stage}
         if request is Request.RESERVE:
             left = {_forget_releases(world, who, number) for world in left}
         return self._keep(left, f"{who}: {request.name} answered {answer.name}")
@@ -178,7 +252,7 @@ class OwnershipHistory:
     def allow_arming(self) -> None:
         """Record that the disk may have armed itself, because its owner has not renewed. Raises TooUncertain."""
         worlds = self._reachable()
-        self._worlds = worlds | {_World(world.owner, True, world.pending) for world in worlds}
+        self._worlds = worlds | {replace(world, armed=True) for world in worlds}
 
     def settle(self, owner: str | None, armed: bool | None) -> str:
         """Check the state that both arrays report while hosts and operator are idle.
@@ -190,7 +264,7 @@ class OwnershipHistory:
             return ""
         self._tail.append(f"settled: owner {owner}, armed {armed}")
         fitting = (w for w in self._reachable() if w.owner == owner and armed in (None, w.armed))
-        left = {_World(owner, world.armed, _still_owed(world)) for world in fitting}
+        left = {replace(world, late=_still_owed(world)) for world in fitting}
         return self._keep(left, f"the arrays say that {owner or 'nobody'} is the owner")
 
     def _keep(self, worlds: set[_World], what: str) -> str:
@@ -202,35 +276,22 @@ class OwnershipHistory:
         return f"{what}, but: {'; or '.join(sorted(possible))}. Before: " + ", ".join(self._tail)
 
     def _reachable(self) -> set[_World]:
-        seen = set(self._worlds)
-        stack = list(seen)
-        while stack:
-            for world in stack.pop().steps(self._in_flight):
-                if world not in seen:
-                    seen.add(world)
-                    stack.append(world)
-                    if len(seen) > _WORLDS_MAX:
-                        raise TooUncertain(f"more than {_WORLDS_MAX} states of the quorum pair are possible")
-        return seen
+        """Return the states that the pending requests and the late effects can lead to, without the covered ones."""
+        found = _Antichain()
+        queue = deque(filter(found.add, self._worlds))
+        while queue:
+            world = queue.popleft()
+            if world in found.worlds:
+                queue.extend(filter(found.add, world.steps()))
+        return found.worlds
 
 
-def _without(world: _World, pending: _Pending) -> _World:
-    return _World(world.owner, world.armed, world.pending - {pending})
-
-
-def _owed(number: int, who: str) -> _Pending:
-    return _Pending(number, Request.RELEASE, who)
-
-
-def _still_owed(world: _World) -> frozenset[_Pending]:
-    claims = (Request.RESERVE, Request.RELEASE)
-    open_ones = (p for p in world.pending if p.request in claims and p.stage is not _Stage.WITHDRAWN)
-    return frozenset(
-        _owed(p.number, p.who) for p in open_ones if (p.request, p.stage) != (Request.RELEASE, _Stage.DONE)
-    )
+def _still_owed(world: _World) -> frozenset[_Late]:
+    owed = (each for each in world.late if each.effect in (_Effect.WITHDRAW, _Effect.RELEASE))
+    return frozenset(each._replace(effect=_Effect.RELEASE) for each in owed)
 
 
 def _forget_releases(world: _World, who: str, before: int) -> _World:
-    """Drop the host's earlier pending releases, which a new RESERVE from the same I_T nexus supersedes."""
-    remaining = (p for p in world.pending if p.request is not Request.RELEASE or p.who != who or p.number >= before)
-    return _World(world.owner, world.armed, frozenset(remaining))
+    """Drop the host's earlier late releases, which a new RESERVE from the same I_T nexus supersedes."""
+    remaining = (p for p in world.late if p.effect is not _Effect.RELEASE or p.who != who or p.number >= before)
+    return replace(world, late=frozenset(remaining))

@@ -119,7 +119,7 @@ def test_checking_stops_after_the_first_violation(armed: SequentialHistory) -> N
 @pytest.mark.slow
 def test_too_many_possible_states_raise_too_uncertain(armed: SequentialHistory) -> None:
     for number in range(20):
-        armed(f"host-{number}", RESERVE, UNKNOWN)
+        armed.begin(RESERVE, f"host-{number}")
     with pytest.raises(TooUncertain, match="more than 50000 states"):
         armed("operator", SPLIT)
 
@@ -129,3 +129,22 @@ def test_timeouts_of_the_operator_do_not_multiply_the_states(armed: SequentialHi
         assert armed("operator", SPLIT, UNKNOWN) == armed("operator", RESYNC, UNKNOWN) == ""
     answers = [armed(client, RESERVE) for client in "ab" * 11]  # the first race, and one for each split
     assert not any(answers[:21]) and answers[21]
+
+
+def test_timeouts_of_the_hosts_do_not_multiply_the_states(armed: SequentialHistory) -> None:
+    for _ in range(10):
+        for client in "abc":
+            assert armed(client, RESERVE, UNKNOWN) == armed(client, RESERVE, REFUSED) == ""
+        assert armed("operator", SPLIT, UNKNOWN) == armed("operator", RESYNC, UNKNOWN) == ""
+    assert armed("a", RESERVE) == armed("b", RESERVE) == armed("c", RESERVE) == ""
+    assert armed.settle("c", armed=False) == armed("c", RESERVE) == ""
+    assert "a: RESERVE answered DONE, but: owner c" in armed("a", RESERVE)
+
+
+def test_each_reserve_without_an_answer_is_withdrawn_only_once(armed: SequentialHistory) -> None:
+    for _ in range(5):
+        assert armed("a", RESERVE, UNKNOWN) == ""
+    for _ in range(5):
+        assert armed("a", RESERVE) == armed("b", RESERVE) == armed("operator", SPLIT) == ""
+    assert armed("a", RESERVE) == ""
+    assert armed("b", RESERVE) != ""
