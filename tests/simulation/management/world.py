@@ -46,7 +46,7 @@ from target.replication.link import transport as link_transport
 from target.runtime.eager import EagerFuture
 from target.runtime.worker_threads import WorkerThreads
 from target.volumes import file_system, file_volume, store_access, volume_identity
-from target.volumes.file_system import RWF_DSYNC, PageCache
+from target.volumes.file_system import PAGE_BYTES, RWF_DSYNC, FileExtents, PageCache
 from tests.simulation.arrays import substituted
 from tests.simulation.event_loop import PROCESS, Process
 from tests.simulation.management.state_disk import Image, StateDisk, read_image
@@ -243,7 +243,7 @@ class World(Environment):
             (file_volume, "monotonic", self.loop.time),
             (file_system, "read_cached", _read_as_if_cached),
             (file_volume, "read_cached", _read_as_if_cached),
-            (PageCache, "_cachestat", lambda *arguments: False),  # as on a kernel without cachestat(2)
+            (PageCache, "is_clean", _has_no_data),
             (target.array.health, "count_allocated_bytes", lambda status: status.st_size),  # writeback changes it
             (os, "statvfs", partial(_report_constant_space, os.statvfs)),
             (os, "fsync", self._fsync),
@@ -318,6 +318,11 @@ class World(Environment):
 
 def _read_as_if_cached(descriptor: int, buffers: Sequence[bytearray | memoryview], offset_bytes: int) -> int:
     return os.preadv(descriptor, buffers, offset_bytes)
+
+
+def _has_no_data(cache: PageCache, size_bytes: int) -> bool:
+    """Return whether a file has no dirty pages, as if the kernel never wrote any back."""
+    return not FileExtents(cache._descriptor.value, PAGE_BYTES).find_allocated([(0, size_bytes)])
 
 
 def _report_constant_space(statvfs: Callable[[Path], os.statvfs_result], path: Path) -> os.statvfs_result:
