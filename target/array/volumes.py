@@ -559,6 +559,8 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         finally:
             if volume.config is config:
                 self.config = array
+        if volume.has_inherited_writes:  # the pair refuses its resync until they are flushed
+            await self.flush_after_crash([volume])
 
     # Removal and shutdown
 

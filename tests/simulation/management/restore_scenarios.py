@@ -30,6 +30,7 @@ from target.management.commands import backup_in_place, restored_volumes
 from target.management.commands.damaged_volumes import take_over
 from target.management.execution import space
 from target.management.setup.commands import SiteOptions, init_vault
+from target.volumes.file_system import PageCache
 from target.volumes.file_volume import FileVolume
 from tests.simulation.event_loop import Process
 from tests.simulation.management.invocations import NODE
@@ -798,6 +799,14 @@ async def refusal_names_a_first_step_if_both_disks_have_failed(world: World) -> 
     await asyncio.sleep(_SETTLE_SECONDS)
     await world.must("volume move log --site paris --force")
     assert await _has(world, "log", _GOOD) and await _has(world, "log", _GOOD, "paris")
+
+
+@scenario
+async def move_starts_its_resync_if_the_kernel_cannot_report_dirty_pages(world: World) -> None:
+    await _fill(world, "log", _GOOD)
+    with patch.object(PageCache, "is_clean", return_value=False):  # as before Linux 6.5
+        await world.must("volume move log --site paris --force")
+    assert await _has(world, "log", _GOOD, "paris")
 
 
 @scenario
