@@ -112,10 +112,13 @@ class LoginTracker:
         return self._digests.get("DataDigest") == "CRC32C"
 
     def rewrite_from_host(self, pairs: list[KeyValue]) -> list[KeyValue]:
-        """Track and clamp the host's keys, and add the shim's name to the request that first names the host."""
+        """Track and clamp the host's keys, and add the shim's name to the request that first names the host.
+
+        A discovery session does not get the name, because it must have no vendor keys (RFC 7143 §13.22).
+        """
         was_named = bool(self.initiator_name)
         forwarded = [self._track_and_clamp(pair, host=True) for pair in pairs]
-        if self.declared_name and self.initiator_name and not was_named:
+        if self.declared_name and self.initiator_name and not was_named and not self.is_discovery:
             forwarded.append((SHIM_LOGIN_KEY.encode(), self.declared_name.encode()))
         return forwarded
 
