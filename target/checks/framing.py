@@ -69,7 +69,9 @@ class Framer:
 def check_reserved_fields(pdu: Pdu, bhs: bytes, report: Report) -> None:
     """Check the header ``bhs``, from which ``pdu`` was decoded."""
     canonical = pdu.encode_bhs()  # decoding has dropped the reserved bits
-    if canonical != bhs:
+    if canonical[4] != bhs[4]:
+        report(Rule.AHS, "TotalAHSLength", f"is {bhs[4]}, but only a SCSI Command can have an AHS")
+    elif canonical != bhs:
         at = next(at for at in range(BHS_LENGTH) if canonical[at] != bhs[at])
         report(Rule.RESERVED_FIELD, f"byte {at}", f"is {bhs[at]:02X}h instead of {canonical[at]:02X}h")
     match pdu:

@@ -1,25 +1,21 @@
 """The checks of Login and Text Requests. The negotiated keys are derived from the text that both sides send."""
 
-import re
 from collections.abc import Mapping
 
 from storage_model.errors import RemoteProtocolError
-from storage_model.nexus import is_valid_name_length, normalise_name
 from storage_model.standards import iscsi_text as text
 from storage_model.standards.iscsi_chap import CHAP_KEYS
 from storage_model.standards.iscsi_codes import RESERVED_TAG, LoginStatus, Stage
 from storage_model.standards.iscsi_pdu import LoginRequestPdu, LoginResponsePdu, TextRequestPdu, TextResponsePdu
 from storage_model.standards.iscsi_text import KEYS, NO, YES, NegotiationRule, Use
+from target.checks.chap import ChapChecks
+from target.checks.names import ISER_KEYS, find_key_mistake, find_name_mistake
 from target.checks.results import Report
 from target.checks.rules import Rule
 
 HIDDEN = "(hidden)"
 _MAX_TEXT_BYTES = 64 << 10
 _MAX_VALUE_LENGTH = 255
-_KEY_NAME = re.compile(r"(X#|[A-Z])[\w.+@-]*")
-_ISCSI_NAME = re.compile(
-    r"iqn\.\d{4}-\d\d\.[a-z0-9.:\x80-\U0010ffff-]+|eui\.(?i:[0-9a-f]{16})|naa\.(?i:[0-9a-f]{16}){1,2}"
-)
 _SECURITY, _OPERATIONAL, _FULL_FEATURE = Stage
 _TRANSITIONS = {(_SECURITY, _OPERATIONAL), (_SECURITY, _FULL_FEATURE), (_OPERATIONAL, _FULL_FEATURE)}
 _CONSTANT_FIELDS = {"tsih": "TSIH", "cid": "CID", "itt": "ITT", "cmd_sn": "CmdSN"}
@@ -43,7 +39,11 @@ class NegotiationChecks:
         self._request_text = self._response_text = b""  # text that the next PDU continues
         self._text_response = TextResponsePdu()
         self._target_offers: dict[str, str] = {}  # not answered yet
-        self._challenge: str | None = None
+        self._chap = ChapChecks(report)
+
+    @property
+    def has_started(self) -> bool:
+        return self._first is not None
 
     @property
     def is_discovery(self) -> bool:
@@ -59,6 +59,11 @@ class NegotiationChecks:
             self._report(Rule.LOGIN_STAGE, "NSG", f"is {pdu.nsg} in stage {pdu.csg}")
         if pdu.isid[0] > 0x40 and pdu.isid[0] != 0x80:  # only the OUI format uses the field A
             self._report(Rule.RESERVED_FIELD, "ISID", f"{pdu.isid.hex()}h has a reserved T or A field (§11.12.5)")
+        if not pdu.immediate:
+            self._report(Rule.LOGIN_IMMEDIATE, "the I bit", "is 0")
+        is_continuation = pdu.cont or self._request_text or self._response_text
+        if self.offered and not (pdu.data or pdu.transit or is_continuation):
+            self._report(Rule.EMPTY_REQUEST, "the request", "has neither text nor the T bit")
         if pdu.version_min or pdu.version_max:
             self._report(Rule.LOGIN_FIELDS, "the version range", f"is {pdu.version_min} to {pdu.version_max}")
         for attribute, field in _CONSTANT_FIELDS.items():
@@ -81,10 +86,9 @@ class NegotiationChecks:
             return
         pairs = text.parse_pairs(self._response_text, _MAX_TEXT_BYTES)
         self._response_text = b""
+        self._chap.record_response(dict(pairs))
         for key, value in pairs:
-            if key == "CHAP_C":
-                self._challenge = value.lower()
-            elif key in self.negotiated and value not in text.RESERVED_VALUES:
+            if key in self.negotiated and value not in text.RESERVED_VALUES:
                 self.negotiated[key] = value
                 if key in _NEGOTIABLE and key not in self.offered and not pdu.transit:
                     self._target_offers[key] = value
@@ -93,11 +97,16 @@ class NegotiationChecks:
         last = self._text_response
         if pdu.ttt == RESERVED_TAG:  # starts a new exchange (§11.10.4)
             self._request_text = b""
+            is_reset = last.ttt != RESERVED_TAG  # of an unfinished exchange
+            if not (pdu.data or pdu.cont or is_reset):
+                self._report(Rule.EMPTY_REQUEST, "the request", "starts an exchange without text")
         elif (pdu.itt, pdu.ttt) != (last.itt, last.ttt):
             self._report(Rule.TEXT_SEQUENCE, "TTT", f"{pdu.ttt:X}h with ITT {pdu.itt:X}h continues no Text Response")
         elif last.cont and pdu.data:
             self._report(Rule.TEXT_SEQUENCE, "the text", "interrupts a continued Text Response")
-        for key, value in self._collect_text(pdu, pdu.final) or ():
+        pairs = self._collect_text(pdu, pdu.final) or []
+        self._check_vendor_keys(pairs)
+        for key, value in pairs:
             self._check_stage(key)
             self._check_offer(key, _redact(key, value))
 
@@ -121,15 +130,18 @@ class NegotiationChecks:
             return None
         if data.decode(errors="ignore").encode() != data:  # the parser tolerates this in one key
             self._report(Rule.TEXT_FORMAT, "InitiatorAlias", "is not UTF-8")
-        valid = [(key, value) for key, value in pairs if key in KEYS or _KEY_NAME.fullmatch(key)]
-        if valid != pairs:
-            self._report(Rule.TEXT_FORMAT, "a key", "has an invalid character, or does not start with a capital")
+        valid = []
+        for key, value in pairs:
+            if mistake := find_key_mistake(key):
+                self._report(Rule.TEXT_FORMAT, "a key", mistake)
+            else:
+                valid.append((key, value))
         return valid
 
     def _check_login_keys(self, pairs: list[tuple[str, str]]) -> None:
         if not self.offered:
             self._check_names(dict(pairs))
-        self._check_chap(dict(pairs))
+        self._chap.check_request(dict(pairs))
         offers = {key: value for key, value in pairs if key not in self._target_offers}
         first, maximum = (
             text.parse_in_range(key, offers.get(key, "")) for key in ("FirstBurstLength", "MaxBurstLength")
@@ -148,23 +160,20 @@ class NegotiationChecks:
             else:
                 self._check_offer(key, value)
         self.negotiated["SessionType"] = self.offered.get("SessionType", "Normal")
+        self._check_vendor_keys(pairs)
 
     def _check_names(self, keys: Mapping[str, str]) -> None:
         if "InitiatorName" not in keys:
             self._report(Rule.LOGIN_NAMES, "InitiatorName", "is missing")
-        elif not _is_valid_name(keys["InitiatorName"]):
-            self._report(Rule.NAME_FORMAT, "InitiatorName", "is not a lower-case iqn.YYYY-MM.DOMAIN, eui. or naa. name")
+        elif mistake := find_name_mistake(keys["InitiatorName"]):
+            self._report(Rule.NAME_FORMAT, "InitiatorName", mistake)
         if "TargetName" not in keys and keys.get("SessionType") != "Discovery":
             self._report(Rule.LOGIN_NAMES, "TargetName", "is missing")
 
-    def _check_chap(self, keys: Mapping[str, str]) -> None:
-        if "CHAP_A" in keys and not re.search("(^|,)(0[xX]0*)?5(,|$)", keys["CHAP_A"]):
-            self._report(Rule.CHAP_KEYS, "CHAP_A", f"is {_redact('CHAP_A', keys['CHAP_A'])}, without 5 (MD5)")
-        for one, other in (("CHAP_N", "CHAP_R"), ("CHAP_I", "CHAP_C")):
-            if (one in keys) != (other in keys):
-                self._report(Rule.CHAP_KEYS, other if one in keys else one, "is missing")
-        if keys.get("CHAP_C", "").lower() == self._challenge:
-            self._report(Rule.CHAP_CHALLENGE, "CHAP_C", "equals the target's challenge")
+    def _check_vendor_keys(self, pairs: list[tuple[str, str]]) -> None:
+        for key, _ in pairs:
+            if key.startswith("X-") and self.is_discovery:
+                self._report(Rule.VENDOR_KEY, key, "was sent in a discovery session")
 
     def _check_stage(self, key: str) -> None:
         if key in _TARGET_KEYS:
@@ -173,8 +182,8 @@ class NegotiationChecks:
             self._report(Rule.KEY_STAGE, key, f"is not allowed in stage {self._stage}")
 
     def _check_offer(self, key: str, value: str) -> None:
-        if key in KEYS and not _is_valid_value(key, value):
-            self._report(Rule.KEY_VALUE, key, f"cannot be {value!r}")
+        if key in KEYS and (requirement := _find_unmet_requirement(key, value)):
+            self._report(Rule.KEY_VALUE, key, f"cannot be {value!r}; {requirement}")
 
     def _check_answer(self, key: str, value: str, offer: str) -> None:
         if value in (text.REJECT, text.IRRELEVANT):
@@ -188,15 +197,9 @@ class NegotiationChecks:
 
 def _redact(key: str, value: str) -> str:
     """Return a value that is safe to keep and print. After a missing NUL, any value can contain a CHAP key."""
-    if not (key in KEYS or key.startswith(("CHAP_A", "X-", "X#"))) or "CHAP_" in value:
+    if not (key in KEYS or key in ISER_KEYS or key.startswith(("CHAP_A", "X-", "X#"))) or "CHAP_" in value:
         return HIDDEN
     return "".join(each if each.isprintable() else "?" for each in value[:_MAX_VALUE_LENGTH])
-
-
-def _is_valid_name(name: str) -> bool:
-    if not is_valid_name_length(name) or not _ISCSI_NAME.fullmatch(name):
-        return False
-    return name.isascii() or name == normalise_name(name)
 
 
 def _is_allowed(key: str, stage: int) -> bool:
@@ -209,11 +212,22 @@ def _is_allowed(key: str, stage: int) -> bool:
     return (Use.FULL_FEATURE if stage == _FULL_FEATURE else Use.LOGIN) in KEYS[key].use
 
 
-def _is_valid_value(key: str, value: str) -> bool:
-    if KEYS[key].numeric:
-        return text.parse_in_range(key, value) is not None
-    if KEYS[key].kind in (NegotiationRule.AND, NegotiationRule.OR):
-        return value in (YES, NO)
-    if key == "TaskReporting":  # §13.23
-        return {"RFC3720", "ResponseFence"} <= set(value.split(","))
-    return value in ("Normal", "Discovery") if key == "SessionType" else value not in text.RESERVED_VALUES
+def _find_unmet_requirement(key: str, value: str) -> str | None:
+    """Return the requirement of §13 that the offer ``key=value`` does not meet, or None if it is valid."""
+    rule = KEYS[key]
+    if rule.numeric:
+        is_valid = text.parse_in_range(key, value) is not None
+        requirement = f"it must be a number from {rule.minimum} to {rule.maximum}"
+    elif rule.kind in (NegotiationRule.AND, NegotiationRule.OR):
+        is_valid = value in (YES, NO)
+        requirement = "it must be Yes or No"
+    elif key == "TaskReporting":  # §13.23
+        is_valid = {"RFC3720", "ResponseFence"} <= set(value.split(","))
+        requirement = "it must include RFC3720 and ResponseFence"
+    elif key == "SessionType":
+        is_valid = value in ("Normal", "Discovery")
+        requirement = "it must be Normal or Discovery"
+    else:
+        is_valid = value not in text.RESERVED_VALUES
+        requirement = "that value is reserved for answers"
+    return None if is_valid else requirement

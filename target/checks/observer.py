@@ -26,6 +26,8 @@ from target.checks.tasks import MAX_TASKS, Request, TaskChecks
 
 REPLY_SECONDS = 2.0
 """The age from which a ping or an R2T counts as unanswered when the connection ends. RFC 7143 sets no deadline."""
+_TIMER_TOLERANCE_SECONDS = 1.0
+"""The time by which a wait may be too short, because an initiator's timer may count whole seconds."""
 _MAX_PINGS = 1024
 _InitiatorPdu = Request | pdus.DataOutPdu | pdus.LoginRequestPdu | pdus.SnackRequestPdu
 _VENDOR_OPCODES = range(0x1C, 0x1F)
@@ -97,6 +99,11 @@ class ConnectionObserver:
         except FramingLost:  # an injected fault, after which the initiator may discard any PDU
             self._state = _State.STOPPED
 
+    def observe_reset(self, now: float) -> None:
+        """Record that the target resets the TCP connection, after which the initiator has to wait (§7.5.1)."""
+        if self._session is not None and self._state is _State.FULL_FEATURE and not self._session.is_discovery:
+            self._results.add_reset(self._session, now)
+
     def close(self, now: float) -> None:
         """Report the missing replies, because the connection has ended."""
         if self._session is not None:
@@ -122,7 +129,7 @@ class ConnectionObserver:
     def _check_pdu(self, raw: RawPdu, padding: bytes, now: float) -> None:
         is_login = raw.opcode == Opcode.LOGIN_REQUEST
         if self._session is None and not (is_login and self._state is _State.AWAITING_LOGIN_REQUEST):
-            self._report(Rule.LOGIN_ORDER, "the PDU", "was sent without waiting for a Login Response")
+            self._report(Rule.LOGIN_ORDER, "the PDU", self._explain_early_pdu())
             self._state = _State.STOPPED
             return
         if raw.opcode not in _REQUEST_NAMES:
@@ -143,19 +150,39 @@ class ConnectionObserver:
                 Rule.EXP_STAT_SN, "ExpStatSN", f"is {pdu.exp_stat_sn}, but the next StatSN is {self._next_stat_sn}"
             )
         if isinstance(pdu, pdus.LoginRequestPdu):
-            self._check_login(pdu)
+            self._check_login(pdu, now)
         elif isinstance(pdu, pdus.DataOutPdu):
             self._last_transfer_time = now
             self._tasks.check_data_out(pdu)
-        elif isinstance(pdu, Request) and not self._tasks.accept_retry(pdu):
-            self._check_request(pdu)
+        elif isinstance(pdu, Request):
+            if not self._tasks.accept_retry(pdu):
+                self._check_request(pdu)
+            elif pdu.cmd_sn not in self._rejected_cmd_sns:  # any command may fill the gap that a Reject has left
+                self._tasks.check_retry(pdu)
 
-    def _check_login(self, pdu: pdus.LoginRequestPdu) -> None:
+    def _explain_early_pdu(self) -> str:
+        if self._state is _State.AWAITING_LOGIN_RESPONSE:
+            return "was sent without waiting for a Login Response"
+        if not self._negotiation.has_started:
+            return "was sent before the first Login Request"
+        return "was sent before the login had reached the full feature phase"
+
+    def _check_login(self, pdu: pdus.LoginRequestPdu, now: float) -> None:
         if self._session is not None:
             self._report(Rule.LOGIN_ORDER, "the login", "is already complete")
         else:
             self._state = _State.AWAITING_LOGIN_RESPONSE
             self._negotiation.check_login(pdu)
+            self._check_time2wait(pdu, now)
+
+    def _check_time2wait(self, pdu: pdus.LoginRequestPdu, now: float) -> None:
+        name = self._negotiation.offered.get("InitiatorName", "")
+        if self._negotiation.is_discovery or not (reset := self._results.pop_reset(name, pdu.isid.hex(), self._port)):
+            return
+        waited = now - reset.time
+        if waited < reset.time2wait - _TIMER_TOLERANCE_SECONDS:
+            problem = f"began {waited:.1f} s after a TCP reset, but DefaultTime2Wait is {reset.time2wait}"
+            self._report(Rule.TIME2WAIT, "the login", problem)
 
     def _check_request(self, pdu: Request) -> None:
         self._check_cmd_sn(pdu)
@@ -202,12 +229,12 @@ class ConnectionObserver:
             self._report(Rule.NOP_FIELDS, "TTT", f"{pdu.ttt:X}h belongs to no outstanding ping")
 
     def _check_replies(self, now: float) -> None:
-        waiting: list[tuple[pdus.NopInPdu | pdus.R2TPdu, float]] = list(self._pings.values())
-        waiting += ((r2t, self._last_transfer_time) for r2t in self._tasks.list_unanswered())
-        for pdu, since in waiting:
+        waiting: list[tuple[Rule, pdus.NopInPdu | pdus.R2TPdu, float]] = []
+        waiting += ((Rule.PING_UNANSWERED, ping, since) for ping, since in self._pings.values())
+        waiting += ((rule, r2t, self._last_transfer_time) for rule, r2t in self._tasks.list_unanswered())
+        for rule, pdu, since in waiting:
             is_unread = self._state is _State.LOGGING_OUT and not serial_lt(pdu.stat_sn, self._logout_exp_stat_sn)
             if now - since >= REPLY_SECONDS and not is_unread:
-                rule = Rule.R2T_UNANSWERED if isinstance(pdu, pdus.R2TPdu) else Rule.PING_UNANSWERED
                 self._report(rule, "TTT", f"{pdu.ttt:X}h got no final reply in {now - since:.0f} s")
                 self._publish(pdu.encode_bhs())
 
@@ -231,7 +258,7 @@ class ConnectionObserver:
             case pdus.ScsiResponsePdu() if pdu.status == ScsiStatus.CHECK_CONDITION:
                 self._tasks.assume_aborted()  # it may report another initiator's reset
             case pdus.TaskManagementResponsePdu():
-                self._tasks.assume_aborted()
+                self._tasks.conclude_abort(pdu.itt)
             case pdus.LoginResponsePdu():
                 self._record_login(pdu)
             case pdus.TextResponsePdu():
@@ -259,7 +286,7 @@ class ConnectionObserver:
             name = login.offered.get("InitiatorName", "")
             keys = dict(login.negotiated)
             self._session = SessionRecord(name, pdu.isid.hex(), self._port, login.is_discovery, login.offered, keys)
-            self._results.sessions.append(self._session)
+            self._results.add_session(self._session)
             self._requests.max_segment_bytes = int(keys["MaxRecvDataSegmentLength"])
             for framer in (self._requests, self._responses):
                 framer.header_digest = keys["HeaderDigest"] == "CRC32C"

@@ -3,8 +3,9 @@
 from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name
 from target.checks.rules import Level, Rule
 
 MAX_VIOLATIONS_PER_RULE = 32
@@ -58,14 +59,43 @@ class SessionRecord:
     has_ended: bool = False
 
 
+class ConnectionReset(NamedTuple):
+    """The array's TCP reset of a session: its monotonic ``time``, and the session's DefaultTime2Wait in seconds."""
+
+    time: float
+    time2wait: int
+
+
 class CheckResults:
     """The violations and the latest sessions, oldest first. Violations of ``tolerated`` rules are not listed."""
 
     def __init__(self) -> None:
         self.sessions: deque[SessionRecord] = deque(maxlen=MAX_SESSIONS)
+        self.has_host_login = False
+        """True if an initiator has logged in, other than pairvol's own command line and shims."""
         self.tolerated: set[Rule] = set()
+        self._resets: dict[tuple[str, str, int], ConnectionReset] = {}  # by initiator name, ISID and target port
         self._violations: dict[tuple[Rule, str, str, str], Violation] = {}
         self._listed: Counter[Rule] = Counter()
+
+    def add_session(self, session: SessionRecord) -> None:
+        self.sessions.append(session)
+        if session.initiator != ADMIN_INITIATOR_NAME and not is_shim_name(session.initiator):
+            self.has_host_login = True
+
+    def clear_sessions(self) -> None:
+        self.sessions.clear()
+        self.has_host_login = False
+
+    def add_reset(self, session: SessionRecord, now: float) -> None:
+        time2wait = int(session.negotiated["DefaultTime2Wait"])
+        self._resets[session.initiator, session.isid, session.port] = ConnectionReset(now, time2wait)
+        if len(self._resets) > MAX_SESSIONS:
+            del self._resets[next(iter(self._resets))]
+
+    def pop_reset(self, initiator: str, isid: str, port: int) -> ConnectionReset | None:
+        """Return and forget the reset that ended the last session of this I_T nexus, if one did."""
+        return self._resets.pop((initiator, isid, port), None)
 
     def add(self, rule: Rule, initiator: str, pdu: str, header: bytes, field: str, problem: str) -> None:
         key = rule, initiator, pdu, field

@@ -50,7 +50,7 @@ _NACA = 0x04
 _NORMACA = 0x20
 _SCSI_2 = 2
 _OWN_INQUIRY = standard_inquiry("", "", "", removable=False, ports=1)
-_GROUPS_WITHOUT_LENGTH = 3, 6, 7
+GROUPS_WITHOUT_LENGTH = 3, 6, 7
 _TRANSFERS = "READ", "WRITE", "WRITE AND VERIFY", "ORWRITE", "WRITE ATOMIC"
 _LIMITS = {
     **dict.fromkeys((*_TRANSFERS, "VERIFY"), (Rule.TRANSFER_LIMIT, "maximum_transfer_length")),
@@ -64,22 +64,22 @@ _UNLIMITED = 0, 0xFFFFFFFF
 
 
 def describe_disk(units: Mapping[int, LogicalUnit], faults: FaultInjector, lun: int) -> DiskProperties:
-    """Return the properties that the LU at ``lun`` reports, without those that a fault has falsified."""
+    """Return the properties that the LU at ``lun`` reports, without those that a fault may have hidden."""
     if (unit := units.get(lun)) is None:
         return DiskProperties(allows_lun_in_cdb=False)
     disk = DiskProperties()
-    if (lun, Description.CAPACITY) not in faults.falsified:
+    if (lun, Description.CAPACITY) not in faults.obscured:
         disk = DiskProperties(unit.block_length, unit.block_count)
-    if (lun, Description.LIMITS) not in faults.falsified:
+    if (lun, Description.INQUIRY) in faults.obscured:  # its VERSION also decides whether an initiator reads the limits
+        return disk
+    if (lun, Description.LIMITS) not in faults.obscured:
         disk = disk._replace(limits=unit.limits)
-    if (lun, Description.INQUIRY) not in faults.falsified:
-        version, flags = unit.identity.present_inquiry(_OWN_INQUIRY)[2:4]
-        disk = disk._replace(allows_naca=bool(flags & _NORMACA), allows_lun_in_cdb=version <= _SCSI_2)
-    return disk
+    version, flags = unit.identity.present_inquiry(_OWN_INQUIRY)[2:4]
+    return disk._replace(allows_naca=bool(flags & _NORMACA), allows_lun_in_cdb=version <= _SCSI_2)
 
 
 def check_cdb(cdb: bytes, disk: DiskProperties, report: Report) -> None:
-    if cdb[0] >> 5 in _GROUPS_WITHOUT_LENGTH:
+    if cdb[0] >> 5 in GROUPS_WITHOUT_LENGTH:
         return
     name = identify_command(cdb).name
     control = cdb_length(cdb[0]) - 1

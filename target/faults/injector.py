@@ -151,8 +151,11 @@ class FaultInjector:
         """True once every unshared LU needs a write cache, whose contents a power cut discards."""
         self.faults: list[SetFault] = []
         self.active: list[SetFault] = []
-        self.falsified: set[tuple[int | None, Description]] = set()
-        """The replies that a fault has ever replaced or corrupted, with their LUN. An initiator may have kept them."""
+        self.obscured: set[tuple[int | None, Description]] = set()
+        """The replies that a fault has ever hit, with their LUN. An initiator may have kept a false one, or have none.
+
+        Every effect counts, because even a delay can make the initiator time out and continue without the reply.
+        """
         self._removed_unfired: deque[SetFault] = deque(maxlen=MAX_FAULTS)
         self._numbers = count(1)
 
@@ -242,8 +245,8 @@ class FaultInjector:
             return False
         log.debug("fault %d: hit %d: %s from %s", matched.number, matched.hits, request.type, request.initiator_name)
         description = _DESCRIPTIONS.get((request.type.family, request.page))
-        if description is not None and matched.fault.effect in (Effect.REPLY, Effect.CORRUPT):
-            self.falsified.add((request.lun, description))
+        if description is not None:
+            self.obscured.add((request.lun, description))
         self._update_active()
         return True
 

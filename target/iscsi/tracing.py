@@ -137,6 +137,11 @@ class TracedConnection(PortalConnection):
         if self._tcp_stream is not None and data:
             self._trace.write(self._tcp_stream.data(data, by_server=by_server))
 
+    def reset(self, reason: str = "injected fault") -> None:
+        super().reset(reason)
+        if self._observer is not None:
+            self._observe(self._observer.observe_reset)
+
     def connection_lost(self, exc: Exception | None) -> None:
         if self._observer is not None:
             self._observe(self._observer.close)

@@ -22,7 +22,7 @@ from target.array.fault_control.control import Testbed
 from target.assembly.config_source import ConfigSource
 from target.assembly.running_array import running_array
 from target.checks.results import SessionRecord, Violation
-from target.checks.rules import parse_rule
+from target.checks.rules import parse_rules
 from target.faults.history import RequestRecord
 from target.faults.injector import SetFault
 from target.testing.faults import InjectedFault, Option, UnusedFaultWarning, format_fault
@@ -245,7 +245,7 @@ class IscsiArray:
 
     def tolerate(self, *rules: str) -> None:
         """Omit past and future violations of the named rules, such as ``"unused-field"``, from :attr:`violations`."""
-        self.thread.call(partial(self._testbed.check_results.tolerated.update, [parse_rule(each) for each in rules]))
+        self.thread.call(partial(self._testbed.check_results.tolerated.update, parse_rules(rules)))
 
     @property
     def sessions(self) -> list[SessionRecord]:

@@ -101,7 +101,7 @@ class TwoSites(ABC):
         self.a = self._start_site("a", state_a)
         self.a.thread.run(join(state_b, options_b, token, files={}))
         self.b = self._start_site("b", state_b)
-        self.b.testbed.faults.falsified = self.a.testbed.faults.falsified  # hosts trust a reply on every path
+        self.b.testbed.faults.obscured = self.a.testbed.faults.obscured  # hosts trust a reply on every path
         self.link.restore()
         self.wait_until(lambda: _is_connected(self.a) and _is_connected(self.b), what="the link to come up")
 

@@ -113,7 +113,7 @@ class Testbed:
         """Discard the recorded requests and sessions, so that a test does not see those of its fixture's setup."""
         if self.checks is not None:
             self.history.records.clear()
-            self.checks.sessions.clear()
+            self.checks.clear_sessions()
 
     # The FaultEnvironment protocol documents the following methods.
 

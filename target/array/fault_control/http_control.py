@@ -23,6 +23,7 @@ from storage_model.options.sizes import parse_size
 from storage_model.process.tcp import listen_http
 from storage_model.volume import VolumeError
 from target.array.fault_control.control import MAX_BLOCK_IO_BYTES, Testbed
+from target.checks.rules import parse_rules
 from target.configuration.device_profiles.files import SHIPPED
 from target.faults.history import RequestRecord
 from target.faults.injector import SetFault
@@ -42,6 +43,7 @@ _VOLUME_SETTINGS = (
 _QUERY_PARAMETERS = {
     "POST .*/(unit-attention|ping)": ("host", "use ?host=NAME, and put options in the request body"),
     "GET .*/faults/.+": ("hits", "use ?hits=N, and limit the wait in the client"),
+    "GET .*/violations": (None, "to omit rules, send their names to POST /tolerate"),
     "GET /wait/.+": ("timeout", "use ?timeout=SECONDS"),
     "GET .*/blocks/.+": ("blocks", "use ?blocks=N"),
 }
@@ -164,6 +166,7 @@ class ArrayResources:
             web.post(f"{_LUN}/size", self._resize),
             web.post(f"{_PORT}/{{setting:{_PORT_SETTINGS}}}", self._change_port),
             web.get("/violations", self._list_violations),
+            web.post("/tolerate", self._tolerate),
             web.get("/sessions", self._list_sessions),
             web.post("/ping", self._ping),
             web.post("/drop-sessions", self._drop_sessions),
@@ -206,6 +209,12 @@ class ArrayResources:
 
     async def _list_violations(self, request: web.Request) -> web.Response:
         return _reply([asdict(each) for each in self._testbed.check_results.list_violations()])
+
+    async def _tolerate(self, request: web.Request) -> web.Response:
+        if not (lines := (await read_text(request)).splitlines()):
+            raise UserError("the request body must have the names of rules, such as exp-stat-sn,unused-field")
+        self._testbed.check_results.tolerated.update(parse_rules(lines))
+        return web.Response(status=204)
 
     async def _list_sessions(self, request: web.Request) -> web.Response:
         return _reply([asdict(each) for each in self._testbed.check_results.sessions])

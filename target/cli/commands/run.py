@@ -18,7 +18,7 @@ from storage_model.process.service import configure_logging
 from target.array.fault_control.control import Testbed
 from target.array.served_volume import profile_log
 from target.assembly.config_source import ConfigSource
-from target.checks.rules import MUST, Rule, parse_rule
+from target.checks.rules import MUST, Rule, parse_rules
 from target.cli.array import parse_fault_control, serving
 from target.cli.command import LocalCommand
 from target.cli.commands.serve import VOLUME_SETTING_ADVICE, add_array_arguments
@@ -45,7 +45,7 @@ environment of COMMAND:
 exit status:
   that of COMMAND, or 128 plus the number of the signal that ended it
   2    invalid options, or the array did not start
-  3    with --strict: COMMAND succeeded, but an initiator broke a MUST rule
+  3    with --strict: COMMAND succeeded, but an initiator broke a MUST rule, or none logged in
   126  COMMAND cannot be executed
   127  COMMAND was not found
 """
@@ -67,7 +67,9 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
         "--quorum", action="store_true", help="with --two-sites: serve a quorum disk and an active/passive volume"
     )
     add_array_arguments(parser)
-    parser.add_argument("--strict", action="store_true", help="print the initiators' violations; fail for a MUST rule")
+    parser.add_argument(
+        "--strict", action="store_true", help="print violations; fail for a MUST rule, or if no initiator logs in"
+    )
     parser.add_argument(
         "--tolerate", action="append", metavar="RULE[,...]", help="omit these rules from --strict; repeatable"
     )
@@ -145,7 +147,7 @@ async def _running_arrays(options: argparse.Namespace) -> AsyncIterator[tuple[li
 def _parse_tolerated(options: argparse.Namespace) -> list[Rule]:
     if options.tolerate and not options.strict:
         raise UserError("--tolerate has no effect without --strict", fix="add --strict")
-    return [parse_rule(name) for names in options.tolerate or () for name in names.split(",")]
+    return parse_rules(options.tolerate or ())
 
 
 def _report_violations(testbeds: Sequence[Testbed], tolerated: Collection[Rule], status: int) -> int:
@@ -157,10 +159,14 @@ def _report_violations(testbeds: Sequence[Testbed], tolerated: Collection[Rule],
             print(f"pairvol: {'error' if violation.level == MUST else 'warning'}: {violation}", file=sys.stderr)
             if violation.level == MUST:
                 broken.add(violation.rule)
-    if not broken:
-        return status
-    print(f"pairvol: to accept these errors, add --tolerate {','.join(sorted(broken))}", file=sys.stderr)
-    return status or _VIOLATED
+    if broken:
+        print(f"pairvol: to accept these errors, add --tolerate {','.join(sorted(broken))}", file=sys.stderr)
+        return status or _VIOLATED
+    if status == 0 and not any(testbed.check_results.has_host_login for testbed in testbeds):
+        fix = "make the command use $ISCSI_URL, as in -- sh -c 'iscsi-inq \"$ISCSI_URL\"'"
+        print(f"pairvol: error: --strict checked no session, because no initiator logged in; {fix}", file=sys.stderr)
+        return _VIOLATED
+    return status
 
 
 def _describe(urls: Sequence[str], state_dir: Path | None) -> dict[str, str]:

@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from pairvol.testing import ActiveActivePair, ArrayFactory, ArrayPair, IscsiArray, Reserve6, UserError
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.standards import iscsi_pdu as pdus
 from storage_model.standards.iscsi_stream import encode_pdu
 from storage_model.standards.iscsi_text import format_text
@@ -104,6 +105,32 @@ def test_strict_covers_the_second_site() -> None:
     assert (done.returncode, done.stderr.count("\n")) == (3, 2), done.stderr
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("options", ["", "--two-sites --quorum"])
+def test_strict_fails_if_only_pairvol_has_logged_in(options: str) -> None:
+    login = f"Device(os.environ['ISCSI_URL'], {ADMIN_INITIATOR_NAME!r}).close()" if not options else ""
+    client = f"import os; from pairvol.testing import Device; {login}"
+    done = run("run", *options.split(), "--strict", "--", sys.executable, "-c", client, command=())
+    assert (done.returncode, done.stderr.count("\n")) == (3, 1), done.stderr
+    assert "no initiator logged in" in done.stderr
+
+
+@pytest.mark.slow
+def test_rule_that_is_tolerated_over_http_passes_strict(require_tool: Callable[[str], str]) -> None:
+    curl = f"{require_tool('curl')} -s"
+    script = f"""
+        "$@" > /dev/null
+        {curl} -d inquiry-page,ExpStatSN "$PAIRVOL_CONTROL/tolerate"
+        {curl} "$PAIRVOL_CONTROL/violations" | grep -c inquiry-page
+        {curl} -d 'padding, inquiry-page' "$PAIRVOL_CONTROL/tolerate"
+        {curl} "$PAIRVOL_CONTROL/violations"
+    """
+    client = sys.executable, "-c", CLIENT, BREAKS_MUST, "0"
+    done = run("run", "--strict", "--", "sh", "-c", script, "sh", *client, command=())
+    assert (done.returncode, done.stderr) == (0, "")
+    assert done.stdout.splitlines() == ["no rule is named 'ExpStatSN': did you mean exp-stat-sn?", "1", "[]"]
+
+
 def test_reply_at_one_site_may_be_trusted_at_the_other(active_active_pair: ActiveActivePair) -> None:
     active_active_pair.a.reply("READ CAPACITY(10)", data=bytes.fromhex("001fffff 00000200"))
     assert active_active_pair.a.device().send("25" + "00" * 9, read=8).is_good
@@ -115,6 +142,17 @@ def test_shim_and_pair_control_break_no_rule(array_pair: ArrayPair) -> None:
     host = array_pair.b.host()
     host.execute(Reserve6())
     assert array_pair.b.sessions and array_pair.a.violations + array_pair.b.violations == []
+
+
+def test_discovery_through_the_shim_breaks_no_rule(array_pair: ArrayPair) -> None:
+    url = urlsplit(array_pair.b.public_urls[0])
+    keys = {"InitiatorName": "iqn.2026-11.org.pairvol:host-b", "SessionType": "Discovery"}
+    login = pdus.LoginRequestPdu(transit=True, csg=1, nsg=3, data=format_text(keys))
+    with socket.create_connection((url.hostname, url.port or 0), 30) as client:
+        client.sendall(b"".join(encode_pdu(login)))
+        assert client.recv(1)
+    assert any(each.is_discovery for each in array_pair.b.sessions)
+    assert array_pair.b.violations == []
 
 
 @pytest.mark.parametrize("options", ["--tolerate padding", "--strict --tolerate nothing"])
@@ -140,6 +178,8 @@ async def test_libiscsi_and_qemu_break_only_the_documented_rules(
     assert found == {"exp-stat-sn ExpStatSN", "unused-field LUN", *(["unused-field NSG"] if chap else [])}, (
         array.violations
     )
+    array.tolerate("exp-stat-sn", "unused-field")
+    assert array.violations == []
 
 
 def test_transfer_limit_is_the_one_that_the_volume_reports(iscsi_array_factory: ArrayFactory) -> None:
@@ -175,6 +215,39 @@ def test_initiator_may_trust_an_injected_reply(
     assert array.violations == []
     array.device(1).send(cdb, read=length)
     assert [each.rule for each in array.violations] == [rule]
+
+
+@pytest.mark.parametrize(
+    ("fault", "query"),
+    [
+        ("fail,sense=5/24/00,on=INQUIRY,page=0xb0", "12 01 b0 0040 00"),
+        ("short=8,on=INQUIRY,page=0xb0", "12 01 b0 0040 00"),
+        ("busy,on=INQUIRY,page=0xb0", "12 01 b0 0040 00"),
+        ("hang,on=INQUIRY,page=0xb0", "12 01 b0 0040 00"),
+        ("short=4,on=INQUIRY,page=0", "12 01 00 0040 00"),
+        ("short=2,on=INQUIRY", "12 00 00 0040 00"),
+    ],
+)
+def test_limit_that_a_fault_has_hidden_is_not_checked(
+    iscsi_array_factory: ArrayFactory, fault: str, query: str
+) -> None:
+    array = iscsi_array_factory(["1M,max-transfer=4K"] * 2)
+    injected = array.fault(f"{fault},times=1")
+    device = array.device()
+    device.submit(query, read=64)
+    injected.wait()
+    device.send("08 000000 10 00", read=8192)
+    assert (injected.hits, array.violations) == (1, [])
+    array.device(1).send("08 000000 10 00", read=8192)
+    assert [each.rule for each in array.violations] == ["transfer-limit"]
+
+
+def test_fault_on_another_page_hides_no_limit(iscsi_array_factory: ArrayFactory) -> None:
+    array = iscsi_array_factory("1M,max-transfer=4K")
+    array.fault("fail,on=INQUIRY,page=0x83")
+    assert not array.device().send("12 01 83 0040 00", read=64).is_good
+    array.device().send("08 000000 10 00", read=8192)
+    assert [each.rule for each in array.violations] == ["transfer-limit"]
 
 
 @pytest.mark.parametrize(

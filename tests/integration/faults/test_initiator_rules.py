@@ -98,6 +98,37 @@ def reflect_challenge(pdu: LoginRequestPdu) -> Pdu:
     return replace(pdu, data=bytes(pdu.data) + f"CHAP_I=1\0CHAP_C=0x{CHALLENGE.hex()}\0".encode())
 
 
+def send_text(*texts: bytes) -> Rewrite:
+    """Replace each command by Text Requests, which are sent together."""
+
+    def encode(pdu: ScsiCommandPdu) -> bytes:
+        first = pdus.TextRequestPdu(immediate=True, cmd_sn=pdu.cmd_sn)
+        requests = (replace(first, itt=90 + number, data=text) for number, text in enumerate(texts))
+        return b"".join(part for each in requests for part in encode_pdu(each))
+
+    return on(ScsiCommandPdu, encode)
+
+
+def send_vendor_key_in_discovery(pdu: Pdu) -> Any:
+    is_login = isinstance(pdu, LoginRequestPdu)
+    rewrite = edit_text(b"=Normal", b"=Discovery") if is_login else send_text(b"X-org.example.a=1\0")
+    return rewrite(pdu)
+
+
+def retry_with_another_cdb(pdu: ScsiCommandPdu) -> list[Pdu]:
+    return [pdu, replace(pdu, cdb=bytes.fromhex("1e").ljust(16, b"\0"))]
+
+
+def reuse_tag_during_reset(pdu: ScsiCommandPdu) -> bytes:
+    reset = TaskRequest(function=TaskFunction.LOGICAL_UNIT_RESET, itt=99, cmd_sn=pdu.cmd_sn + 1)
+    return b"".join(each.encode_bhs() for each in (pdu, reset, replace(pdu, cmd_sn=pdu.cmd_sn + 1)))
+
+
+def reinstate_at_once(array: IscsiArray, device: Device) -> None:
+    array.drop_sessions()
+    Device(array.url, device.initiator_name, isid=device.isid).close()
+
+
 @dataclass
 class Case:
     """A mistake that breaks ``rule`` and no other. ``detail`` is part of the report."""
@@ -121,27 +152,36 @@ CASES = [
     Case(Rule.UNUSED_FIELD, "NSG is 1", change(LoginRequestPdu, lambda pdu: not pdu.transit, nsg=1), chap=MUTUAL_CHAP),
     Case(Rule.UNUSED_FIELD, "RefCmdSN is 5", change(TaskRequest, ref_cmd_sn=5), manage(TaskFunction.ABORT_TASK_SET)),
     Case(Rule.PADDING, "not zero", flip_bit(ScsiCommandPdu, -1), send("15 10 0000 01 00", write=b"\0")),
+    Case(Rule.AHS, "AHSType 03h is reserved", change(ScsiCommandPdu, ahs=bytes.fromhex("0001 03 00")), NO_DATA),
     Case(Rule.DIGEST, "header digest", flip_bit(ScsiCommandPdu, 48, digests=True), digests=True),
     Case(Rule.DIGEST, "data digest", flip_bit(DataOutPdu, -1, digests=True), digests=True),
     Case(Rule.SEGMENT_LENGTH, "is 1028, but", change(ScsiCommandPdu, data=bytes(1028))),
-    Case(Rule.LOGIN_ORDER, "without waiting", on(LoginRequestPdu, lambda pdu: NopOutPdu())),
+    Case(Rule.LOGIN_ORDER, "before the first Login Request", on(LoginRequestPdu, lambda pdu: NopOutPdu())),
+    Case(Rule.LOGIN_ORDER, "without waiting", on(LoginRequestPdu, lambda pdu: b"".join(encode_pdu(pdu)) * 2)),
+    Case(Rule.LOGIN_ORDER, "before the login had reached the full feature phase",
+         on(LoginRequestPdu, lambda pdu: pdus.LogoutRequestPdu(), lambda pdu: pdu.csg)),
     Case(Rule.LOGIN_ORDER, "already complete", on(ScsiCommandPdu, lambda pdu: [pdu, LoginRequestPdu()]), NO_DATA),
     Case(Rule.LOGIN_STAGE, "NSG is 2", change(LoginRequestPdu, nsg=2)),
     Case(Rule.LOGIN_STAGE, "CSG is 0 instead of 1", change(LoginRequestPdu, csg=0)),
     Case(Rule.LOGIN_FIELDS, "CID changed from 0 to 9", change(LoginRequestPdu, lambda pdu: pdu.csg, cid=9)),
     Case(Rule.LOGIN_FIELDS, "is 0 to 1", change(LoginRequestPdu, version_max=1)),
+    Case(Rule.LOGIN_IMMEDIATE, "the I bit is 0", change(LoginRequestPdu, immediate=False)),
     Case(Rule.LOGIN_NAMES, "TargetName is missing", edit_text(b"TargetName", b"InitiatorAlias")),
-    Case(Rule.NAME_FORMAT, "InitiatorName", edit_text(b"host-a", b"Host_A")),
+    Case(Rule.NAME_FORMAT, "InitiatorName has the character '_'", edit_text(b"host-a", b"host_a")),
     Case(Rule.TEXT_FORMAT, "NUL", on(LoginRequestPdu, lambda pdu: replace(pdu, data=pdu.data[:-1]))),
     Case(Rule.TEXT_FORMAT, "not key=value", edit_text(b"MaxConnections=", b"MaxConnections")),
     Case(Rule.TEXT_SEQUENCE, "the C bit", change(LoginRequestPdu, cont=True)),
     Case(Rule.TEXT_SEQUENCE, "TTT 5h", on(ScsiCommandPdu, lambda pdu: pdus.TextRequestPdu(ttt=5, cmd_sn=1)), NO_DATA),
+    Case(Rule.TEXT_OVERLAP, "before the response", send_text(b"SendTargets=\0", b"SendTargets=\0"), NO_DATA),
+    Case(Rule.EMPTY_REQUEST, "without text", send_text(b""), NO_DATA),
     Case(Rule.KEY_REPEATED, "as 0, and again as 1", edit_text(b"MaxConnections", b"DefaultTime2Wait")),
     Case(Rule.KEY_STAGE, "AuthMethod is not allowed in stage 1", change(LoginRequestPdu, csg=1, nsg=3)),
     Case(Rule.KEY_STAGE, "only by targets", edit_text(b"MaxConnections", b"TargetAlias")),
-    Case(Rule.KEY_VALUE, "MaxConnections cannot be '0'", edit_text(b"MaxConnections=1", b"MaxConnections=0")),
+    Case(Rule.KEY_VALUE, "'0'; it must be a number from 1", edit_text(b"MaxConnections=1", b"MaxConnections=0")),
     Case(Rule.KEY_VALUE, "MaxBurstLength is 4096", edit_text(b"MaxBurstLength=262144", b"MaxBurstLength=4096")),
     Case(Rule.KEY_ANSWER, "2048 and not answered", edit_text(b"MaxBurstLength=262144\0", b"")),
+    Case(Rule.VENDOR_KEY, "X-org.example.a was sent in a discovery session", send_vendor_key_in_discovery, NO_DATA),
+    Case(Rule.CHAP_ENCODING, "CHAP_R is neither", edit_text(b"CHAP_R=0x", b"CHAP_R=x"), chap=MUTUAL_CHAP),
     Case(Rule.CHAP_KEYS, "CHAP_N is missing", edit_text(b"CHAP_N=host\0", b""), chap=MUTUAL_CHAP),
     Case(Rule.CHAP_KEYS, "without 5", edit_text(b",5\0", b"\0"), chap=MUTUAL_CHAP),
     Case(Rule.CHAP_CHALLENGE, "CHAP_C", on(LoginRequestPdu, reflect_challenge, lambda pdu: b"CHAP_R" in pdu.data),
@@ -157,6 +197,8 @@ CASES = [
     Case(Rule.TASK_TAG, "reserved", change(ScsiCommandPdu, itt=pdus.RESERVED_TAG), NO_DATA),
     Case(Rule.TASK_REFERENCE, "RefCmdSN is 0 instead of 2", change(TaskRequest, ref_cmd_sn=0), hold_two_commands),
     Case(Rule.TASK_REFERENCE, "is 0h", change(TaskRequest, referenced_task_tag=0), manage(TaskFunction.ABORT_TASK_SET)),
+    Case(Rule.RETRY_CHANGED, "CDB) changed from 00", on(ScsiCommandPdu, retry_with_another_cdb), NO_DATA),
+    Case(Rule.ABORT_PENDING, "was reused before", on(ScsiCommandPdu, reuse_tag_during_reset), NO_DATA),
     Case(Rule.COMMAND_FLAGS, "the F bit", change(ScsiCommandPdu, final=False), NO_DATA),
     Case(Rule.COMMAND_FLAGS, "WRITE(10) has R=1 and W=0", act=send("2A 00 00000000 00 0001 00", read=512)),
     Case(Rule.EXPECTED_LENGTH, "transfers 1024 bytes", act=send("28 00 00000000 00 0002 00", read=512)),
@@ -183,6 +225,7 @@ CASES = [
          request_logout),
     Case(Rule.AFTER_LOGOUT, "follows", on(pdus.LogoutRequestPdu, lambda pdu: [pdu, command_beside(pdu)]),
          lambda array, device: device.close()),
+    Case(Rule.TIME2WAIT, "DefaultTime2Wait is 3600", act=reinstate_at_once, login={"DefaultTime2Wait": 3600}),
     Case(Rule.ACA, "NACA", act=send("00 00 00 00 00 04")),
     Case(Rule.CDB_RESERVED, "byte 1 of TEST UNIT READY has the reserved bits 20h", act=send("00 20 00 00 00 00")),
     Case(Rule.INQUIRY_PAGE, "83h", act=send("12 00 83 00 FF 00", read=255)),
