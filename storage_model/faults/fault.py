@@ -41,7 +41,7 @@ class Effect(Enum):
     DISCONNECT = "disconnect"
     """The TCP connection is reset."""
     BAD_DIGEST = "bad-digest"
-    """The command is executed, and its response has a wrong digest."""
+    """The request is executed, and its response has a wrong digest."""
     REDIRECT = "redirect"
     """The login is redirected to another portal."""
 

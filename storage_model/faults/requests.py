@@ -20,11 +20,12 @@ class RequestKind(Enum):
     TASK_MANAGEMENT = "task management function"
     LOGIN = "login"
     NOP = "NOP"
+    TEXT = "Text Request"
     LOGOUT = "logout"
 
 
-class NopStatus(IntEnum):
-    """The status that the request history gives a NOP, whose PDUs have no status field."""
+class ImplicitStatus(IntEnum):
+    """The status that the request history gives a NOP or a Text Request, whose PDUs have no status field."""
 
     PROCESSED = 0
 
@@ -98,6 +99,8 @@ NOP = RequestType(RequestKind.NOP, "NOP")
 """A NOP-Out with which the initiator pings the target."""
 NOP_REPLY = RequestType(RequestKind.NOP, "NOP REPLY")
 """A NOP-Out with which the initiator answers a ping of the target."""
+TEXT = RequestType(RequestKind.TEXT, "TEXT")
+"""A Text Request, such as SendTargets. Each PDU of a continued exchange is one request."""
 LOGOUT = RequestType(RequestKind.LOGOUT, "LOGOUT")
 
 
@@ -128,7 +131,7 @@ _ALLOCATION_FIELDS = {
     if code and each in WITH_DATA_IN - READS and code != OperationCode.READ_CAPACITY_10
 }
 """The ALLOCATION LENGTH field by operation code. All but two commands use the typical CDBs of SPC-4 4.2.2."""
-_SESSION_REQUESTS = (LOGIN, DISCOVERY, NOP, NOP_REPLY, LOGOUT)
+_SESSION_REQUESTS = (LOGIN, DISCOVERY, NOP, NOP_REPLY, TEXT, LOGOUT)
 ALL_REQUESTS = frozenset((*COMMANDS.values(), *TASK_FUNCTIONS.values(), *_SESSION_REQUESTS))
 WITHOUT_LUN = frozenset(
     (*_SESSION_REQUESTS, *(each for each in TASK_FUNCTIONS.values() if each.name.startswith("TARGET")))

@@ -23,7 +23,7 @@ from storage_model.faults.fault import (
 from storage_model.faults.requests import RequestKind, RequestType, normalise_words, select_requests
 from storage_model.options.address import format_address, split_address
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, PAIR_CONTROL_IN, PAIR_CONTROL_OUT
-from storage_model.standards.iscsi_codes import LoginStatus
+from storage_model.standards.iscsi_codes import LoginStatus, RejectReason
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunctionResponse
 
@@ -48,6 +48,11 @@ _ERROR_CODES: dict[RequestKind, list[IntEnum]] = {
     RequestKind.COMMAND: [each for each in ScsiStatus if each],
     RequestKind.TASK_MANAGEMENT: [each for each in TaskFunctionResponse if each],
     RequestKind.LOGIN: [each for each in LoginStatus if each >= LoginStatus.INITIATOR_ERROR],
+    RequestKind.TEXT: [
+        RejectReason.PROTOCOL_ERROR,
+        RejectReason.COMMAND_NOT_SUPPORTED,
+        RejectReason.LONG_OPERATION_REJECT,
+    ],
 }
 """The values of ``status``. Success is excluded, because it would acknowledge a request that was not executed."""
 _COMMANDS = frozenset(requests.COMMANDS.values())
@@ -127,10 +132,12 @@ def _parse_effect(text: str, field: str, options: Mapping[str, str]) -> Fault:
             return build(requests.ALL_REQUESTS)
         case "delay" | "power-cut", str():
             return replace(build(requests.ALL_REQUESTS), seconds=parse_seconds(name, value))
-        case ("lose-reply", None) | ("disconnect", "after") | ("bad-digest", "header"):
+        case ("lose-reply", None) | ("disconnect", "after"):
             return replace(build(_COMMANDS), argument=value)
+        case "bad-digest", "header":
+            return replace(build(_COMMANDS | {requests.TEXT}), argument=value)
         case "bad-digest", "data":
-            return replace(build(requests.WITH_DATA_IN), argument=value)
+            return replace(build(requests.WITH_DATA_IN | {requests.TEXT}), argument=value)
         case "corrupt", None:
             return build(requests.WITH_DATA_IN | requests.PLAIN_WRITES)
         case "short", str():

@@ -21,8 +21,8 @@ class RequestRecord:
     - ``cdb``, ``lba``, ``blocks``: the CDB of a SCSI command, and the first range of a block command.
     - ``time``: the Unix time of arrival. For a write, that is when its data was complete.
     - ``duration``: the seconds until the request ended, or None while it is in progress.
-    - ``status``: a ``ScsiStatus``, ``TaskFunctionResponse``, ``LoginStatus``, ``LogoutResponse`` or ``NopStatus``. It
-      is None for a request that is in progress or has ended without a response.
+    - ``status``: a ``ScsiStatus``, ``TaskFunctionResponse``, ``LoginStatus``, ``LogoutResponse``, ``RejectReason`` or
+      ``ImplicitStatus``. It is None for a request that is in progress or has ended without a response.
     - ``faults``: the text of each fault that hit the request.
     """
 

@@ -1,7 +1,7 @@
 """The faults that are set on an array, and the selection of those that hit a request. [C]
 
 The effects are applied by the layer that owns the request: ``target.scsi.fault_effects`` for SCSI commands, and
-``target.iscsi.fault_effects`` for logins, NOPs, task management and logouts.
+``target.iscsi.fault_effects`` for logins, NOPs, Text Requests, task management and logouts.
 """
 
 import logging

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar
 
 from storage_model.errors import RemoteProtocolError
-from storage_model.faults.requests import NopStatus
+from storage_model.faults.requests import ImplicitStatus
 from storage_model.standards.iscsi_pdu import (
     NO_LUN,
     RESERVED_TAG,
@@ -375,6 +375,18 @@ class Connection:
         """Redirect this connection's login to ``host:port``."""
         self._login.set_redirection(address)
 
+    def reject_text(self, raw: RawPdu, reason: RejectReason) -> None:
+        """Answer a Text Request with a Reject, which also resets its negotiation (§6.4)."""
+        assert self._text is not None
+        self._text.reset()
+        self._report_response(raw.itt, reason)
+        self._reject(raw, RemoteProtocolError("injected fault", reason))
+
+    def process_with_bad_digest(self, raw: RawPdu, digest: str) -> None:
+        """Process a Text Request, and give its response a wrong "header" or "data" digest."""
+        with self._outgoing.falsifying(digest):
+            self.process(raw)
+
     def send_ping(self) -> None:
         """Send a NOP-In that asks for a reply, which is reported as ``PingAnswered``."""
         if self.phase is Phase.FULL_FEATURE:
@@ -578,21 +590,21 @@ class Connection:
         if pdu.itt == RESERVED_TAG:  # a reply to our ping, or only an acknowledgement
             if pdu.ttt == self._ping_ttt:
                 self._events.append(PingAnswered())
-            self._report_response(pdu.itt, NopStatus.PROCESSED)
+            self._report_response(pdu.itt, ImplicitStatus.PROCESSED)
             return
         data = pdu.data[: self.parameters.initiator_max_recv_data_segment_length]
         stat_sn = self._outgoing.take_stat_sn()
         self._outgoing.send(NopInPdu(NO_LUN, pdu.itt, RESERVED_TAG, stat_sn, *self._cmd_sn_window, data=data))
-        self._report_response(pdu.itt, NopStatus.PROCESSED)
+        self._report_response(pdu.itt, ImplicitStatus.PROCESSED)
 
     def _on_text_request(self, raw: RawPdu) -> None:
         pdu = TextRequestPdu.decode(raw.bhs, b"", raw.data)
         assert self._text is not None
         final, cont, ttt, data = self._text.receive(pdu)
         stat_sn = self._outgoing.take_stat_sn()
-        self._outgoing.send(
-            TextResponsePdu(final, cont, pdu.lun, pdu.itt, ttt, stat_sn, *self._cmd_sn_window, data=data)
-        )
+        response = TextResponsePdu(final, cont, pdu.lun, pdu.itt, ttt, stat_sn, *self._cmd_sn_window, data=data)
+        self._outgoing.send_raw(response.encode_bhs(), data)  # only send_raw can falsify a digest
+        self._report_response(pdu.itt, ImplicitStatus.PROCESSED)
 
     def _on_logout(self, raw: RawPdu) -> None:
         pdu = LogoutRequestPdu.decode(raw.bhs, b"", b"")

@@ -1,4 +1,4 @@
-"""The effects of injected faults on logins, NOPs, task management requests and logouts, and their history. [C]"""
+"""The effects of injected faults on logins, NOPs, Text Requests, task management and logouts, and their history. [C]"""
 
 from asyncio import Event
 from collections.abc import Callable, Coroutine, Sequence
@@ -9,7 +9,7 @@ from storage_model.errors import RemoteProtocolError
 from storage_model.faults import requests
 from storage_model.faults.fault import Effect, Fault, ReceivedRequest
 from storage_model.nexus import is_valid_name_length, normalise_name
-from storage_model.standards.iscsi_pdu import RESERVED_TAG, LoginStatus, Opcode, lun_from_bytes
+from storage_model.standards.iscsi_pdu import RESERVED_TAG, LoginStatus, Opcode, RejectReason, lun_from_bytes
 from storage_model.standards.iscsi_stream import RawPdu
 from storage_model.standards.iscsi_text import parse_text
 from storage_model.standards.scsi_task import TaskFunctionResponse
@@ -130,10 +130,17 @@ class RequestFaults:
 
     def _apply_effect(self, raw: RawPdu, request: ReceivedRequest) -> bool:
         """Match a request against the faults that are not waits. Return True if one has taken it over."""
-        if (fault := self._faults.select_effect(request)) is not None:
+        if (fault := self._faults.select_effect(request, self._can_apply)) is not None:
             self._record_hits(raw, [fault])
             self._apply(raw, fault)
         return fault is not None
+
+    def _can_apply(self, fault: Fault) -> bool:
+        """Return False for a digest fault on a session without that digest."""
+        if fault.effect is not Effect.BAD_DIGEST:
+            return True
+        parameters = self._connection.parameters
+        return parameters.header_digest if fault.argument == "header" else parameters.data_digest
 
     def _apply(self, raw: RawPdu, fault: Fault) -> None:
         connection = self._connection
@@ -141,12 +148,16 @@ class RequestFaults:
             case Effect.FAIL if raw.opcode == Opcode.LOGIN_REQUEST:
                 status = fault.status or LoginStatus.SERVICE_UNAVAILABLE
                 connection.process(raw, refusal=RemoteProtocolError("injected fault", status))
+            case Effect.FAIL if raw.opcode == Opcode.TEXT_REQUEST:
+                connection.reject_text(raw, RejectReason(fault.status or RejectReason.LONG_OPERATION_REJECT))
             case Effect.FAIL:
                 response = TaskFunctionResponse(fault.status or TaskFunctionResponse.REJECTED)
                 connection.complete_task_management(raw.itt, response)
             case Effect.REDIRECT:
                 connection.redirect_login(fault.argument)
                 connection.process(raw)
+            case Effect.BAD_DIGEST:
+                connection.process_with_bad_digest(raw, fault.argument)
             case Effect.IGNORE:
                 self.on_ended(raw.itt, None)
                 self._stall_login(raw)
@@ -158,6 +169,7 @@ class RequestFaults:
 
 _PLAIN_REQUESTS: dict[int, requests.RequestType] = {
     Opcode.NOP_OUT: requests.NOP,
+    Opcode.TEXT_REQUEST: requests.TEXT,
     Opcode.LOGOUT_REQUEST: requests.LOGOUT,
 }
 

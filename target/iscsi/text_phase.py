@@ -81,6 +81,10 @@ class TextPhase:
             self._is_responding = True
         return self._next_segment(request.final)
 
+    def reset(self) -> None:
+        """Discard the current negotiation, if any."""
+        self._begin(RESERVED_TAG)
+
     def _begin(self, itt: int) -> None:
         """Discard the current negotiation and start one with ``itt``, or none if ``itt`` is the reserved tag."""
         self._itt = itt
@@ -93,7 +97,7 @@ class TextPhase:
 
     def _abort_negotiation(self, reason: str) -> RemoteProtocolError:
         """Reset the negotiation, as a Reject requires (§6.4), and return the error to raise."""
-        self._begin(RESERVED_TAG)
+        self.reset()
         return RemoteProtocolError(reason, RejectReason.PROTOCOL_ERROR)
 
     def _next_ttt(self) -> int:
@@ -113,7 +117,7 @@ class TextPhase:
             return False, False, self._next_ttt(), piece
         if self._declared_length is not None:
             self._parameters.initiator_max_recv_data_segment_length = self._declared_length
-        self._begin(RESERVED_TAG)
+        self.reset()
         return True, False, RESERVED_TAG, piece
 
     def _negotiate_keys(self) -> list[tuple[str, str]]:
