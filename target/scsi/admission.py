@@ -86,8 +86,8 @@ class Admission:
             return ScsiStatus.RESERVATION_CONFLICT
         if attention is not None and not (attention is AscAscq.MODE_PARAMETERS_CHANGED and cdb[0] in _MODE_SENSE):
             raise CheckCondition(SenseKey.UNIT_ATTENTION, attention)
-        if self._port_groups.inaccessible:
-            self._port_groups.check_command(nexus.target_port, row, cdb)
+        if self._port_groups.may_reject:
+            self._port_groups.for_lun(lu.lun).check_command(nexus.target_port, row, cdb)
         coordinator: UnitCoordinator | None = lu.gateway
         if lu.pair is not None and not lu.pair.allows_all_access:
             coordinator = lu.pair

@@ -192,23 +192,30 @@ class DeviceServer:
     def scsi_ports(self) -> bytes:
         return pages.scsi_ports(self.target_iqn, self.port_groups.numbers)
 
-    def set_access_states(self, states: Mapping[int, AccessState], *, by: ITNexus | None = None) -> None:
+    def set_access_states(
+        self, states: Mapping[int, AccessState], *, by: ITNexus | None = None, lun: int | None = None
+    ) -> None:
         """Set ALUA states, and establish a unit attention for every nexus except ``by`` (SPC-4 5.15.2.6, 5.15.2.7).
 
         The transition is explicit if the nexus ``by`` requested it, otherwise implicit. Raises ``CheckCondition`` if
         ``by`` has a restrictive LUN mask.
+
+        Without ``lun``, the states apply to every LU. With it, they apply to the LUs that share the groups of that LU.
         """
         if by is not None and by in self._masks and self._masks[by].is_restrictive:
             # ALUA states apply to all LUs, including those that this nexus may not see or write.
             raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS)
         status = StatusCode.ALTERED_IMPLICITLY if by is None else StatusCode.ALTERED_BY_COMMAND
-        previous = {group: self.port_groups.state(group) for group in states}
-        changed = self.port_groups.change(states, status)
-        if not changed:
-            return
         cause = "implicit transition" if by is None else f"SET TARGET PORT GROUPS from {by}"
-        for group, state in changed.items():
-            log.info("target port group %d: %s -> %s: %s", group, previous[group], state, cause)
+        has_changed = False
+        for owner, groups in self.port_groups.select(lun).items():
+            previous = {group: groups.state(group) for group in states}
+            prefix = "" if owner is None else f"LUN {owner}: "
+            for group, state in groups.change(states, status).items():
+                log.info("%starget port group %d: %s -> %s: %s", prefix, group, previous[group], state, cause)
+                has_changed = True
+        if not has_changed:
+            return
         if by is not None:
             for lu in self.logical_units.values():
                 lu.announced_groups.pop(by, None)  # the requester knows the new states
@@ -707,6 +714,7 @@ class DeviceServer:
         Their other LUs report the unit attention REPORTED LUNS DATA HAS CHANGED (SPC-4 6.35). A new LU reports a power
         on.
         """
+        self.port_groups.rejoin(lun)  # the states of one LU must not pass to the next
         new = self.logical_units.get(lun)
         for nexus in self._nexuses:
             if lun not in self._get_allowed_luns(nexus):

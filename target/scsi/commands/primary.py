@@ -59,7 +59,7 @@ async def request_sense(context: CommandContext) -> TaskOutcome:
         sense = SenseData(SenseKey.UNIT_ATTENTION, condition)
     else:
         try:  # report the error that TEST UNIT READY would return
-            context.server.port_groups.check_accessible(context.task.nexus.target_port)
+            context.server.port_groups.for_lun(lu.lun).check_accessible(context.task.nexus.target_port)
             await _check_usable(lu)
             sense = SenseData(SenseKey.NO_SENSE, AscAscq.NO_ADDITIONAL_SENSE)
         except CheckCondition as not_ready:

@@ -46,7 +46,7 @@ async def set_target_port_groups(context: CommandContext) -> TaskOutcome:
             raise invalid_parameter(offset + 2)
         states[group] = AccessState(state)
     if gateway is None:
-        context.server.set_access_states(states, by=context.task.nexus)
+        context.server.set_access_states(states, by=context.task.nexus, lun=context.lu.lun)
     else:
         await _switch_gateway(context, gateway, states)
     return TaskOutcome(transfer_length_bytes=length)

@@ -1,7 +1,7 @@
 """ALUA: the access states of target port groups, and the commands allowed in each state (SPC-4 5.15.2).
 
-Each target port forms its own group with the same number, and the state of a group applies to every logical unit. For a
-paired LU, the reported state also depends on the state of the pair.
+Each target port forms its own group with the same number, and the state of a group applies to every logical unit,
+unless a test has given an LU its own states. For a paired LU, the reported state also depends on the state of the pair.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -64,8 +64,9 @@ class TargetPortGroups:
     def __init__(self, groups: Iterable[int] = (1,)) -> None:
         self._states = dict.fromkeys(sorted(groups), AccessState.ACTIVE_OPTIMIZED)
         self._status = dict.fromkeys(self._states, StatusCode.NONE)
-        self.inaccessible: dict[int, AccessState] = {}
-        """The groups that are not active. Usually empty; the data path checks only this attribute."""
+        self._by_lun: dict[int, TargetPortGroups] = {}
+        self.may_reject = False
+        """True if a group is not active, or an LU has its own states. The data path checks only this attribute."""
         self.on_change: Callable[[], None] = lambda: None
         """Callback invoked after :meth:`change` has changed the state of at least one group."""
 
@@ -86,11 +87,36 @@ class TargetPortGroups:
     def state(self, group: int) -> AccessState:
         return self._states[group]
 
+    def for_lun(self, lun: int) -> "TargetPortGroups":
+        """Return the groups of the LU at ``lun``: its own after :meth:`separate`, and otherwise these."""
+        return self._by_lun.get(lun, self)
+
+    def select(self, lun: int | None) -> dict[int | None, "TargetPortGroups"]:
+        """Return the groups of ``lun``, or all for None. Own groups have their LUN as the key, and these have None."""
+        every: dict[int | None, TargetPortGroups] = {None: self}
+        every.update(self._by_lun.items())
+        owner = lun if lun in self._by_lun else None
+        return every if lun is None else {owner: every[owner]}
+
+    def separate(self, lun: int) -> None:
+        """Give the LU at ``lun`` its own copy of these groups, unless it has one."""
+        if lun not in self._by_lun:
+            own = TargetPortGroups(())
+            own.replace(self._states)
+            own._status = dict(self._status)
+            self._by_lun[lun] = own
+            self._update_may_reject()
+
+    def rejoin(self, lun: int) -> None:
+        """Discard the own groups of ``lun``, if it has any."""
+        self._by_lun.pop(lun, None)
+        self._update_may_reject()
+
     def replace(self, states: Mapping[int, AccessState]) -> None:
         """Replace the set of groups and their states, and reset their status codes. Does not call ``on_change``."""
         self._states = dict(sorted(states.items()))
         self._status = dict.fromkeys(self._states, StatusCode.NONE)
-        self._update_inaccessible()
+        self._update_may_reject()
 
     def change(self, states: Mapping[int, AccessState], status: StatusCode) -> dict[int, AccessState]:
         """Set the states of existing groups and return the entries of ``states`` that differed from the old state."""
@@ -98,14 +124,13 @@ class TargetPortGroups:
         for group, state in changed.items():
             self._states[group] = state
             self._status[group] = status
-        self._update_inaccessible()
+        self._update_may_reject()
         if changed:
             self.on_change()
         return changed
 
-    def _update_inaccessible(self) -> None:
-        self.inaccessible.clear()
-        self.inaccessible.update((group, state) for group, state in self._states.items() if state in _NOT_ACCESSIBLE)
+    def _update_may_reject(self) -> None:
+        self.may_reject = bool(self._by_lun) or any(state in _NOT_ACCESSIBLE for state in self._states.values())
 
     def descriptors(self) -> list[TargetPortGroup]:
         """Return the descriptors for REPORT TARGET PORT GROUPS. Each group has one port, with the same number."""
@@ -113,14 +138,14 @@ class TargetPortGroups:
 
     def check_command(self, group: int, row: CommandRow, cdb: bytes) -> None:
         """Raise ``CheckCondition`` (NOT READY) if the command is not allowed in the current state of the group."""
-        state = self.inaccessible.get(group)
-        if state is not None and not _is_allowed(state, row, cdb):
+        state = self._states.get(group)
+        if state in _NOT_ACCESSIBLE and not _is_allowed(state, row, cdb):
             self.check_accessible(group)
 
     def check_accessible(self, group: int) -> None:
         """Raise ``CheckCondition`` (NOT READY) unless the group is active."""
-        state = self.inaccessible.get(group)
-        if state is not None:
+        state = self._states.get(group)
+        if state in _NOT_ACCESSIBLE:
             raise CheckCondition(SenseKey.NOT_READY, _NOT_ACCESSIBLE[state])
 
 

@@ -14,12 +14,13 @@ from target.scsi.unit.logical_unit import LogicalUnit
 
 def report_groups(server: CommandServer, lu: LogicalUnit, nexus: ITNexus) -> list[TargetPortGroup]:
     """Return the target port groups that the LU reports to ``nexus``, including those of the peer or other gateways."""
+    local = server.port_groups.for_lun(lu.lun)
     if lu.pair is not None:
         states = lu.pair.access_states(server.is_local_host(nexus))
-        return merge_pair_groups(server.port_groups, server.peer_port_groups, *states)
+        return merge_pair_groups(local, server.peer_port_groups, *states)
     if lu.gateway is not None:
-        return merge_gateway_groups(server.port_groups, lu.gateway.group_states())
-    return server.port_groups.descriptors()
+        return merge_gateway_groups(local, lu.gateway.group_states())
+    return local.descriptors()
 
 
 def announce_change(server: CommandServer, lu: LogicalUnit, nexus: ITNexus) -> None:

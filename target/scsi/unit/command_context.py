@@ -143,7 +143,9 @@ class CommandServer(Protocol):
         """The target port groups of the peer array."""
         ...
 
-    def set_access_states(self, states: Mapping[int, AccessState], *, by: ITNexus | None = None) -> None:
+    def set_access_states(
+        self, states: Mapping[int, AccessState], *, by: ITNexus | None = None, lun: int | None = None
+    ) -> None:
         """Set ALUA states, and establish a unit attention for every nexus except the requester ``by``."""
         ...
 
