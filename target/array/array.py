@@ -104,7 +104,13 @@ class Array:
         access = AccessControl(random_bytes=os.urandom)
         access.rules = secrets.access_rules
         access.discovery = secrets.discovery_rule
-        target = TargetDescription(config.iqn, login=config.login)
+        target = TargetDescription(
+            config.iqn,
+            alias=config.login_section.target_alias or "",
+            login=config.login,
+            discovery_login=config.login_section.discovery_keys,
+            challenge_bytes=config.login_section.chap_challenge_length,
+        )
         self.portal: IscsiPortal = IscsiPortal(
             target,
             self.server,

@@ -114,12 +114,16 @@ class ConfigSource:
         return None
 
     def _parse_volumes(self, state_dir: str | None) -> ArrayConfig:
-        volumes = tuple(load_volume_option(text, lun) for lun, text in enumerate(self.volumes))
+        volumes = tuple(load_volume_option(text, position) for position, text in enumerate(self.volumes))
         names: set[str] = set()
+        luns: set[int] = set()
         for volume in volumes:
             if volume.name in names:
                 raise UserError(f"--volume: name={volume.name} is used twice", fix="give each volume its own name")
+            if volume.lun in luns:
+                raise UserError(f"--volume: LUN {volume.lun} is used twice", fix="give each volume its own lun=N")
             names.add(volume.name)
+            luns.add(volume.lun)
         return assign_default_files(ArrayConfig(state_dir=state_dir, volumes=volumes))
 
 

@@ -22,7 +22,7 @@ from storage_model.reservations.replicated import SECOND_ARRAY_PORT_OFFSET
 from storage_model.site_names import SiteNames
 from target.configuration.access import NO_AUTH, AccessConfig, ChapConfig, check_luns
 from target.configuration.api_listener import ApiListener
-from target.configuration.login import LoginConfig
+from target.configuration.login import LoginConfig, LoginSection
 from target.configuration.monitoring import EventsConfig, WebConfig
 from target.configuration.pairs import PairConfig, check_pairs, describe_member
 from target.configuration.portals import MAX_PORTAL_GROUPS, PortalGroupConfig, all_portal_groups, check_portal_groups
@@ -137,7 +137,7 @@ class ArrayConfig(ArraySection, frozen=True, kw_only=True):
     ] = ()
     """The access rules; the first match applies. If there are none, every initiator may log in and use every LUN."""
     discovery: Annotated[ChapConfig, RELOADABLE] = NO_AUTH
-    login_section: LoginConfig = field(name="login", default=LoginConfig())
+    login_section: LoginSection = field(name="login", default=LoginSection())
     events: EventsConfig = EventsConfig()
     http: Annotated[WebConfig, RELOADABLE] = WebConfig()
     api: Annotated[ApiListener | None, NOT_A_KEY] = None
@@ -151,10 +151,10 @@ class ArrayConfig(ArraySection, frozen=True, kw_only=True):
 
     @property
     def login(self) -> tuple[tuple[str, str], ...]:
-        """The login keys, with their values as login text: those configured, over those of the first device profile."""
+        """The keys of normal sessions, as login text: those configured, over those of the first device profile."""
         tables = (write_table(each.device_profile.login) for each in self.volumes if each.device_profile)
         keys = next(filter(None, tables), {}) | write_table(self.login_section)
-        return tuple((key, str(value)) for key, value in keys.items())
+        return tuple((key, str(value)) for key, value in keys.items() if key in list_keys(LoginConfig))
 
     @property
     def broker(self) -> Broker | None:

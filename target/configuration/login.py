@@ -5,8 +5,12 @@ from typing import Annotated
 from msgspec import Meta, field
 
 from storage_model.errors import UserError
-from storage_model.standards.iscsi_text import NO, NONE, YES
-from target.configuration.schema import Table, one_of
+from storage_model.standards.iscsi_chap import MAX_BINARY_BYTES
+from storage_model.standards.iscsi_text import NO, NONE, RESERVED_VALUES, YES
+from target.configuration.schema import Converted, Table, one_of
+
+MAX_ALIAS_BYTES = 255  # the limit of a text value (§6.1)
+MIN_CHALLENGE_BYTES = 16  # the default for MD5; a shorter challenge would weaken CHAP
 
 _Digest = Annotated[str | None, one_of({"CRC32C": "CRC32C", NONE: NONE})]
 _YesOrNo = Annotated[str | None, one_of({YES: YES, NO: NO})]
@@ -48,3 +52,30 @@ class LoginConfig(Table, frozen=True, kw_only=True, rename="pascal"):
             raise UserError(
                 f"{where}: FirstBurstLength={first} exceeds MaxBurstLength={maximum}", fix="lower or omit it"
             )
+
+
+def _check_alias(text: str, where: str) -> str:
+    if text in (NONE, *RESERVED_VALUES):
+        raise UserError(f"{where} = {text!r} is a reserved value of iSCSI", fix="choose another alias")
+    if not (text.isprintable() and 0 < len(text.encode()) <= MAX_ALIAS_BYTES):
+        raise UserError(f"{where} = {text[:40]!r} must be printable text of 1 to {MAX_ALIAS_BYTES} bytes")
+    return text
+
+
+class LoginSection(LoginConfig, frozen=True, kw_only=True, rename="pascal"):
+    """The whole section, which adds the settings that a device profile does not record."""
+
+    chap_challenge_length: Annotated[int | None, Meta(ge=MIN_CHALLENGE_BYTES, le=MAX_BINARY_BYTES)] = None
+    """The bytes of the target's CHAP challenge, 16 to 1024, in discovery too. Default: the length of the hash."""
+    discovery_data_digest: _Digest = None
+    """Like `DataDigest`, for discovery sessions. Default: the initiator's choice."""
+    discovery_header_digest: _Digest = None
+    """Like `HeaderDigest`, for discovery sessions. Default: the initiator's choice."""
+    target_alias: Annotated[str | None, Converted(_check_alias)] = None
+    """A name for people, of at most 255 bytes, which the target declares in its first Login Response."""
+
+    @property
+    def discovery_keys(self) -> tuple[tuple[str, str], ...]:
+        """The keys that replace the target's defaults for discovery sessions, with their values as login text."""
+        digests = {"HeaderDigest": self.discovery_header_digest, "DataDigest": self.discovery_data_digest}
+        return tuple((key, value) for key, value in digests.items() if value is not None)

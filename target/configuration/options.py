@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 from storage_model.errors import UserError, did_you_mean
 from target.configuration.access import AccessConfig, ChapConfig, check_luns
 from target.configuration.config import ArrayConfig, ArraySection
-from target.configuration.login import LoginConfig
+from target.configuration.login import LoginSection
 from target.configuration.portals import (
     DEFAULT_GROUP_TAG,
     MAX_PORTAL_GROUPS,
@@ -79,18 +79,23 @@ def _override(table: _Table, values: Document, origin: Origin) -> _Table:
     return result
 
 
-def _override_login(login: LoginConfig, texts: Sequence[str]) -> LoginConfig:
+def _override_login(login: LoginSection, texts: Sequence[str]) -> LoginSection:
     """Apply each ``--login KEY=VALUE``. The last value of a key applies, but all must be valid."""
-    keys = list_keys(LoginConfig)
+    keys = list_keys(LoginSection)
     values = Document()
     origin = Origin("--login", option_names={})
     for text in texts:
         name, _, value = text.partition("=")
         if name not in keys:
             raise UserError(f"--login {text}: {name!r} is not one of {', '.join(keys)}{did_you_mean(name, keys)}")
-        values[name] = int(value) if keys[name].kind is int and re.fullmatch("[0-9]{1,19}", value) else value
+        values[name] = _convert_number(keys[name], value)
         read_keys(keys, {name: values[name]}, origin)
     return _override(login, values, origin)
+
+
+def _convert_number(key: Key, text: str) -> int | str:
+    """Return ``text`` as a number if the key takes one. The parser rejects any other text for such a key."""
+    return int(text) if key.kind is int and re.fullmatch("[0-9]{1,19}", text) else text
 
 
 def list_settings(table: type[Table]) -> dict[str, Key]:
@@ -132,10 +137,11 @@ def _parse_settings(table: type[_Table], text: str, where: str) -> _Table:
     return read_table(table, values, Origin(where, option_names={key.name: name for name, key in settings.items()}))
 
 
-def parse_volume_option(text: str, lun: int) -> VolumeConfig:
+def parse_volume_option(text: str, position: int) -> VolumeConfig:
     """Parse an option such as ``--volume 64MiB,file=PATH,block=4096,full``. Raises UserError.
 
-    The size may be omitted for an existing file, and must be omitted for an RBD image or an NBD export.
+    The size may be omitted for an existing file, and must be omitted for an RBD image or an NBD export. The
+    zero-based ``position`` determines the default name, LUN and LDEV number.
     """
     where = f"--volume {text}"
     values = _split_volume_option(text, where)
@@ -152,7 +158,7 @@ def parse_volume_option(text: str, lun: int) -> VolumeConfig:
         )
     labels = dict.fromkeys(("name", "size", "block", "physical", "rbd", "nbd"), where)  # their errors say enough
     origin = Origin(where, option_names={"max_transfer": "max-transfer"}, labels=labels)
-    return read_table(VolumeConfig, {"name": f"volume{lun}"} | values, origin, lun)
+    return read_table(VolumeConfig, {"name": f"volume{position}"} | values, origin, position)
 
 
 def list_volume_settings() -> dict[str, Key]:
@@ -177,7 +183,7 @@ def _split_volume_option(text: str, where: str) -> Document:
             raise UserError(f"{where}: {item!r} is not one of {known}{'' if key else did_you_mean(meant, settings)}")
         if key.name in values:
             raise UserError(f"{where}: {name} is given twice", fix="omit one of them")
-        values[key.name] = value or True
+        values[key.name] = _convert_number(key, value) if value else True
     return values
 
 

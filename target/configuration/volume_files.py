@@ -18,9 +18,9 @@ _AUTO_NAMED_FILE = re.compile(r"volume[0-9]+\.img")
 """The default file names of ``--volume`` options without ``name=``, as chosen by ``config.assign_default_files``."""
 
 
-def load_volume_option(text: str, lun: int) -> VolumeConfig:
+def load_volume_option(text: str, position: int) -> VolumeConfig:
     """Parse a ``--volume`` option, read its device profile, and make its paths absolute. Raises UserError."""
-    volume = attach_device_profile(parse_volume_option(text, lun))
+    volume = attach_device_profile(parse_volume_option(text, position))
     volume = replace(volume, ceph_conf=volume.ceph_conf and os.path.abspath(volume.ceph_conf))
     return volume if volume.file is None else replace(volume, file=os.path.abspath(volume.file))
 

@@ -140,7 +140,7 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
 
     name: Annotated[str, NAME, Metavar("NAME")]
     """The volume's name."""
-    lun: Annotated[int, Meta(ge=0, le=MAX_LUN), FILE_ONLY]
+    lun: Annotated[int, Meta(ge=0, le=MAX_LUN), Metavar("N")]
     """The LUN, 0 to 16383. Use the same LUN for both replicas of a pair. Default: position, from 0."""
     ldev: Annotated[int, Meta(ge=1, le=65535), FILE_ONLY] = 0
     """The volume number that `pairvol cci` shows, 1 to 65535. Default: position, from 1."""

@@ -86,14 +86,21 @@ class TargetChap:
     """The CHAP exchange of one login: CHAP_A, then CHAP_N and CHAP_R, plus CHAP_I and CHAP_C for mutual CHAP.
 
     ``receive`` raises RemoteProtocolError (AUTHENTICATION_FAILURE). ``is_authenticated`` is set once the initiator's
-    response has been verified.
+    response has been verified. Without ``challenge_bytes``, the challenge is as long as the negotiated hash.
     """
 
-    def __init__(self, account: ChapAccount, mutual: ChapAccount | None, challenges: Challenges) -> None:
+    def __init__(
+        self,
+        account: ChapAccount,
+        mutual: ChapAccount | None,
+        challenges: Challenges,
+        challenge_bytes: int | None = None,
+    ) -> None:
         self.is_authenticated = False
         self._account = account
         self._mutual = mutual
         self._challenges = challenges
+        self._challenge_bytes = challenge_bytes
         self._algorithm: ChapAlgorithm | None = None
         self._identifier = 0
         self._challenge = b""
@@ -121,7 +128,7 @@ class TargetChap:
         algorithm = choose_algorithm(offered)
         if algorithm is None:
             raise _auth_failure("the initiator offers no supported CHAP algorithm")
-        self._challenge = self._challenges.issue(challenge_length(algorithm))
+        self._challenge = self._challenges.issue(self._challenge_bytes or challenge_length(algorithm))
         self._identifier = self._challenges.new_identifier()
         self._algorithm = algorithm
         return [

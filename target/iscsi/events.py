@@ -33,6 +33,10 @@ class TargetDescription:
     tpgt: int = 1
     redirect: str = ""
     login: tuple[tuple[str, str], ...] = ()
+    discovery_login: tuple[tuple[str, str], ...] = ()
+    """Like ``login``, for a discovery session."""
+    challenge_bytes: int | None = None
+    """The length of a CHAP challenge, or None for that of the negotiated hash."""
     other_names: frozenset[str] = frozenset()
     """Further target names that a login may ask for. Discovery does not report them."""
 

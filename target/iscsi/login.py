@@ -135,7 +135,7 @@ class LoginNegotiation:
         self._received_bytes = 0
         self._is_identified = False
         self._has_declared_length = False
-        self._configured: dict[str, str] = {}  # empty for a discovery session
+        self._configured: dict[str, str] = {}  # the target's keys for this type of session
         self._offers: dict[str, str] = {}  # the target's offers that the initiator has not answered yet
 
     def receive(self, request: LoginRequestPdu) -> LoginResponsePdu:
@@ -281,8 +281,8 @@ class LoginNegotiation:
         if not self._is_identified:
             self._identify(pairs)
             self._is_identified = True
+            self._configured = dict(self._target.discovery_login if self.is_discovery else self._target.login)
             if not self.is_discovery:
-                self._configured = dict(self._target.login)
                 # The first response must carry the portal group tag (§13.9).
                 declarations.append(("TargetPortalGroupTag", str(self._target.tpgt)))
                 if self._target.alias:
@@ -366,7 +366,7 @@ class LoginNegotiation:
             reason = "initiator insists on authentication" if account is None else "initiator does not offer CHAP"
             raise RemoteProtocolError(reason, LoginStatus.AUTHENTICATION_FAILURE)
         if account is not None:
-            self._chap = TargetChap(account, self.rule.mutual, self._access.challenges)
+            self._chap = TargetChap(account, self.rule.mutual, self._access.challenges, self._target.challenge_bytes)
         return answer
 
     def _negotiate_key(self, key: str, value: str) -> str | None:

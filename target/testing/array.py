@@ -226,7 +226,7 @@ class IscsiArray:
 
     @property
     def requests(self) -> tuple[RequestRecord, ...]:
-        """The received SCSI commands, logins, NOPs, task management requests and logouts; at most the last 100,000."""
+        """The SCSI commands, logins, NOPs, Text Requests, task management and logouts; the last 100,000."""
         return self.thread.call(lambda: tuple(self._testbed.history.records))
 
     @property
@@ -264,10 +264,17 @@ class IscsiArray:
         """Return direct access to the data of the volume at ``lun``."""
         return VolumeData(self, self.thread.call(partial(self._testbed.find_unit, lun)).lun)
 
-    def add_volume(self, volume: str) -> "VolumeData":
-        """Add a volume such as ``"1G,block=4096"`` at the lowest free LUN. Sessions get the unit attention 6/3F/0E."""
-        lun = self.thread.run(self._testbed.add_volume(str(volume)))
-        return self.volume(lun)
+    def add_volume(self, volume: str, *, lun: int | None = None) -> "VolumeData":
+        """Add a volume such as ``"1G,block=4096"`` at ``lun``, by default the lowest free one.
+
+        Sessions get the unit attention 6/3F/0E. A host that has used an earlier volume at that LUN can use this one.
+        """
+        text = str(volume) if lun is None else f"{volume},lun={lun}"
+        return self.volume(self.thread.run(self._testbed.add_volume(text)))
+
+    def remove_volume(self, lun: int) -> None:
+        """Remove the volume at ``lun``, even if hosts use it. Sessions get the unit attention 6/3F/0E at other LUNs."""
+        self.thread.run(self._testbed.remove_volume(lun))
 
     def ping(self, timeout: float = 5.0, *, host: str | None = None) -> bool:
         """Send a NOP-In to each session, and close those that do not reply in time. Return True if all replied."""
@@ -326,6 +333,11 @@ class VolumeData:
         """The URL of the volume at the first port."""
         return f"iscsi://{self.array.address}/{self.array.iqn}/{self.lun}"
 
+    @property
+    def wwid(self) -> str:
+        """The WWID, as ``multipath -ll`` shows it."""
+        return self.array.thread.call(lambda: self.array._testbed.find_unit(self.lun).identity.linux_wwid)
+
     def read(self, lba: int = 0, blocks: int = 1) -> bytes:
         """Return logical blocks with every completed write, flushed or not. At a site, they are from its replica."""
         return self.array.thread.run(self.array._testbed.read_blocks(self.lun, lba, blocks))
@@ -357,11 +369,19 @@ class Port:
     @property
     def alua(self) -> str:
         """The ALUA state: active/optimized, active/non-optimized, standby, unavailable or transitioning."""
-        return self._thread.call(partial(self._testbed.get_alua, self.number))
+        return self.get_alua()
 
     @alua.setter
     def alua(self, state: str) -> None:
-        self._thread.call(partial(self._testbed.set_alua, self.number, state))
+        self.set_alua(state)
+
+    def get_alua(self, *, lun: int | None = None) -> str:
+        """Return the ALUA state for ``lun``, or else the one for the LUNs without states of their own."""
+        return self._thread.call(partial(self._testbed.get_alua, self.number, lun))
+
+    def set_alua(self, state: str, *, lun: int | None = None) -> None:
+        """Set the ALUA state for ``lun``, or for all LUNs. Sessions get the unit attention 6/2A/06 there."""
+        self._thread.call(partial(self._testbed.set_alua, self.number, state, lun))
 
     def redirect(self, to: "Port | IscsiArray | str | None") -> None:
         """Redirect logins to a port, an array or a ``host:port``, and ask the sessions to log out. None ends that.

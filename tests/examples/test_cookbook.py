@@ -205,6 +205,12 @@ def test_write_is_split_into_small_bursts(iscsi_array_factory: ArrayFactory) -> 
     assert read(disk, blocks=128).data == data
 
 
+def test_target_has_an_alias_and_a_longer_chap_challenge(iscsi_array_factory: ArrayFactory) -> None:
+    login = {"TargetAlias": "Test array", "ChapChallengeLength": 32}
+    array = iscsi_array_factory(chap=("user", "secret123456"), login=login)
+    assert read(array.device()).is_good
+
+
 # Multipath and clusters
 
 
@@ -224,6 +230,14 @@ def test_path_is_in_an_alua_transition(iscsi_array_factory: ArrayFactory) -> Non
     assert [read(disk).sense for _ in range(2)] == ["6/2A/06", "2/04/0A"]
     array.port(2).alua = "active/optimized"
     assert [read(disk).sense for _ in range(2)] == ["6/2A/06", None]
+
+
+def test_each_lun_has_its_own_active_port(iscsi_array_factory: ArrayFactory) -> None:
+    array = iscsi_array_factory(["8M", "8M"], ports=2)
+    array.port(2).set_alua("standby", lun=0)
+    array.port(1).set_alua("standby", lun=1)
+    assert [read(array.device(lun=0, port=port)).sense for port in (1, 2)] == [None, "2/04/0B"]
+    assert [read(array.device(lun=1, port=port)).sense for port in (1, 2)] == ["2/04/0B", None]
 
 
 def test_delayed_reserve_loses_the_race(iscsi_array: IscsiArray) -> None:
@@ -274,6 +288,25 @@ def test_new_lun_is_announced(iscsi_array: IscsiArray) -> None:
     added = iscsi_array.add_volume("1G")
     assert read(disk).sense == "6/3F/0E"  # REPORTED LUNS DATA HAS CHANGED
     assert read(iscsi_array.device(added.lun)).is_good
+
+
+def test_removed_lun_is_announced(iscsi_array_factory: ArrayFactory) -> None:
+    array = iscsi_array_factory(["8M", "8M,lun=7"])
+    disk = array.device()
+    array.remove_volume(7)
+    assert read(disk).sense == "6/3F/0E"
+    assert disk.send("a0 00 00 000000 00000100 00 00", read=256).data[3] == 8  # REPORT LUNS lists one LUN
+
+
+def test_stale_device_writes_to_the_volume_that_reuses_its_lun(iscsi_array: IscsiArray) -> None:
+    # Kubernetes #59946: a node kept its device of a removed LUN. With your own driver, assert that nothing is written.
+    iscsi_array.add_volume("8M", lun=5)
+    stale = iscsi_array.device(lun=5)
+    iscsi_array.remove_volume(5)
+    assert write(stale).sense == "5/25/00"  # LOGICAL UNIT NOT SUPPORTED
+    new = iscsi_array.add_volume("8M", lun=5)
+    assert [write(stale).sense for _ in range(2)] == ["6/29/00", None]
+    assert new.read() == BLOCK
 
 
 # Two sites

@@ -9,7 +9,6 @@ import secrets
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from itertools import count
 from typing import cast
 
 from storage_model.errors import UserError
@@ -26,6 +25,7 @@ from target.array.reload import Reloader
 from target.array.served_volume import ServedVolume
 from target.checks.results import CheckResults
 from target.configuration.config import ArrayConfig, assign_default_files
+from target.configuration.lun_history import first_free
 from target.configuration.schema import check_unique
 from target.configuration.volume_files import load_volume_option
 from target.configuration.volumes import MAX_VOLUMES, VolumeConfig
@@ -55,7 +55,8 @@ class Testbed:
         self.faults = FaultInjector(self, RequestHistory(time.time) if records else None)
         self.checks = CheckResults() if records else None
         self._down_ports: set[int] = set()
-        self._added_volumes: list[VolumeConfig] = []
+        self._added_volumes: tuple[VolumeConfig, ...] = ()
+        self._removed_names: frozenset[str] = frozenset()  # of the volumes in the array's own configuration
         self._grown_bytes: dict[str, int] = {}  # by volume name
         self._is_running = False
         self._is_powered = True
@@ -72,12 +73,13 @@ class Testbed:
         self._reloader = reloader
 
     def amend(self, config: ArrayConfig) -> ArrayConfig:
-        """Return ``config`` with the results of :meth:`add_volume` and :meth:`resize`."""
-        if not (self._added_volumes or self._grown_bytes):
+        """Return ``config`` with the results of :meth:`add_volume`, :meth:`remove_volume` and :meth:`resize`."""
+        if not (self._added_volumes or self._removed_names or self._grown_bytes):
             return config
+        retained = (each for each in config.volumes if each.name not in self._removed_names)
         volumes = tuple(
             replace(each, size_bytes=each.size_bytes and max(each.size_bytes, self._grown_bytes.get(each.name, 0)))
-            for each in (*config.volumes, *self._added_volumes)
+            for each in (*retained, *self._added_volumes)
         )
         config = assign_default_files(replace(config, volumes=volumes))
         check_unique(config.volumes, "name", "lun", "file")
@@ -217,23 +219,61 @@ class Testbed:
         self._grown_bytes[volume.name] = size_bytes
 
     async def add_volume(self, text: str) -> int:
-        """Add the unpaired volume of a ``--volume`` value at the lowest free LUN, and return that.
+        """Add the unpaired volume of a ``--volume`` value, by default at the lowest free LUN, and return its LUN.
 
-        Hosts get the unit attention REPORTED LUNS DATA HAS CHANGED (6/3F/0E).
+        Hosts get the unit attention REPORTED LUNS DATA HAS CHANGED (6/3F/0E). A host that still has an earlier disk at
+        that LUN is admitted, as on other targets, because the test is about the host's own precautions.
         """
         async with self._operation_lock:
             self._check_running()
             used = {*self.array.units, *self.array.server.logical_units}
             if len(used) >= MAX_VOLUMES:
                 raise UserError(f"an array can have at most {MAX_VOLUMES} volumes")
-            lun = next(lun for lun in count() if lun not in used)
-            self._added_volumes.append(load_volume_option(text, lun))
-            try:
-                await self._reloader.reapply()
-            except UserError:
-                self._added_volumes.pop()
-                raise
-            return lun
+            free_lun = first_free(used, 0, 0)
+            volume = self._load_volume(text, free_lun)
+            if volume.lun in used:
+                raise UserError(f"LUN {volume.lun} is in use", fix=f"remove its volume first, or use LUN {free_lun}")
+            self.array.server.attachments.forget(volume.lun)
+            await self._change_volumes((*self._added_volumes, volume), self._removed_names)
+            return volume.lun
+
+    def _load_volume(self, text: str, default_lun: int) -> VolumeConfig:
+        """Parse a volume to add. Its default name is random, so that it never gets the file of a removed volume."""
+        volume = load_volume_option(text, default_lun)
+        has_name = any(setting.startswith("name=") for setting in text.split(","))
+        name = volume.name if has_name else f"volume{volume.lun}-{secrets.token_hex(4)}"
+        ldev = first_free({each.ldev for each in self._reloader.config.volumes}, volume.lun + 1, 1)
+        return replace(volume, name=name, ldev=ldev)
+
+    async def remove_volume(self, lun: int) -> None:
+        """Remove an unpaired volume with its faults, even if hosts use it. A file keeps its data.
+
+        Hosts get the unit attention REPORTED LUNS DATA HAS CHANGED (6/3F/0E) at their other LUNs.
+        """
+        async with self._operation_lock:
+            await self._wait_state_lost()
+            volume = self._find_volume(lun).config
+            if volume.is_managed:
+                raise UserError(f"LUN {lun} is from pairvol volume add", fix=f"use pairvol volume remove {volume.name}")
+            if self.find_unit(lun).coordinator is not None:
+                raise UserError(f"LUN {lun} is shared with another array", fix="choose a local volume")
+            added = tuple(each for each in self._added_volumes if each.name != volume.name)
+            was_added = len(added) < len(self._added_volumes)
+            await self._change_volumes(added, self._removed_names if was_added else self._removed_names | {volume.name})
+            self._grown_bytes.pop(volume.name, None)
+
+    async def _change_volumes(self, added: tuple[VolumeConfig, ...], removed_names: frozenset[str]) -> None:
+        """Reload the array with these amendments, or keep the earlier ones."""
+        earlier_added = self._added_volumes
+        earlier_names = self._removed_names
+        self._added_volumes = added
+        self._removed_names = removed_names
+        try:
+            await self._reloader.reapply()
+        except UserError:
+            self._added_volumes = earlier_added
+            self._removed_names = earlier_names
+            raise
 
     async def read_blocks(self, lun: int, lba: int, blocks: int) -> bytes:
         """Return this array's data, including unflushed writes, without a SCSI command. Also raises VolumeError."""
@@ -279,16 +319,22 @@ class Testbed:
         self.check_port(port)
         return self.array.portal.groups[port].addresses[0]
 
-    def get_alua(self, port: int) -> str:
+    def get_alua(self, port: int, lun: int | None = None) -> str:
+        """Return the ALUA state of a port for ``lun``, or else the one for the LUs without states of their own."""
         self.check_port(port)
-        return str(self.array.server.port_groups.state(port))
+        groups = self.array.server.port_groups
+        return str((groups if lun is None else groups.for_lun(self.find_unit(lun).lun)).state(port))
 
-    def set_alua(self, port: int, state: str) -> None:
-        """Set the ALUA state of a port. All sessions get the unit attention 6/2A/06."""
+    def set_alua(self, port: int, state: str, lun: int | None = None) -> None:
+        """Set the ALUA state of a port for ``lun``, or for all. Each LU that changes has the unit attention 6/2A/06."""
         self.check_port(port)
         if state not in _ALUA_STATES:
             raise UserError(f"ALUA state {state!r} must be one of {', '.join(_ALUA_STATES)}")
-        self.array.server.set_access_states({port: _ALUA_STATES[state]})
+        if lun is not None:
+            if self.find_unit(lun).coordinator is not None:  # the other array would report different states
+                raise UserError(f"LUN {lun} is shared with another array", fix="set the port's state for all LUNs")
+            self.array.server.port_groups.separate(lun)
+        self.array.server.set_access_states({port: _ALUA_STATES[state]}, lun=lun)
 
     def redirect(self, port: int, address: str) -> None:
         """Redirect the logins at a port to ``host:port``, and ask its sessions to log out. "" ends the redirection."""

@@ -36,7 +36,8 @@ _FAULT = r"/faults/{id:\d{1,18}}"
 _SNAPSHOT = r"/snapshots/{id:\d{1,18}}"
 _BLOCKS = _LUN + r"/blocks/{lba:\d{1,18}}"
 _VOLUME_SETTINGS = (
-    *"block physical thin full memory write-protected removable encrypted vendor product revision max-transfer".split(),
+    *"lun block physical thin full memory write-protected removable encrypted".split(),
+    *"vendor product revision max-transfer".split(),
     *(f"emulate={name}" for name in SHIPPED),
 )
 """The settings of ``POST /luns``. None of them names a file or a server, to which the client may have no access."""
@@ -161,6 +162,9 @@ class ArrayResources:
             web.get(_FAULT, self._get_fault),
             web.delete(_FAULT, self._remove_fault),
             web.post("/luns", self._add_volume),
+            web.get(_LUN, self._get_volume),
+            web.delete(_LUN, self._remove_volume),
+            web.post(f"{_LUN}{_PORT}/alua", self._set_alua_of_lun),
             web.get(_BLOCKS, self._read_blocks),
             web.post(_BLOCKS, self._write_blocks),
             web.post(f"{_LUN}/size", self._resize),
@@ -235,9 +239,23 @@ class ArrayResources:
         for setting in settings:
             if setting not in _VOLUME_SETTINGS and setting.partition("=")[0] not in _VOLUME_SETTINGS:
                 raise UserError(f"{setting!r} is not possible over HTTP", fix=f"use {', '.join(_VOLUME_SETTINGS)}")
-        lun = await self._testbed.add_volume(text)
+        return _reply(self._describe_volume(await self._testbed.add_volume(text)), status=201)
+
+    async def _get_volume(self, request: web.Request) -> web.Response:
+        return _reply(self._describe_volume(int(request.match_info["lun"])))
+
+    def _describe_volume(self, lun: int) -> JsonObject:
         urls = [url for url in self._testbed.array.urls if url.endswith(f"/{lun}")]
-        return _reply({"lun": lun, "urls": urls}, status=201)
+        return {"lun": lun, "wwid": self._testbed.find_unit(lun).identity.linux_wwid, "urls": urls}
+
+    async def _remove_volume(self, request: web.Request) -> web.Response:
+        await asyncio.shield(self._testbed.remove_volume(int(request.match_info["lun"])))
+        return web.Response(status=204)
+
+    async def _set_alua_of_lun(self, request: web.Request) -> web.Response:
+        state = await read_text(request)
+        self._testbed.set_alua(int(request.match_info["port"]), state, int(request.match_info["lun"]))
+        return web.Response(status=204)
 
     async def _read_blocks(self, request: web.Request) -> web.Response:
         lun = int(request.match_info["lun"])

@@ -35,6 +35,7 @@ volume settings for --volume (a [[volumes]] section has equivalent keys):
   removable        allow hosts to eject and load the medium
   encrypted        encrypt the data with a key that SANITIZE can replace; a file's key is stored in PATH.key
   name=NAME        the volume's name (default: volume0, volume1, ...)
+  lun=N            the volume's LUN (default: the position of its --volume, from 0)
   vendor=TEXT      the vendor in the INQUIRY data (default: PAIRVOL); likewise product=TEXT and revision=TEXT
   emulate=FILE     behave like the disk in this device profile (see pairvol capture), or like tgt, lio or scsi_debug
   max-transfer=N   report and enforce this size limit for a read or write, such as 64K (default: 32MiB)
@@ -55,10 +56,13 @@ access rule settings for --access (an [[access]] section uses '_' for '-', and t
   mutual-secret-env=NAME   read the mutual CHAP secret from this environment variable
   --discovery and the [discovery] section accept only the chap- and mutual- settings.
 
-login keys for --login and the [login] section (RFC 7143; discovery sessions keep the defaults):
+login keys for --login and the [login] section (RFC 7143; only the last two lines affect discovery sessions):
   HeaderDigest, DataDigest   CRC32C or None; an initiator that does not accept the value cannot log in
   InitialR2T, ImmediateData  Yes or No
   MaxBurstLength, FirstBurstLength, MaxRecvDataSegmentLength (bytes), MaxOutstandingR2T, DefaultTime2Wait (seconds)
+  TargetAlias                a name for people, which the target declares at each login
+  ChapChallengeLength        the bytes of the target's CHAP challenge, 16 to 1024
+  DiscoveryHeaderDigest, DiscoveryDataDigest  like HeaderDigest and DataDigest
 
 output:
   one iscsi:// URL per LUN and portal, the http:// URL of --fault-control, then the line "ready"

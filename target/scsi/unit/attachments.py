@@ -11,6 +11,7 @@ would corrupt it.
 4. A host with an attachment to another WWID is *stale* at that LUN, in all of its present and future sessions.
 5. Only an operator's :meth:`Attachments.reattach` ends that state. So does the return of the host's own disk to the
    LUN, unless the host has read the other WWID meanwhile.
+6. A test that reuses a LUN calls :meth:`Attachments.forget` first, so that its hosts get no such protection.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -248,6 +249,11 @@ class Attachments:
         self._store(unit.lun, host, Attachment(at_peer=wwid if has_disk_at_peer else "", admitted=wwid))
         if unit.pair is not None:
             unit.pair.share_attachments({host: ""})
+
+    def forget(self, lun: int) -> None:
+        """End all attachments at a LUN that has no LU, so that every host is admitted to the next one."""
+        for host in list(self._luns.get(lun, ())):
+            self._store(lun, host, Attachment())
 
     def rebind(self, unit: LogicalUnit) -> None:
         """Move the sessions that never read the LU's old WWID to its new one, unless the peer reports another.

@@ -66,6 +66,7 @@ _TOOLS = {
     "gcc ": "gcc",
     "qemu-img": "qemu-img",
     "qemu-io": "qemu-io",
+    "iscsi-inq": "iscsi-inq",
     "iscsi-ls": "iscsi-ls",
     "openssl": "openssl",
     "scripts/active-active": "etcd",

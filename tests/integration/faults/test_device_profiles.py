@@ -353,5 +353,5 @@ def test_login_keys_that_are_shared_or_not_in_effect_get_a_warning(iscsi_array_f
     assert "login keys" not in caplog.text
     iscsi_array_factory(["1M,emulate=tgt", "1M", "1M,emulate=lio"])
     iscsi_array_factory().add_volume("1M,emulate=tgt")
-    found = re.findall(r"volume(\d): .* login keys (apply to all|are not in effect)", caplog.text)
+    found = re.findall(r"volume(\d)\S*: .* login keys (apply to all|are not in effect)", caplog.text)
     assert found == [("0", "apply to all"), ("2", "are not in effect"), ("1", "are not in effect")]

@@ -1,9 +1,11 @@
-"""Direct access to the volumes of the fixtures, and volumes that a test adds."""
+"""Direct access to the volumes of the fixtures, and volumes that a test adds and removes."""
+
+from pathlib import Path
 
 import pytest
 
 from pairvol.testing import ActiveActivePair, ArrayFactory, IscsiArray, UserError
-from tests.support.fault_commands import read, write
+from tests.support.fault_commands import RESERVE_6, read, write
 
 BLOCK = b"d" * 512
 
@@ -60,3 +62,86 @@ def test_site_reads_its_replica_and_keeps_an_added_volume(active_active_pair: Ac
         local.read()
     site.restart()
     assert local.read() == BLOCK
+
+
+@pytest.mark.parametrize("has_state_dir", [False, True])
+def test_reused_lun_has_nothing_of_the_removed_volume(
+    iscsi_array_factory: ArrayFactory, tmp_path: Path, has_state_dir: bool
+) -> None:
+    array = iscsi_array_factory(["1M", "1M"], state_dir=tmp_path if has_state_dir else None)
+    disk = array.device(1)
+    wwids = set()
+    for _ in range(3):  # the first volume is from the array's configuration, and the others are added
+        wwids.add(array.volume(1).wwid)
+        array.resize("2M", lun=1)
+        array.volume(1).write(0, BLOCK)
+        assert array.device(1, "other").send(RESERVE_6).is_good
+        assert array.fail(on="read", lun=1).hits == 0
+        array.port(1).set_alua("standby", lun=1)
+        array.remove_volume(1)
+        assert array.urls == (array.url,)
+        assert array.add_volume("1M").lun == 1
+        assert [read(disk).sense, read(disk, 2048).sense] == ["6/29/00", "5/21/00"]
+        assert read(disk).data == bytes(512)
+    assert len(wwids) == 3
+
+
+def test_file_returns_at_another_lun_with_its_wwid_and_data(iscsi_array: IscsiArray, tmp_path: Path) -> None:
+    wwid = iscsi_array.add_volume(f"1M,file={tmp_path}/disk", lun=300).wwid
+    assert write(iscsi_array.device(300), letters=b"d").is_good
+    iscsi_array.remove_volume(300)
+    volume = iscsi_array.add_volume(f"file={tmp_path}/disk")
+    assert (volume.lun, volume.wwid, volume.read()) == (1, wwid, BLOCK)
+
+
+def test_last_volume_is_removed_during_a_power_cut_and_replaced(iscsi_array: IscsiArray) -> None:
+    assert write(iscsi_array.device()).is_good
+    iscsi_array.snapshot()
+    iscsi_array.power_cut()
+    iscsi_array.remove_volume(0)
+    iscsi_array.restart()
+    disk = iscsi_array.device()
+    assert read(disk).sense == "5/25/00"
+    iscsi_array.add_volume("1M")
+    assert [read(disk).sense, read(disk).data] == ["6/29/00", bytes(512)]
+
+
+def test_snapshot_of_a_removed_file_is_not_restored(iscsi_array_factory: ArrayFactory, tmp_path: Path) -> None:
+    array = iscsi_array_factory(["1M", "1M"], state_dir=tmp_path)
+    snapshot = array.snapshot()
+    array.remove_volume(1)
+    with pytest.raises(UserError, match="was removed"):
+        array.restore(snapshot)
+    assert read(array.device()).is_good
+
+
+def test_snapshot_restores_the_memory_volumes_that_remain(iscsi_array_factory: ArrayFactory) -> None:
+    array = iscsi_array_factory(["1M", "1M"])
+    snapshot = array.snapshot()
+    array.volume(1).write(0, BLOCK)
+    array.remove_volume(0)
+    array.add_volume("1M").write(0, BLOCK)
+    array.restore(snapshot)
+    assert [array.volume(lun).read() for lun in (0, 1)] == [BLOCK, bytes(512)]
+    snapshot.delete()
+
+
+def test_used_lun_cannot_be_chosen_and_a_free_one_cannot_be_removed(iscsi_array: IscsiArray) -> None:
+    with pytest.raises(UserError, match="LUN 0 is in use"):
+        iscsi_array.add_volume("1M", lun=0)
+    with pytest.raises(UserError, match="no LUN 1"):
+        iscsi_array.remove_volume(1)
+
+
+def test_site_changes_only_its_local_luns(active_active_pair: ActiveActivePair) -> None:
+    site = active_active_pair.a
+    with pytest.raises(UserError, match="use pairvol volume remove"):
+        site.remove_volume(0)
+    with pytest.raises(UserError, match="shared with another array"):
+        site.ports[0].set_alua("standby", lun=0)
+    site.add_volume("1M", lun=5)
+    assert write(site.device(5)).is_good
+    site.remove_volume(5)
+    site.add_volume("1M", lun=5)
+    site.restart()
+    assert read(site.device(5)).data == bytes(512)

@@ -187,3 +187,18 @@ async def test_added_volume_can_emulate_only_a_shipped_profile(array: IscsiArray
     (tmp_path / "tgt").write_text("keep_identifiers = true")
     async with http.post("/luns", data=f"4M,emulate={tmp_path}/tgt") as response:
         assert response.status == 400
+
+
+async def test_lun_is_chosen_removed_and_reused(array: IscsiArray, http) -> None:
+    old = await call(http, "POST", "/luns", "1M,lun=9")
+    assert old == await call(http, "GET", "/luns/9") and old["wwid"] == array.volume(9).wwid
+    disk = array.device(9)
+    await call(http, "DELETE", "/luns/9")
+    assert read(disk).sense == "5/25/00"
+    assert (await call(http, "POST", "/luns", "1M,lun=9"))["wwid"] != old["wwid"]
+    assert [read(disk).sense for _ in range(2)] == ["6/29/00", None]
+
+
+async def test_alua_state_is_set_for_one_lun(array: IscsiArray, http) -> None:
+    await call(http, "POST", "/luns/1/ports/2/alua", "unavailable")
+    assert [read(array.device(lun, port=2)).sense for lun in (0, 1)] == [None, "2/04/0C"]

@@ -385,9 +385,11 @@ def test_invalid_volume_option_is_rejected(option: str) -> None:
 @pytest.mark.parametrize(
     ("option", "line"),
     [
-        ("1MiB,fast", "'fast' is not one of name=NAME, file=PATH, memory, nbd=URI, rbd=POOL/IMAGE, ceph-conf=FILE,"
-         " ceph-user=NAME, block=512|4096, physical=SIZE, write-protected, removable, encrypted, quorum, group=GROUP,"
-         " vendor=TEXT, product=TEXT, revision=TEXT, emulate=FILE, max-transfer=SIZE, thin, full"),
+        ("1MiB,fast", "'fast' is not one of name=NAME, lun=N, file=PATH, memory, nbd=URI, rbd=POOL/IMAGE,"
+         " ceph-conf=FILE, ceph-user=NAME, block=512|4096, physical=SIZE, write-protected, removable, encrypted,"
+         " quorum, group=GROUP, vendor=TEXT, product=TEXT, revision=TEXT, emulate=FILE, max-transfer=SIZE, thin, full"),
+        ("1MiB,lun=x", "lun = 'x' must be a whole number from 0 to 16383"),
+        ("1MiB,lun=16384", "lun = 16384 must be 0 to 16383"),
         ("1MiB,full,full", "full is given twice; omit one of them"),
         ("1MiB,thin,full", "a volume is thin or full, not both; omit one of them"),
         ("block=512", "the size is missing; give it first (such as 1GiB), or name an existing file=PATH"),

@@ -35,7 +35,8 @@ def start_array(
 ) -> IscsiArray:
     """Start an array on free TCP ports. The caller must close it. Raises UserError.
 
-    - ``volumes``: one ``--volume`` value such as ``"1GiB,block=4096"``, or a list of them. LUNs are numbered from 0.
+    - ``volumes``: one ``--volume`` value such as ``"1GiB,block=4096"``, or a list of them. LUNs are numbered from 0,
+      unless a value has ``lun=N``.
     - ``access``: one ``--access`` value such as ``"read-only"``, or a list of them.
     - ``ports``, ``address``: the number of target ports, and the IP address at which they listen.
     - ``chap``: ``(user, secret)``, or ``(user, secret, target user, target secret)`` for mutual CHAP.
