@@ -28,6 +28,7 @@ curl curl the HTTP control interface, and the API
 ansible-playbook ansible-core the shipped playbook
 git git the commit in the version of a build
 mkfs.ext4 e2fsprogs stalled and failing disks
+/sbin/fdisk fdisk the partition tables of imported images
 bindfs bindfs hung mounts
 losetup mount stalled and failing disks
 ip iproute2 Linux guests

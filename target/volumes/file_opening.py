@@ -11,21 +11,9 @@ from pathlib import Path
 from storage_model.errors import UserError, fix_for_file
 from target.volumes.block_device import check_device, device_volume_id, is_block_device, is_missing_device
 from target.volumes.file_system import is_open_for_writing, sync_parent_directory
+from target.volumes.image_formats import SIGNATURE_BYTES, identify_container
 from target.volumes.path_errors import explain_open_error, explain_read_only_mode
 from target.volumes.volume_identity import read_volume_id
-
-_CONTAINERS = (
-    ("qcow2", 0, b"QFI\xfb"),
-    ("QED", 0, b"QED\0"),
-    ("VMDK", 0, b"KDMV"),
-    ("VMDK", 0, b"# Disk DescriptorFile"),
-    ("VHD", 0, b"conectix"),
-    ("VHDX", 0, b"vhdxfile"),
-    ("VDI", 64, b"\x7f\x10\xda\xbe"),
-)
-"""The name of each disk image format, with the offset and the bytes of its signature."""
-IMPORTED_CONTAINERS = "qcow2", "VMDK"
-_COMPRESSORS = {"gzip": b"\x1f\x8b\x08", "xz": b"\xfd7zXZ\0", "zstd": b"\x28\xb5\x2f\xfd", "lz4": b"\x04\x22\x4d\x18"}
 
 
 def open_descriptor(path: Path, create: bool, read_only: bool, *, is_exclusive: bool = True) -> int:
@@ -68,22 +56,15 @@ def _check_is_raw(descriptor: int, path: Path, *, has_right_size: bool) -> None:
     """
     if has_right_size and read_volume_id(path, descriptor) is not None:
         return
-    if name := identify_container(os.pread(descriptor, 128, 0), f"volume file {path}"):
-        fix = f"convert it with qemu-img convert -O raw {path} FILE"
-        if name in IMPORTED_CONTAINERS:
+    if container := identify_container(os.pread(descriptor, SIGNATURE_BYTES, 0), path, f"volume file {path}"):
+        fix = f"convert it with {container.format_conversion(path)}"
+        if container.can_import:
             fix = f"import it with pairvol volume add NAME --from {path}"
         raise UserError(
-            f"volume file {path}: it is a {name} image, and hosts would see the container instead of its data",
+            f"volume file {path}: it is a {container.name} image,"
+            " and hosts would see the container instead of its data",
             fix=f"{fix}, or serve it with qemu-nbd",
         )
-
-
-def identify_container(header: bytes, label: str) -> str | None:
-    """Return the image format of the file that starts with ``header``, if any. Raises UserError if it is compressed."""
-    for name, signature in _COMPRESSORS.items():
-        if header.startswith(signature):
-            raise UserError(f"{label}: it is compressed with {name}", fix="decompress it first")
-    return next((name for name, offset, signature in _CONTAINERS if header.startswith(signature, offset)), None)
 
 
 def lock_and_size(

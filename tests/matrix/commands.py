@@ -108,7 +108,9 @@ async def _delete_pair(installation: Installation) -> None:
 
 
 async def _write_image(installation: Installation) -> None:
-    (installation.directory / "image.raw").write_bytes(encode_region("imported") * 16)
+    empty_mbr = bytes(510) + b"\x55\xaa"
+    data = encode_region("imported") * 16
+    (installation.directory / "image.raw").write_bytes(empty_mbr + data[len(empty_mbr) :])
 
 
 async def _schedule_snapshots(installation: Installation) -> None:

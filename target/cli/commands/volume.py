@@ -126,7 +126,7 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--lun", type=int, metavar="N", help="LUN (default: the first that is unused at both sites)")
     parser.add_argument("--full", action="store_true", help="allocate all space now (default: thin provisioning)")
     parser.add_argument("--quorum", action="store_true", help="make it a quorum disk")
-    parser.add_argument("--block", metavar="512|4096", help="block size (default: 512)")
+    parser.add_argument("--block", metavar="512|4096", help="block size (default: 512, or that of the image)")
     parser.add_argument("--physical", metavar="SIZE", help="physical block size")
     parser.add_argument("--file", metavar="PATH", help="file or block device (default: in the site's default store)")
     parser.add_argument("--nbd", metavar="URI", help="NBD export, such as nbd://HOST/NAME")
@@ -164,10 +164,13 @@ def _format_volume(result: VolumeResult, changed: str, unchanged: str) -> str:
     rows = [("LUN", result.lun), ("WWID", result.wwid)]
     rows += [(site.site, url) for site in result.sites for url in site.urls]
     rows += [("store", f"{site.file} at {site.site}") for site in result.sites]
+    if result.image:
+        rows.append(("image", result.image))
     width = max(len(label) for label, _ in rows)
     outcome = changed if result.is_changed else unchanged
     lines = [f"volume {result.name} {outcome}: {format_bytes(result.size_bytes)}, {kind}"]
     lines += [f"  {label:{width}}  {value}" for label, value in rows]
+    lines += [f"warning: {warning}" for warning in result.image_warnings]
     if result.warning:
         lines.append(f"warning: {result.warning}")
     elif result.is_protected:

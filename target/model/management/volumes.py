@@ -20,7 +20,8 @@ class VolumeAddRequest(Request, frozen=True):
     fence: Fence | None = None
     reads: Reads | None = None
     lun: int | None = None
-    block: int | str = 512
+    block: int | str | None = None
+    """By default 512, or the block size of the partition table in ``image``."""
     physical: int | str | None = None
     """Like ``block``, a number of bytes or the text of the option."""
     full: bool = False
@@ -81,6 +82,10 @@ class VolumeResult(VolumeSummary, frozen=True, kw_only=True):
     state: str | None = None
     is_protected: bool = False
     warning: str = ""
+    image: str = ""
+    """The format, block size and content of the image that the command has imported."""
+    image_warnings: tuple[str, ...] = ()
+    """The problems of that image which ``force`` has accepted."""
 
 
 class VolumeGrowRequest(Request, frozen=True):

@@ -68,6 +68,7 @@ _TOOLS = {
     "qemu-io": "qemu-io",
     "iscsi-inq": "iscsi-inq",
     "iscsi-ls": "iscsi-ls",
+    "mkfs.ext4": "mkfs.ext4",
     "openssl": "openssl",
     "scripts/active-active": "etcd",
 }
@@ -136,7 +137,7 @@ class Reader:
         """Run a ``pairvol`` command that must succeed, and return its output. The first call sets up both sites."""
         if self.sites is None:
             self.sites = await self.cleanup.enter_async_context(ManagedSites(self.directory, has_witness=False))
-        result = await self.sites.cli(site, *shlex.split(command.removeprefix("pairvol ")))
+        result = await self.sites.cli(site, *shlex.split(self.here(command).removeprefix("pairvol ")))
         assert result.status == 0, f"{command}\n{result.output}{result.error}"
         if added := _ADDED_HOST.match(result.output):
             self.host_instructions[added[1]] = result.output

@@ -16,7 +16,8 @@ from target.harness.waiting import wait_until
 from tests.support.backups import SECONDS, read_all
 
 MIB = 1 << 20
-DATA = bytes(MIB) + random.Random(0).randbytes(MIB)
+DATA = (bytes(510) + b"\x55\xaa").ljust(MIB, b"\0") + random.Random(0).randbytes(MIB)
+"""A disk with an empty MBR partition table."""
 MakeImage: TypeAlias = Callable[..., str]
 
 
@@ -53,7 +54,7 @@ async def test_larger_volume_in_a_chosen_file_reaches_both_sites(tmp_path: Path,
     file = tmp_path / "chosen.img"
     words = f"volume add db 8M --from {make_image('db.qcow2')} --file {file} --active-active".split()
     async with ManagedSites(tmp_path) as sites:
-        assert (await sites.paris.cli(*words, "--dry-run")).output.count("needs 1.3 MiB") == 2
+        assert (await sites.paris.cli(*words, "--dry-run")).output.count("needs 1.4 MiB") == 2
         assert not file.exists()
         assert "protected" in (await sites.paris.cli(*words)).output
         assert file.read_bytes() == (sites.berlin.state / "db.img").read_bytes() == DATA + bytes(6 * MIB)

@@ -88,15 +88,17 @@ async def test_disk_of_another_target_keeps_its_data_wwid_and_account(sites: Sit
 
 async def test_image_backup_is_restored_at_both_sites(sites: Sites) -> None:
     await sites.follow("running-two-sites", "Set up two sites")
-    await sites.run_io("berlin", 0, "write -P 1 0 1M")
+    await sites.run_io("berlin", 0, "write -P 0x55 510 1")  # the signature of an MBR, which the import recognizes
+    await sites.run_io("berlin", 0, "write -P 0xaa 511 1")
+    await sites.run_io("berlin", 0, "write -P 1 1M 1M")
     await sites.follow("snapshots", "Create, list and delete")
     await sites.follow("snapshots", "Back up with qemu-img")
-    await sites.run_io("berlin", 0, "write -P 2 0 1M")
+    await sites.run_io("berlin", 0, "write -P 2 1M 1M")
     await sites.follow("recovery", "Restore a disk image")
     listed = await sites.run(Command("paris", "pairvol volume list"))
     (lun,) = re.findall(r"^db-restored +(\d+)", listed, re.MULTILINE)
     await sites.machines["berlin"].array.stop()
-    await sites.run_io("paris", int(lun), "read -P 1 0 1M")
+    await sites.run_io("paris", int(lun), "read -P 1 1M 1M")
 
 
 async def test_vault_undoes_a_mistake_and_outlives_both_sites(sites: Sites) -> None:

@@ -398,14 +398,15 @@ async def test_image_is_granted_only_for_its_import(machine: Machine, port: int)
         "for last; do source=$target; target=$last; done",
         "grep CapEff /proc/self/status >/var/tmp/qemu-img",
         '[ $1 != measure ] || exec stat -c "required size: %s" $target',
+        '[ $1 != dd ] || exec dd "$source" "$target"',
         "exec dd if=$source of=$target conv=notrunc",
     ]
     machine.write("/usr/local/bin/qemu-img", "\n".join(program), "755")
     image = f"/home/{USER}/image.raw"
     (machine.root / image[1:]).write_bytes(DATA)
     machine.run(f"chmod 600 {image}; {init_command(port)}")
-    machine.run("sudo pairvol volume add data --lun 0 --from image.raw --file /srv/imported.img", user=USER)
-    machine.run(f"pairvol host add {HOST} --no-chap --volume data; pairvol volume add copy --from {image}")
+    machine.run("sudo pairvol volume add data --lun 0 --from image.raw --file /srv/imported.img --force", user=USER)
+    machine.run(f"pairvol host add {HOST} --no-chap --volume data; pairvol volume add copy --from {image} --force")
     await assert_data(port)
     assert not int(machine.run("cut -f2 /var/tmp/qemu-img"), 16) & 1 << 1  # CAP_DAC_OVERRIDE
     assert list_grants(machine) == ["/srv/imported.img"] and not can_reach(machine, image)

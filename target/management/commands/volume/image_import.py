@@ -2,6 +2,7 @@
 
 import fcntl
 import os
+from collections.abc import Iterator
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -19,6 +20,7 @@ from target.model.management.plan import Loss, LossKind, Plan
 from target.model.management.progress import Progress
 from target.model.management.volumes import VOLUME_ADD, VolumeAddRequest, VolumeResult
 from target.volumes.companion_files import delete_volume_file, is_placeholder, is_taken
+from target.volumes.disk_content import DiskContent
 from target.volumes.disk_image import DiskImage
 from target.volumes.file_system import sync_parent_directory
 from target.volumes.file_volume import FileVolume
@@ -34,20 +36,29 @@ async def add_or_import_volume(context: Context, request: VolumeAddRequest) -> V
     if request.image is None:
         return await add.add_volume(context, request)
     await _check_options(context, request, source := Path(request.image))
-    wanted = add.parse_volume(context, request)
-    settings = add.parse_settings(context, request, wanted)
+    settings = _parse_settings(context, request)
     image = await access_store(source, partial(DiskImage.examine, source))
-    if image.has_references:  # qemu-img opens them even to measure the image
+    if image.has_references:  # qemu-img opens them even to check the image
         text = f"hosts can read any file of this machine that {source} names as a backing file, data file or extent"
         await context.present(Plan((f"import {source}",), (Loss(LossKind.DATA, text),)))
+    await report_while(context, image.check(), lambda: f"checking {source}")
     image_bytes, data_bytes = await report_while(context, image.measure(), lambda: f"measuring {source}")
+    content = await image.identify_content(image_bytes)
+    if request.block is None and content is not None:
+        request = replace(request, block=_choose_block_size(source, content))
+        settings = _parse_settings(context, request)
+    warnings = tuple(_list_warnings(image, image_bytes, content, settings.block))
+    found = "unknown content" if content is None else content.description
+    description = f"{image.format_name}, {settings.block}-byte blocks, {found}"
     settings = replace(settings, size_bytes=_choose_size(settings, source, image_bytes))
     path = await open_volume(context, request.name).choose_file(settings, request.file)
     temporary = await access_store(path, partial(_choose_temporary, path))
     if await access_store(source, lambda: source.resolve() == temporary.resolve()):
         raise UserError(f"--from {source}: the import needs that name for its copy", fix="rename the image")
     request = replace(request, image=None, size=str(settings.size_bytes), file=str(path))
-    await context.present(Plan((f"copy {source} to {path}",)) + await _plan(context, request, settings, data_bytes))
+    losses = tuple(Loss(LossKind.DATA, warning) for warning in warnings)
+    copy = Plan((f"copy {source} ({description}) to {path}",), losses)
+    await context.present(copy + await _plan(context, request, settings, data_bytes))
 
     def describe_progress() -> Progress:
         return Progress(f"importing {source}", data_bytes * image.copied_percent // 100, data_bytes)
@@ -58,7 +69,12 @@ async def add_or_import_volume(context: Context, request: VolumeAddRequest) -> V
         await file.close()
         if temporary == path:
             stack.pop_all()  # its cleanup would discard the volume
-        return await _add_filled_volume(context, temporary, path, request)
+        result = await _add_filled_volume(context, temporary, path, request)
+    return replace(result, image=description, image_warnings=warnings)
+
+
+def _parse_settings(context: Context, request: VolumeAddRequest) -> VolumeSettings:
+    return add.parse_settings(context, request, add.parse_volume(context, request))
 
 
 async def _check_options(context: Context, request: VolumeAddRequest, source: Path) -> None:
@@ -84,6 +100,30 @@ async def _check_options(context: Context, request: VolumeAddRequest, source: Pa
 
 def _explain_existing(name: str, site: str) -> UserError:
     return UserError(f"volume {name} exists at {site}, and --from overwrites nothing", fix="choose another name")
+
+
+def _choose_block_size(source: Path, content: DiskContent) -> int:
+    if content.is_block_size_unknown:
+        raise UserError(
+            f"--from {source}: its {content.description} does not show the block size",
+            fix="add --block 512, or --block 4096 if blockdev --getss printed that for the original disk",
+        )
+    return content.block_sizes[0]
+
+
+def _list_warnings(image: DiskImage, image_bytes: int, content: DiskContent | None, block: int) -> Iterator[str]:
+    """Yield the signs that hosts cannot use the volume. Each can also be intended, so ``--force`` accepts it."""
+    if image.has_partial_sector:
+        yield f"hosts may get a truncated disk: {image.path} ends in the middle of a 512-byte sector"
+    if content is None:
+        yield f"hosts may get no usable disk: blkid finds no partition table or file system in {image.path}"
+        return
+    subject = f"the {content.description} in {image.path}"
+    if content.needed_bytes > image_bytes:
+        sizes = f"needs {content.needed_bytes} bytes, and the image has {image_bytes}"
+        yield f"hosts get a truncated disk: {subject} {sizes}"
+    if block not in content.block_sizes:
+        yield f"hosts cannot read {subject}, which needs --block {content.block_sizes[0]}"
 
 
 def _choose_size(settings: VolumeSettings, source: Path, image_bytes: int) -> int:
