@@ -53,7 +53,7 @@ class Expected(Stored, frozen=True):
     version: str
     targets: dict[str, str]
     volumes: dict[str, dict[int, View]]
-    """The view at each site, once that is in sync. The sites number the target ports of a reservation differently."""
+    """The view at each site, once that is in sync."""
     snapshot: list[str]
     dirty_bytes: int
     """The amount that the split volume ``ap`` has yet to copy."""

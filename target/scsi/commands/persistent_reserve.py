@@ -34,6 +34,9 @@ from target.scsi.unit.task import TaskOutcome
 
 log = logging.getLogger("pairvol.scsi")
 
+_MOVE_PORT_FIELD = slice(18, 20)
+"""RELATIVE TARGET PORT IDENTIFIER in the parameter list of REGISTER AND MOVE (SPC-4 table 217)."""
+
 
 async def persistent_reserve_in(context: CommandContext) -> TaskOutcome:
     """Execute PERSISTENT RESERVE IN. Under a SCSI-2 reservation it conflicts, even for the holder (SPC-2 5.5.1)."""
@@ -58,7 +61,7 @@ def _build_report(context: CommandContext, action: PrInAction) -> bytes:
             kind = state.reservation_type
             return encode_reservation(state.generation, None if kind is None else (state.holder_key, kind))
         case PrInAction.READ_FULL_STATUS:
-            return encode_full_status(state.generation, _build_full_status(state, _list_target_ports(context)))
+            return encode_full_status(state.generation, _build_full_status(context))
         case PrInAction.REPORT_CAPABILITIES:
             return _build_capabilities(context)
 
@@ -69,6 +72,11 @@ def _list_target_ports(context: CommandContext) -> tuple[int, ...]:
     return *context.server.port_groups.numbers, *(SECOND_ARRAY_PORT_OFFSET + tag for tag in sorted(at_peer))
 
 
+def _identify_port(context: CommandContext, port: int) -> int:
+    """Return the relative target port identifier that hosts know. The reservation state offsets the peer's ports."""
+    return port if port in context.server.port_groups else port % SECOND_ARRAY_PORT_OFFSET
+
+
 def _build_capabilities(context: CommandContext) -> bytes:
     """Build the REPORT CAPABILITIES data. An LU with a pair or gateway coordinator always supports APTPL."""
     lu = context.lu
@@ -76,8 +84,10 @@ def _build_capabilities(context: CommandContext) -> bytes:
     return encode_capabilities(power_loss=survives, activated=lu.reservation.persistent.aptpl)
 
 
-def _build_full_status(state: PersistentReservation, target_ports: Sequence[int]) -> list[FullStatus]:
+def _build_full_status(context: CommandContext) -> list[FullStatus]:
     """Build one descriptor per nexus, merging ALL_TG_PT registrations that match on all ports (SPC-4 6.15.5)."""
+    state = context.lu.reservation.persistent
+    target_ports = _list_target_ports(context)
     found: dict[tuple[str, bytes, int | None], FullStatus] = {}
     for nexus, registration in state.registrations.items():
         on_all_ports = registration.all_target_ports and _is_same_on_all_ports(state, nexus, registration, target_ports)
@@ -86,7 +96,7 @@ def _build_full_status(state: PersistentReservation, target_ports: Sequence[int]
         found[key] = FullStatus(
             registration.key,
             TransportId(nexus.initiator_name, nexus.isid),
-            0 if on_all_ports else nexus.target_port,
+            0 if on_all_ports else _identify_port(context, nexus.target_port),
             holder,
             state.reservation_type if holder and state.reservation_type is not None else 0,
             on_all_ports,
@@ -143,14 +153,14 @@ def _parse_request(context: CommandContext) -> PrOutRequest:
     length = int.from_bytes(cdb[5:9], "big")
     if length > MAXIMUM_LIST_LENGTH:
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.PARAMETER_LIST_LENGTH_ERROR)
-    return PrOutRequest(
-        task.nexus,
-        task.tag,
-        PrOutAction(cdb[1] & 0x1F),
-        cdb[2],
-        bytes(context.parameter_list(length)),
-        _list_target_ports(context),
-    )
+    action = PrOutAction(cdb[1] & 0x1F)
+    parameters = bytearray(context.parameter_list(length))
+    target_ports = _list_target_ports(context)
+    if action is PrOutAction.REGISTER_AND_MOVE and len(parameters) >= _MOVE_PORT_FIELD.stop:
+        identifier = int.from_bytes(parameters[_MOVE_PORT_FIELD])
+        port = next((each for each in target_ports if _identify_port(context, each) == identifier), identifier)
+        parameters[_MOVE_PORT_FIELD] = port.to_bytes(2)
+    return PrOutRequest(task.nexus, task.tag, action, cdb[2], bytes(parameters), target_ports)
 
 
 async def _apply_change(context: CommandContext, action: IntEnum, change: ReservationChange) -> None:

@@ -9,7 +9,7 @@ from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession, discover
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSites
-from storage_model.standards.scsi_persistent_reservation import decode_full_status
+from storage_model.standards.scsi_persistent_reservation import TransportId, decode_full_status
 from storage_model.standards.scsi_target_port_groups import AccessState, decode_target_port_groups
 from storage_model.standards.scsi_task import ScsiStatus
 from target.harness.processes import free_port
@@ -20,6 +20,8 @@ from tests.support.pair_reservations import PREEMPT, REGISTER, RESERVE, WRITE_EX
 TARGET = "iqn.2003-01.org.example:shop"
 HOSTS = {"berlin": "iqn.2026-11.org.example:node1", "paris": "iqn.2026-11.org.example:node2"}
 ALL_TG_PT = 0x04
+REGISTER_AND_MOVE = 0x07
+ISID = b"\x80equal"
 
 
 async def execute(session: IscsiSession, cdb: bytes, data: bytes = b"", length: int = 0) -> ScsiOutcome:
@@ -29,6 +31,14 @@ async def execute(session: IscsiSession, cdb: bytes, data: bytes = b"", length: 
 async def reserve_out(session: IscsiSession, action: int, key: int, action_key: int, flags: int = 0) -> None:
     cdb = bytes((0x5F, action, WRITE_EXCLUSIVE_REGISTRANTS_ONLY, 0, 0, 0, 0, 0, 24, 0))
     parameters = key.to_bytes(8) + action_key.to_bytes(8) + bytes((0, 0, 0, 0, flags, 0, 0, 0))
+    assert (await execute(session, cdb, parameters)).status == ScsiStatus.GOOD
+
+
+async def move_reservation(session: IscsiSession, host: str, port: int) -> None:
+    """Move the reservation of key 1 to the session of ``host`` at the relative target ``port``, with key 2."""
+    destination = TransportId(host, ISID).encode()
+    parameters = (1).to_bytes(8) + (2).to_bytes(8) + port.to_bytes(4) + len(destination).to_bytes(4) + destination
+    cdb = bytes((0x5F, REGISTER_AND_MOVE, WRITE_EXCLUSIVE_REGISTRANTS_ONLY, 0, 0, 0, 0, 0, len(parameters), 0))
     assert (await execute(session, cdb, parameters)).status == ScsiStatus.GOOD
 
 
@@ -50,7 +60,7 @@ async def test_both_sites_are_one_target(tmp_path: Path) -> None:
         assert await discover(*paris.address, HOSTS["berlin"]) == [(TARGET, portals[::-1])]
 
         node1, node2 = [
-            [await IscsiSession.connect(*site.address, TARGET, host, b"\x80equal", TIMEOUT_SECONDS) for site in both]
+            [await IscsiSession.connect(*site.address, TARGET, host, ISID, TIMEOUT_SECONDS) for site in both]
             for host in HOSTS.values()
         ]
         for path in node1:
@@ -67,6 +77,13 @@ async def test_both_sites_are_one_target(tmp_path: Path) -> None:
         assert await write_on(*node2) == {ScsiStatus.RESERVATION_CONFLICT}
         status = await execute(node1[1], bytes((0x5E, 3, 0, 0, 0, 0, 0, 4, 0, 0)), length=1024)
         assert {each.key for each in decode_full_status(bytes(status.data_in))} == {1}
+
+        await move_reservation(node1[0], HOSTS["paris"], port=2)
+        for path in node1:
+            status = await execute(path, bytes((0x5E, 3, 0, 0, 0, 0, 0, 4, 0, 0)), length=1024)
+            holders = [each for each in decode_full_status(bytes(status.data_in)) if each.holder]
+            assert [(each.key, each.relative_target_port) for each in holders] == [(2, 2)]
+        assert await write_on(node2[1]) == {ScsiStatus.GOOD}
         for path in (*node1, *node2):
             path.close()
 

@@ -97,7 +97,7 @@ async def test_reservation_made_at_one_array_is_enforced_at_both(arrays: PairOfA
     assert [await a.reads(), await b.reads()] == [GOOD, CONFLICT]
     assert await equal_tables(arrays) == (2, {(0xA, True), (0xB, False)})
     _, descriptors = await full_status(arrays.b)
-    assert [status.relative_target_port for status in descriptors] == [0x8001, 1]  # B's port matches its INQUIRY data
+    assert [status.relative_target_port for status in descriptors] == [1, 1]  # as in each array's INQUIRY data
     assert await b.out(PREEMPT_AND_ABORT, 0xA, EXCLUSIVE_ACCESS) == GOOD
     assert [await a.reads(), await b.reads()] == [CONFLICT, GOOD]
     assert await a.writes() == CONFLICT
