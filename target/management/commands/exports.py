@@ -116,7 +116,7 @@ def _choose_exports(
             "a resync image cannot be exported, because it ends with the resync", fix="create a snapshot later"
         )
     if quota_bytes is not None and request.writable is False:
-        raise UserError("a read-only export has no quota", fix="omit --quota or --read-only")
+        raise UserError("a read-only export has no quota", fix="omit --quota, which limits only writes")
     if is_writable and is_read_only_host:
         raise UserError(f"the access rule of {host} is read-only", fix="omit --writable and --quota")
     if (old := first.export) is not None:

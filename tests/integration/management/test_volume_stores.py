@@ -95,7 +95,7 @@ async def test_file_is_replicated_without_a_size_under_the_longest_names(arrays:
         (
             None,
             {"mode": "active/active", "file": str(image), "write_protected": True},
-            "volume new cannot be replicated: .*; omit that option",
+            "volume new cannot be replicated: .*host add --read-only",
         ),
     ]
     for size, arguments, message in refusals:

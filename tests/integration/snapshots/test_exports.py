@@ -188,7 +188,7 @@ async def test_bad_request_gets_one_line_with_the_fix(site: Site) -> None:
         ("export", {"host": "bakup"}, "no such host.*backup"),
         ("export", {"host": "iqn.2026-11.org.example:other"}, "first run pairvol host add"),
         ("export", {"host": "backup", "writable": True}, "omit --writable"),
-        ("export", {"host": "backup", "writable": False, "quota": "1G"}, "omit --quota or --read-only"),
+        ("export", {"host": "backup", "writable": False, "quota": "1G"}, "omit --quota, which"),
         ("export", {"host": APP}, "has a read-only export to .*:backup; first run pairvol snapshot unexport db one"),
         ("delete", {"snapshot": "a\nb"}, r"^snapshot name: 'a\\nb' is not a name"),
         ("delete", {}, "first run pairvol snapshot unexport db one"),

@@ -226,7 +226,9 @@ def parse_settings(context: Context, request: VolumeAddRequest, wanted: VolumeCo
         raise UserError(problem, fix="omit that option, or --quorum")
     if mode is not Mode.LOCAL and wanted.pairing_obstacle:
         problem = f"volume {request.name} cannot be replicated: it {wanted.pairing_obstacle}"
-        raise UserError(problem, fix="omit that option, or add it with --local")
+        if wanted.write_protected:
+            raise UserError(problem, fix="in place of --write-protected, give its hosts pairvol host add --read-only")
+        raise UserError(problem, fix="replicate a volume without that setting, or keep this one with --local")
     group = _choose_group(context, request)
     geometry = lun or 0, wanted.size_bytes or 0, wanted.block_length, wanted.physical_block_length
     settings = VolumeSettings(*geometry, wanted.thin, wanted.quorum, mode, group, reads=request.reads or "confirmed")
