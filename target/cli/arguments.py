@@ -3,11 +3,12 @@
 import argparse
 from collections.abc import Sequence
 from pathlib import PurePath
+from typing import Any
 
-from storage_model.errors import ErrorCode, UserError, did_you_mean
+from storage_model.errors import ErrorCode, UserError
 from target.cli.command import Command
 from target.cli.parser import OneLineParser
-from target.cli.table import CCI_NAMES, NOUNS, REPLACEMENTS, WORDS, load_commands
+from target.cli.table import CCI_NAMES, NOUNS, WORDS, load_commands
 from target.pair_control.exit_codes import USER_ERROR
 
 _EPILOG = """\
@@ -54,22 +55,32 @@ def parse_arguments(arguments: Sequence[str], program: str = "pairvol") -> argpa
     """
     if (name := PurePath(program).name) in CCI_NAMES:
         arguments = ["cci", name, *arguments]
-    try:
-        words, rest = _split_words(arguments)
-    except UserError as error:
-        raise UsageError(error, USER_ERROR) from None
-    commands = load_commands(*words[:1])
+    words, rest = _split_words(arguments)
+    commands = load_commands(words[0]) if words and words[0] in WORDS else []
     command = next((each for each in commands if each.name.split() == words), None)
-    if command is None:
-        return argument_parser(commands).parse_args([*words, "--version" if "--version" in rest else "--help"])
+    if command is not None:
+        return _parse_command(command, rest)
+    is_incomplete = not words or (len(words) == 1 and words[0] in NOUNS)
+    if is_incomplete and (not rest or set(rest).intersection(_INFORMATION_FLAGS)):
+        request = ["--version"] if "--version" in rest else [*words, "--help"]
+        return argument_parser(commands or None).parse_args(request)
+    from target.cli.command_advice import explain_command  # imported lazily: a valid command does not need it
+
+    raise UsageError(explain_command(words, arguments), USER_ERROR)
+
+
+def _parse_command(command: Command, arguments: list[str]) -> argparse.Namespace:
+    parser = OneLineParser(command.name, command.replaced_options, **_describe_command(command))
+    command.declare(parser)
+    parser.set_defaults(verb=command.name, command=command)
     try:
-        return argument_parser([command]).parse_args([*words, *command.translate(rest)])
+        return parser.parse(command.translate(arguments))
     except UserError as error:
         raise UsageError(error, command.error_status) from None
 
 
 def _split_words(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
-    """Return the words that name the command, and all other arguments. Raises UserError for an unknown command.
+    """Return the words that should name the command, and all other arguments.
 
     Options with a value, such as ``-a DIR``, may precede the words.
     """
@@ -82,38 +93,26 @@ def _split_words(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
             rest.append("--help")
         elif not argument.startswith("-"):
             words.append(argument)
-            _check_words(words)
         else:
             has_value = argument == "-a" or (argument.startswith("--") and "=" not in argument)
             takes_next = remaining and has_value and argument not in _FLAGS_WITHOUT_VALUE
             rest += [argument, *([remaining.pop(0)] if takes_next else [])]
-    if rest and not words and not set(rest).intersection(_INFORMATION_FLAGS):
-        raise UserError(
-            f"no command in {' '.join(rest)!r}", fix="to start an array, use pairvol serve (see pairvol --help)"
-        )
     return words, rest + remaining
 
 
-def _check_words(words: list[str]) -> None:
-    """Raise UserError, which names the likely command, unless some command starts with ``words``."""
-    *noun, word = words
-    known = [each.name.split()[1] for each in load_commands(*noun)] if noun else WORDS
-    if word in known:
-        return
-    problem = f"unknown command {' '.join(words)!r}"
-    if replacement := REPLACEMENTS.get(" ".join(words)):
-        raise UserError(problem, fix=f"use pairvol {replacement}")
-    elsewhere = [f"pairvol {each.name}" for each in load_commands() if each.name.split()[-1] == word]
-    if elsewhere and (not noun or (len(elsewhere) == 1 and not did_you_mean(word, known))):
-        raise UserError(problem, fix=f"use {' or '.join(elsewhere)}")
-    choices = f"{' '.join(['pairvol', *noun])} has {', '.join(known)}"
-    guess = did_you_mean(word, known)
-    raise UserError(f"{problem}{guess} ({choices})", fix="" if guess else "use one of those")
+def _describe_command(command: Command) -> dict[str, Any]:
+    """Return the settings of the parser that make up the command's --help."""
+    is_wrapped = command.description and not command.epilog  # an epilog is formatted by hand
+    return {
+        "description": command.description or command.help,
+        "epilog": command.epilog,
+        "formatter_class": argparse.HelpFormatter if is_wrapped else argparse.RawDescriptionHelpFormatter,
+    }
 
 
 def argument_parser(commands: Sequence[Command] | None = None) -> argparse.ArgumentParser:
-    """Build the parser of ``commands``, or of all, which is also the source of the manual pages and completions."""
-    parser = OneLineParser(
+    """Declare ``commands``, or all, for the lists of commands in --help, the manual pages and the completions."""
+    parser = argparse.ArgumentParser(
         "pairvol",
         description="A user-space iSCSI target with synchronous replication between two sites.",
         epilog=_EPILOG,
@@ -126,14 +125,5 @@ def argument_parser(commands: Sequence[Command] | None = None) -> argparse.Argum
         if noun not in by_noun:
             group = by_noun[""].add_parser(noun, help=NOUNS[noun], description=NOUNS[noun])
             by_noun[noun] = group.add_subparsers(required=True, metavar="COMMAND")
-        is_wrapped = command.description and not command.epilog  # an epilog is formatted by hand
-        subparser = by_noun[noun].add_parser(
-            verb,
-            help=command.help,
-            description=command.description or command.help,
-            epilog=command.epilog,
-            formatter_class=argparse.HelpFormatter if is_wrapped else argparse.RawDescriptionHelpFormatter,
-        )
-        command.declare(subparser)
-        subparser.set_defaults(verb=command.name, command=command, replaced_options=command.replaced_options)
+        command.declare(by_noun[noun].add_parser(verb, help=command.help, **_describe_command(command)))
     return parser

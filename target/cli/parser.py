@@ -1,104 +1,139 @@
-"""An argument parser with one-line errors. [IO]"""
+"""An argument parser with one-line errors. [IO]
+
+argparse differs between Python versions: in the options that it accepts between arguments, in the abbreviations that it
+expands, and in its messages. So this parser checks the form of the command line itself, and passes it to argparse in
+one unambiguous order. argparse then converts the values, applies the defaults and prints the help.
+"""
 
 import argparse
-import re
-from collections.abc import Iterable
+from collections.abc import Mapping, Sequence
 from typing import Any, NoReturn
 
-from storage_model.errors import UserError, did_you_mean
-from target.cli.command import SURPLUS_WORD
+from storage_model.errors import UserError
+from target.cli.syntax import GivenOption, Syntax, describe, is_required_option, name_argument
 
-_MAX_LISTED_OPTIONS = 8
-_CONFIRMATIONS = ("-f", "-y", "--yes", "--confirm")
-_FORMAT_OPTIONS = ("-o", "--output", "--format", "--yaml", "--csv")
-_SECRET_OPTION = re.compile(r"--[\w-]*(password|passwd|secret)(?==|$)")
-_FIXES = {
-    ": not allowed with argument": "give only one of them",
-    ": invalid int value": "give a whole number",
-    ": invalid float value": "give a number without a unit",
-    ": ignored explicit argument": "give the option without a value",
-    "one of the arguments": "add one of them",
-}
-"""The fix for each of argparse's messages that contains the key."""
-
-
-def _summarize(action: argparse.Action) -> str:
-    """Return the first clause of an argument's help."""
-    return re.split(r"; | \(", action.help or "")[0]
+_FOREIGN_MARKS = {"NAME": "=/@", "VOLUME": "=/@", **dict.fromkeys(("SNAPSHOT", "SITE", "POINT", "SIZE", "RATE"), "=")}
+"""For each positional argument, the characters that show a form of other software: KEY=VALUE, or POOL/NAME@SNAPSHOT."""
 
 
 class OneLineParser(argparse.ArgumentParser):
-    """An argument parser that raises a one-line UserError instead of printing the usage text."""
+    """The parser of the command ``name``. It raises a one-line UserError instead of printing the usage text."""
 
-    def __init__(self, *arguments: Any, **options: Any) -> None:
-        super().__init__(*arguments, **{"allow_abbrev": False, **options})
+    def __init__(self, name: str, replaced_options: Mapping[str, str], **settings: Any) -> None:
+        super().__init__(f"pairvol {name}", allow_abbrev=False, **settings)
+        self._name = name
+        self._replaced_options = replaced_options
+        self.register("type", int, _parse_whole_number)
+        self.register("type", float, _parse_number)
 
-    def parse_known_args(self, args: Iterable[str] | None = None, namespace: Any = None) -> Any:
-        """Parse all of ``args``. A subparser rejects an unknown argument itself, because it knows the valid options."""
-        options, unknown = super().parse_known_args(args, namespace)
-        if secret := next(filter(None, map(_SECRET_OPTION.match, unknown)), None):  # its value must not be printed
-            files = " or ".join(flag for flag in self._option_string_actions if flag.endswith("-secret-file"))
-            advice = f"put the secret into a file, and use {files}" if files else "omit that, with its value"
-            self.error(f"unrecognized arguments: {secret[0]}: {advice}")
-        if unknown:
-            self.error(f"unrecognized arguments: {' '.join(unknown)}{self._advise_on_unknown(unknown[0])}")
-        return options, []
-
-    def _advise_on_unknown(self, word: str) -> str:
-        """Return the suffix that says what to write instead of ``word``."""
-        flags = self._option_string_actions
-        flag = word.partition("=")[0] if word.startswith("-") else SURPLUS_WORD
-        if re.match(r"-[0-9]", word):
-            return ": give a positive value"
-        if f"--{word.lstrip('-')}" in flags:
-            return f": use --{word.lstrip('-')}"
-        if replacement := (self.get_default("replaced_options") or {}).get(flag):
-            return f": use {replacement}"
-        if flag in _CONFIRMATIONS and "--force" in flags:
-            return ": use --force"
-        if flag in _FORMAT_OPTIONS and "--json" in flags:
-            return ": use --json"
-        if flag == SURPLUS_WORD:
-            return ": omit that, or put its option before it"
-        if (name := flag.lstrip("-").upper()) in (each.metavar for each in self._get_positional_actions()):
-            return f": give {name} without {flag}"
-        if flag == "--site" and "--array" in flags:
-            return ": run the command at that site, or select its array with -a"
-        return did_you_mean(flag, flags) or ": omit that, because this command has no such option"
-
-    def _advise(self, message: str) -> str:
-        """Return the fix for one of argparse's own messages, from the help of the arguments that it names."""
-        by_name = {"/".join(each.option_strings) or each.metavar or each.dest: each for each in self._actions}
-
-        def describe(names: Iterable[str]) -> str:
-            actions = ((name, by_name[name]) for name in names if name in by_name)
-            return " and ".join(f"{name} ({_summarize(each)})" if each.help else name for name, each in actions)
-
-        if missing := re.fullmatch(r"the following arguments are required: (.*)", message):
-            names = missing[1].split(", ")
-            positionals = [str(name) for name, each in by_name.items() if each.required and not each.option_strings]
-            if set(names) < set(positionals):  # the user may have omitted an earlier one
-                return f"give {describe(positionals)}, in this order"
-            return f"add {describe(names)}"
-        if valueless := re.fullmatch(r"argument (\S+): expected .*arguments?", message):
-            return f"give a value after {describe([valueless[1]])}"
-        return next((fix for text, fix in _FIXES.items() if text in message), "")
+    def parse(self, arguments: Sequence[str]) -> argparse.Namespace:
+        """Parse the command's arguments. Raises UserError or, after --help, SystemExit."""
+        syntax = Syntax(self._name, self, self._replaced_options)
+        options, positionals = syntax.split(arguments)
+        if any(option.flag in ("-h", "--help") for option in options):
+            return self.parse_args(["--help"])
+        try:
+            _check_words(syntax, options, positionals)
+            _check_values(syntax, options, positionals)
+            _check_completeness(syntax, options, positionals)
+            return self.parse_args(_join(options, positionals))
+        except UserError as error:
+            raise UserError(f"{error} {syntax.format_usage()}", fix="") from None
 
     def error(self, message: str) -> NoReturn:
-        text = "; ".join(filter(None, (message, self._advise(message))))
-        raise UserError(f"{text} (usage: {self._format_synopsis()}; see {self.prog} --help)", fix="")
+        """Raise the error of a value's conversion, which states the fix."""
+        raise UserError(message, fix="")
 
-    def _format_synopsis(self) -> str:
-        """Return the command with its positional and required arguments, and the names of its own options."""
-        if self.usage:
-            return self.usage
-        formatter = argparse.HelpFormatter(self.prog, width=1000)
-        formatter.add_usage(None, [each for each in self._actions if each.required or not each.option_strings], [], "")
-        own = [
-            each for each in self._optionals._group_actions[1:] if not each.required and each.help != argparse.SUPPRESS
-        ]
-        flags = [
-            each.option_strings[-1] if len(each.option_strings[0]) == 2 else each.option_strings[0] for each in own
-        ]
-        listed = " ".join(flags[:_MAX_LISTED_OPTIONS]) + (" ..." if len(flags) > _MAX_LISTED_OPTIONS else "")
-        return formatter.format_help().strip() + (f" [{listed}]" if flags else "")
+
+def _parse_whole_number(text: str) -> int:
+    try:
+        return int(text)
+    except ValueError:
+        raise argparse.ArgumentTypeError(f"invalid value {text!r}; give a whole number") from None
+
+
+def _parse_number(text: str) -> float:
+    try:
+        return float(text)
+    except ValueError:
+        raise argparse.ArgumentTypeError(f"invalid value {text!r}; give a number without a unit") from None
+
+
+def _assign(syntax: Syntax, positionals: Sequence[str]) -> list[tuple[argparse.Action, str]]:
+    """Return each positional argument with its declaration. Surplus arguments are left out."""
+    actions = list(syntax.positionals)
+    if actions and actions[-1].nargs in ("+", "*"):
+        actions += [actions[-1]] * len(positionals)
+    return list(zip(actions, positionals, strict=False))
+
+
+def _check_words(syntax: Syntax, options: Sequence[GivenOption], positionals: Sequence[str]) -> None:
+    """Raise UserError for unknown options, surplus arguments, and names in the forms of other software."""
+    assigned = _assign(syntax, positionals)
+    surplus = positionals[len(assigned) :]
+    foreign = [word for action, word in assigned if set(word) & set(_FOREIGN_MARKS.get(name_argument(action), ""))]
+    if surplus or foreign or any(option.action is None for option in options):
+        from target.cli.option_advice import explain_arguments  # imported lazily: a valid command does not need it
+
+        if problem := explain_arguments(syntax, options, foreign, surplus):
+            raise UserError(problem, fix="")
+
+
+def _check_values(syntax: Syntax, options: Sequence[GivenOption], positionals: Sequence[str]) -> None:
+    """Raise UserError for a value that is missing, unexpected, negative, or not among the choices."""
+    for flag, action, values in options:
+        assert action is not None
+        if action.nargs == 0 and values:
+            raise UserError(f"{flag} takes no value", fix="give it alone, and only if you want its effect")
+        if action.nargs != 0 and values in ((), ("--",)):
+            raise UserError(f"{flag} has no value", fix=f"give a value after {describe(action, flag)}")
+        for value in values:
+            _check_choice(action, value)
+        if action.metavar == "RETENTION" and sum(option.action is action for option in options) > 1:
+            raise UserError(f"{flag} is given twice", fix="give all rules in one list, such as 7d,4w")
+    for action, word in _assign(syntax, positionals):
+        if word == "--":
+            raise UserError("-- is given twice", fix=f"give {describe(action)} in place of the second")
+        if action.metavar == "SIZE" and word.startswith("-"):
+            raise UserError(f"SIZE {word} is negative, and a volume cannot shrink", fix="give the total size")
+        _check_choice(action, word)
+
+
+def _check_choice(action: argparse.Action, value: str) -> None:
+    if action.choices is not None and value not in action.choices:
+        fix = f"choose one of these: {', '.join(action.choices)}"
+        raise UserError(f"{name_argument(action)}: invalid choice: {value!r}", fix=fix)
+
+
+def _check_completeness(syntax: Syntax, options: Sequence[GivenOption], positionals: Sequence[str]) -> None:
+    """Raise UserError if a required argument is missing, or if two options exclude each other."""
+    given = [option.action for option in options]
+    for actions, is_required in syntax.exclusive_groups:
+        chosen = [action for action in actions if action in given]
+        if len(chosen) > 1:
+            problem = f"{describe(chosen[0])} cannot be combined with {describe(chosen[1])}"
+            raise UserError(problem, fix="give only one of them")
+        if is_required and not chosen:
+            raise UserError("no setting is given", fix=f"add one of these: {', '.join(map(name_argument, actions))}")
+    required = [action for action in syntax.positionals if action.nargs in (None, "+")]
+    absent = required[len(positionals) :]
+    missing = absent + [action for action in syntax.actions if is_required_option(action) and action not in given]
+    if not missing:
+        return
+    problem = f"missing {' and '.join(map(name_argument, missing))}"
+    greedy = next((option.flag for option in options if len(option.values) > 1), None)
+    if absent and greedy:
+        fix = f"put {describe(absent[0])} before {greedy}, which takes all arguments that follow it"
+    elif absent and positionals:  # the user may have left out an earlier one
+        fix = f"give {' and '.join(map(describe, required))}, in this order"
+    else:
+        fix = f"add {' and '.join(map(describe, missing))}"
+    raise UserError(problem, fix=fix)
+
+
+def _join(options: Sequence[GivenOption], positionals: Sequence[str]) -> list[str]:
+    """Return a command line that all versions of argparse read alike."""
+    words = []
+    for flag, _, values in options:
+        words += [f"{flag}={values[0]}"] if len(values) == 1 else [flag, *values]
+    return [*words, "--", *positionals] if positionals else words

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from scripts.harness.managed_sites import ManagedSite
-from target.cli.arguments import argument_parser
+from target.cli.option_advice import read_syntax
 from target.cli.table import load_commands
 from target.harness.processes import ProcessResult
 from tests.matrix.installation import Installation, Property, Violation
@@ -24,10 +24,10 @@ _RECOVERY_SECONDS = 120.0
 _MAX_ATTEMPTS = 2
 
 
-def has_option(line: str, *option: str) -> bool:
-    """Return True if the command of the valid command line ``line`` accepts ``option``, which includes its value."""
-    words = line.split()
-    return not argument_parser(load_commands(words[0])).parse_known_args([*words, *option])[1]
+def has_option(line: str, flag: str) -> bool:
+    """Return True if the command of the valid command line ``line`` has the option ``flag``."""
+    (command,) = (each for each in load_commands(line.split()[0]) if f"{line} ".startswith(f"{each.name} "))
+    return flag in read_syntax(command).options
 
 
 def is_success(line: str, done: ProcessResult) -> bool:

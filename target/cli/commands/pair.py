@@ -190,7 +190,7 @@ VERIFY = array_command(
     exit_status=_get_verify_status,
     epilog=_VERIFY_EPILOG,
     sites=SiteRule.ANY,
-    replaced_options={**_CCI_OPTIONS, "--wait": "no option, because waiting is the default"},
+    replaced_options=_CCI_OPTIONS,
 )
 
 COMMANDS = [

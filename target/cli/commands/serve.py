@@ -172,9 +172,9 @@ def _add_operation_arguments(parser: argparse.ArgumentParser) -> None:
 
 def parse_array_arguments(arguments: list[str]) -> argparse.Namespace:
     """Parse the options of ``pairvol serve``. Raises UserError."""
-    parser = OneLineParser("pairvol serve")
+    parser = OneLineParser("serve", {})
     add_array_arguments(parser)
-    return parser.parse_args(arguments)
+    return parser.parse(arguments)
 
 
 def load_configuration(arguments: list[str]) -> tuple[ArrayConfig, str]:
@@ -193,6 +193,7 @@ COMMANDS = [
         replaced_options={
             **VOLUME_SETTING_ADVICE,
             "--check": "pairvol config check",
+            "--dry-run": "pairvol config check",
             "--example": "pairvol config example",
             SURPLUS_WORD: "--volume SIZE or --config FILE",
         },

@@ -47,15 +47,9 @@ example:
   pairvol snapshot restore shop before-upgrade --force"""
 
 
-def _parse_name(text: str) -> str:
-    if "@" in text:
-        raise argparse.ArgumentTypeError(f"write {text!r} as two words: {text.replace('@', ' ')}")
-    return text
-
-
 def _add_names(parser: argparse.ArgumentParser) -> None:
     """Add the arguments NAME and SNAPSHOT."""
-    parser.add_argument("name", type=_parse_name, metavar="NAME", help=NAME_HELP)
+    parser.add_argument("name", metavar="NAME", help=NAME_HELP)
     parser.add_argument("snapshot", metavar="SNAPSHOT", help="name of the snapshot")
 
 

@@ -137,7 +137,6 @@ COMMANDS = [
         run_at_portal=_run_status_at_portal,
         sites=SiteRule.ANY,
         replaced_options={
-            "--follow": "--watch",
             "-CLI": "pairvol cci pairdisplay",
             "--peer": "pairvol cci pairdisplay",
         },

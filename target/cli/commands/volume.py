@@ -43,11 +43,12 @@ from target.pair_control.exit_codes import NOT_REACHED, OK
 from target.volumes.block_device import find_stable_path
 
 _MODES = "--active-active, --active-passive or --local"
-_REPLACED_OPTIONS = {"--active-active": "--active-active", "--replicated": "--active-passive", "--mode": _MODES}
-_SIZE_ADVICE = dict.fromkeys(("--size", SURPLUS_WORD), "one name, and then the size as one word, such as db 64M")
+_REPLACED_OPTIONS = {"--mode": _MODES}
+_SIZE_ADVICE = {SURPLUS_WORD: "one name, and then the size as one word, such as 64M"}
+_SNAPSHOT_ADVICE = {"-s": "pairvol snapshot create for a snapshot; a volume is thin by default"}
 _TEST_SETTING_ADVICE = {
     f"--{name}": f"the setting {name} of pairvol serve --volume, or of a [[volumes]] section"
-    for name in ("memory", "encrypted", "removable", "emulate", "vendor", "product", "revision", "max-transfer")
+    for name in ("memory", "removable", "emulate", "vendor", "product", "revision", "max-transfer")
 }
 _ADD_EPILOG = """\
 Without --active-active or --active-passive, the volume exists at this site only. With either, the command replicates
@@ -141,7 +142,7 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def _build_add_request(args: argparse.Namespace) -> VolumeAddRequest:
     if args.size and args.size[0].isalpha() and args.name[:1].isdigit():
-        raise UserError(f"{args.size!r} is not a size", fix=f"put the name first: volume add {args.size} {args.name}")
+        raise UserError(f"{args.size!r} is not a size", fix=f"put the name {args.size} before the size {args.name}")
     given = {name: value for name, value in vars(args).items() if value is not None}
     given |= {name: find_stable_path(given[name]) for name in ("file", "ceph_conf") if given.get(name)}
     if args.quorum:
@@ -310,7 +311,7 @@ COMMANDS = [
         _build_add_request,
         _get_exit_status,
         epilog=_ADD_EPILOG,
-        replaced_options=_REPLACED_OPTIONS | _SIZE_ADVICE | _TEST_SETTING_ADVICE,
+        replaced_options=_REPLACED_OPTIONS | _SIZE_ADVICE | _SNAPSHOT_ADVICE | _TEST_SETTING_ADVICE,
     ),
     array_command(VOLUME_LIST, "list the volumes of this site", _format_list, sites=SiteRule.ANY),
     array_command(
@@ -321,7 +322,7 @@ COMMANDS = [
         _build_set_request,
         exit_status=_get_exit_status,
         epilog=_SET_EPILOG,
-        replaced_options=_REPLACED_OPTIONS | {"--size": "pairvol volume grow", SURPLUS_WORD: _MODES},
+        replaced_options=_REPLACED_OPTIONS | {SURPLUS_WORD: _MODES},
     ),
     array_command(
         VOLUME_GROW,

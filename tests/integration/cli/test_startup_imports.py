@@ -17,12 +17,12 @@ NOT_FOR_SCRATCH_ARRAYS = """
 LOADED_BY_CONFIGURATION = {
     f"target.{name}"
     for name in """
-        array.fault_control.http_control cli.check events.mqtt iscsi.tracing
+        array.fault_control.http_control cli.check cli.command_advice cli.option_advice events.mqtt iscsi.tracing
         management.services.web.server
         replication.witness.etcd replication.witness.member
     """.split()
 }
-"""Modules that an option or a setting loads when it takes effect."""
+"""Modules that an option or a setting loads when it takes effect, and those that explain a usage error."""
 
 _PRINT_MODULES_WHEN_READY = """
 import gc, os, sys

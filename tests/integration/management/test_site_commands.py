@@ -43,8 +43,8 @@ async def test_set_changes_the_named_site_or_else_this_one(sites: ManagedSites) 
     set_portal = "site", "set", "paris", "--portal", f"127.0.0.1:{port}"
     assert (await paris.cli(*set_portal, "--dry-run")).status == 0
     for arguments, message in (
-        ("paris", "one of the arguments --link-address --portal --trust --http --api --store is required"),
-        ("--portal 127.0.0.2 --link-address 127.0.0.2", "not allowed with"),
+        ("paris", "add one of these: --link-address, --portal, --trust, --http, --api, --store"),
+        ("--portal 127.0.0.2 --link-address 127.0.0.2", "give only one of them"),
         ("paris --http 127.0.0.1:8080", "this is berlin, not paris; run this command on the machine of paris"),
         ("paris --store /", "this is berlin, not paris; run this command on the machine of paris"),
         ("--store /missing", "--store /missing: No such file or directory"),

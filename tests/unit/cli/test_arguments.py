@@ -4,8 +4,9 @@ import re
 
 import pytest
 
+from target.cli.habits import REPLACEMENTS
 from target.cli.main import main
-from target.cli.table import NOUNS, REPLACEMENTS, WORDS, load_commands
+from target.cli.table import NOUNS, WORDS, load_commands
 
 
 @pytest.mark.parametrize(
@@ -14,20 +15,37 @@ from target.cli.table import NOUNS, REPLACEMENTS, WORDS, load_commands
         ("staus", "unknown command 'staus': did you mean status? (pairvol has demo, serve, shim, "),
         ("pair slpit db", "unknown command 'pair slpit': did you mean split? (pairvol pair has split, resync, "),
         ("watch db", "unknown command 'watch'; use pairvol status --watch\n"),
-        ("-a DIR failover db", "unknown command 'failover'; use pairvol pair takeover\n"),
-        ("volchk db", "; use pairvol cci pairvolchk\n"),
-        ("horctakeover -g shop", "; use pairvol cci horctakeover\n"),
-        ("volume replace db", "unknown command 'volume replace'; use pairvol volume move\n"),
-        ("takeover db", "; use pairvol pair takeover\n"),
-        ("reload", "; use pairvol config reload\n"),
-        ("pair verify db", "unknown command 'pair verify'; use pairvol volume verify\n"),
-        ("volume split db", "; use pairvol pair split\n"),
+        ("-a DIR failover db", "unknown command 'failover'; use pairvol pair swap; only if the other site is lost, "),
+        ("volchk db", "; use pairvol cci pairvolchk ("),
+        ("horctakeover -g shop", "; use pairvol cci horctakeover ("),
+        ("volume replace db", "unknown command 'volume replace'; use pairvol volume move ("),
+        ("takeover db", "; use pairvol pair takeover ("),
+        ("reload", "; use pairvol config reload ("),
+        ("pair verify db", "unknown command 'pair verify'; use pairvol volume verify ("),
+        ("volume split db", "; use pairvol pair split ("),
         ("remove db", "; use pairvol volume remove or pairvol host remove or "),
-        ("witness list", "unknown command 'witness list' (pairvol witness has "),
-        ("--volume 1G", "no command in '--volume 1G'; to start an array, use pairvol serve"),
+        ("witness list", "unknown command 'witness list'; use pairvol status ("),
+        ("witness frob", "unknown command 'witness frob'; pairvol witness has "),
+        ("volum add db 1G", "did you mean volume?"),
+        ("snapshot delte db@a", "did you mean delete?"),
+        ("list snapshots", "; use pairvol snapshot list ("),
+        ("lvs", "; use pairvol volume list ("),
+        ("lvextend -L +5G vg0/db", "; use pairvol volume grow ("),
+        ("volume db delete", "; use pairvol volume remove (remove a volume, at both sites)"),
+        ("volume destroy tank/db@a", "; use pairvol snapshot delete ("),
+        ("volume recover db", "; use pairvol snapshot restore ("),
+        ("snapshot db before-delete", "; use pairvol snapshot create ("),
+        ("rename a b", "a volume cannot be renamed"),
+        ("volume-definition set-size db 0 2G", "; use pairvol volume grow ("),
+        ("/iscsi/iqn.2003-01.org.example:a/tpg1/acls create x", "; use pairvol host add ("),
+        ("--lld iscsi --op new --mode logicalunit -b /dev/sdb", "-b: use --block 512|4096 (block size); use --file"),
+        ("storage-pool list", "there are no pools; pairvol site set --store"),
+        ("backup --dry-run", "; use pairvol backup add ("),
+        ("--read-only host add x", "put --read-only after the command"),
+        ("--volume 1G", "no command is given; to start an array, use pairvol serve"),
         ("serve --check", "--check: use pairvol config check"),
         ("status --follow", "--follow: use --watch"),
-        ("pair resync db --good p", "--good p: use --from SITE"),
+        ("pair resync db --good p", "--good: use --from SITE"),
         ("pair split db -rw", "-rw: use --writable"),
         ("pair takeover db --force --yes-i-know db", ": use --force alone"),
         ("pair resync db --form berlin", "did you mean --from?"),

@@ -1,0 +1,142 @@
+"""The advice for an unknown command, from the noun and the verb that its words mean. [IO]"""
+
+import re
+from collections.abc import Collection, Sequence
+from itertools import pairwise
+from typing import NamedTuple
+
+from storage_model.errors import UserError
+from target.cli.command import Command
+from target.cli.habits import CONCEPTS, NOUN_SYNONYMS, REPLACEMENTS, USUAL_COMMANDS, VERB_SYNONYMS
+from target.cli.option_advice import explain_options, list_unknown_options, read_syntax
+from target.cli.spelling import find_corrections
+from target.cli.syntax import is_option
+from target.cli.table import NOUNS, WORDS, load_commands
+
+_MAX_DESCRIBED_COMMANDS = 3
+_TGTADM_SELECTORS = ("--lld", "--op", "--mode")
+
+
+class _Meaning(NamedTuple):
+    """The noun and the verb of a command line. Either can be ""."""
+
+    noun: str
+    verb: str
+
+
+def explain_command(words: Sequence[str], arguments: Sequence[str]) -> UserError:
+    """Return the error for the command line ``arguments``, whose first ``words`` name no complete command."""
+    commands = load_commands()
+    problem = f"unknown command {' '.join(words).partition('=')[0]!r}" if words else "no command is given"
+    verbs = {name.split()[-1] for name in (*(each.name for each in commands), *VERB_SYNONYMS, *REPLACEMENTS)}
+    if words and words[-1] not in verbs and not _find_noun(words[-1]):
+        noun = " ".join(words[:-1])
+        if corrections := find_corrections(words[-1], _list_words(noun)):
+            return UserError(f"{problem}: did you mean {' or '.join(corrections)}? ({_format_words(noun)})", fix="")
+    meaning = _interpret(arguments, verbs)
+    fix = CONCEPTS.get(meaning.noun) or _format_suggestions(_suggest(meaning, commands), commands)
+    if not fix and not words:
+        return UserError(problem, fix="to start an array, use pairvol serve (see pairvol --help)")
+    parts = [fix, _carry_options(fix, commands, arguments)]
+    if not fix or (meaning.noun in NOUNS and not meaning.verb):
+        parts.append(_format_words(meaning.noun))
+    return UserError(problem, fix="; ".join(filter(None, parts)))
+
+
+def _list_words(noun: str) -> Sequence[str]:
+    """Return the verbs of ``noun`` or, for "", the first words of all commands."""
+    return [each.name.split()[1] for each in load_commands(noun)] if noun else WORDS
+
+
+def _format_words(noun: str) -> str:
+    return f"{f'pairvol {noun}'.strip()} has {', '.join(_list_words(noun))}"
+
+
+def _interpret(arguments: Sequence[str], verbs: Collection[str]) -> _Meaning:
+    """Find the noun and the verb in either order, also within ``lvcreate``, ``set-property`` or a path of targetcli."""
+    noun = ""
+    verb = ""
+    is_plural = False
+    has_passed_name = False
+    for previous, argument in pairwise(["", *arguments]):
+        if is_option(argument) or previous == "--lld":
+            continue
+        parts = [argument] if argument in verbs else _split_compound(argument.lower())
+        is_known = parts[0] in verbs or bool(_find_noun(parts[0]))
+        if (noun or verb) and (has_passed_name or not is_known):
+            has_passed_name = True
+            parts = [argument] if argument in verbs and not verb else []  # as in: volume db delete
+        for part in parts:
+            is_verb = part in verbs and not verb and (bool(noun) or part not in NOUNS)
+            if is_verb:
+                verb = part
+            elif _find_noun(part) and not (noun and verb):
+                noun = _find_noun(part)
+                is_plural = part.endswith("s") and part not in NOUNS
+        if noun and verb:
+            break
+    names = [each for each in arguments if not is_option(each) and "=" not in each]
+    if noun in ("", "volume", "snapshot") and any("@" in each for each in names) and verb not in REPLACEMENTS:
+        return _Meaning("snapshot", verb)
+    if not noun and verb and any(each.startswith("iqn.") for each in names):
+        return _Meaning("host", verb)
+    return _Meaning(noun, verb or ("list" if is_plural else ""))
+
+
+def _split_compound(word: str) -> list[str]:
+    if lvm := re.fullmatch(r"(lv|vg|pv)(\w{2,})", word):
+        return [lvm[1], lvm[2]]
+    return re.split(r"[-_/]", word.strip("/"))
+
+
+def _find_noun(word: str) -> str:
+    """Return the noun that ``word`` or its singular means, or ""."""
+    for each in (word, word.removesuffix("s")):
+        if each in NOUNS or each in CONCEPTS:
+            return each
+        if each in NOUN_SYNONYMS:
+            return NOUN_SYNONYMS[each]
+    return ""
+
+
+def _suggest(meaning: _Meaning, commands: Sequence[Command]) -> list[str]:
+    """Return the commands for ``meaning``, without the leading ``pairvol``."""
+    noun, verb = meaning
+    names = [command.name for command in commands]
+    verbs = (verb, *VERB_SYNONYMS.get(verb, ()))
+    candidates = [f"{noun} {each}" for each in verbs]
+    if own := [name for name in names if name in candidates]:
+        return own
+    if replacements := [REPLACEMENTS[name] for name in (*candidates, verb) if name in REPLACEMENTS]:
+        return replacements[:1]
+    if not verb:
+        return USUAL_COMMANDS.get(noun, [])
+    if "remove" in verbs:
+        verbs = () if noun else ("remove", "delete")  # never advise removing another kind of object
+    if elsewhere := [name for name in names if name.split()[-1] in verbs]:
+        return elsewhere
+    return [] if noun else _suggest(_Meaning("volume", verb), commands)
+
+
+def _format_suggestions(suggestions: Sequence[str], commands: Sequence[Command]) -> str:
+    """Return the advice to use one of ``suggestions``. A few are described, because a synonym may do more or less."""
+    helps = {each.name: f" ({each.help})" for each in commands if len(suggestions) <= _MAX_DESCRIBED_COMMANDS}
+    choices = " or ".join(f"pairvol {each}{helps.get(each, '')}" for each in suggestions)
+    return f"use {choices}" if choices else ""
+
+
+def _carry_options(fix: str, commands: Sequence[Command], arguments: Sequence[str]) -> str:
+    """Return the advice on the given options for the first command in ``fix``, so that the next attempt loses none."""
+    named = [each for each in commands if f"pairvol {each.name}" in fix]
+    if not named:
+        return ""
+    syntax = read_syntax(min(named, key=lambda each: fix.index(f"pairvol {each.name}")))
+    options, positionals = syntax.split(arguments)
+    options = [each for each in options if each.flag not in _TGTADM_SELECTORS]
+    parts = []
+    if known := [each.flag for each in options if each.action is not None]:
+        parts.append(f"put {' and '.join(known)} after the command")
+    if unknown := list_unknown_options(options, positionals):
+        parts.append(explain_options(syntax, unknown))
+    prefix = f"for {syntax.name}: " if parts and len(named) > 1 else ""
+    return prefix + "; ".join(parts)

@@ -1,0 +1,201 @@
+"""The words of other storage software, and their meaning in ``pairvol``. They only select advice. [IO]"""
+
+from typing import NamedTuple
+
+from target.cli.table import CCI_NAMES
+
+
+def _invert(synonyms: dict[str, str]) -> dict[str, str]:
+    return {word: meaning for meaning, words in synonyms.items() for word in words.split()}
+
+
+NOUN_SYNONYMS = _invert(
+    {
+        "volume": "vol lv lun logicalunit disk device resource res r rd vd dataset zvol backstore fileio block ramdisk",
+        "host": "acl initiator client account auth chap user igroup",
+        "snapshot": "snap",
+        "backup": "repo repository vault archive remote",
+        "pair": "mirror replica replication drbd",
+        "site": "node n cluster peer controller satellite",
+        "witness": "tiebreaker arbiter quorum",
+        "config": "configuration",
+        "job": "task",
+        "token": "key",
+        "target": "iscsi tpg",
+        "pool": "vg pv zpool storage sp",
+        "group": "rg cg",
+        "encryption": "luks",
+    }
+)
+"""The noun for each of its synonyms. A noun that has no commands is a key of ``CONCEPTS``."""
+
+CONCEPTS = {
+    "target": "a site is one iSCSI target, which pairvol init or pairvol serve creates; pairvol volume add adds a LUN,"
+    " pairvol host add admits an initiator, and pairvol status shows the target",
+    "pool": "there are no pools; pairvol site set --store chooses the place of new volumes, pairvol volume add --file"
+    " uses a particular file or device, and pairvol volume list shows the used space",
+    "group": "pairvol volume add and pairvol volume set put a volume into a consistency group with --group, and"
+    " pairvol volume list shows the groups",
+    "portal": "pairvol site set --portal sets the addresses at which hosts log in",
+    "encryption": "pairvol has no encryption that protects stored data or iSCSI traffic; put the volume's store, or the"
+    " vault's state directory, on an encrypted device such as LUKS",
+}
+
+VERB_SYNONYMS = {
+    word: tuple(verbs.split())
+    for verbs, words in {
+        "add create grant": "add create new make mk spawn define",
+        "create run": "take now",
+        "remove delete cancel revoke": "remove delete destroy rm del drop",
+        "list show": "list ls l show info display get describe dump cat df du stats sessions",
+        "status list": "status state",
+        "set": "set modify change edit update alter configure convert enable disable",
+        "grow": "grow resize extend expand enlarge set-size",
+        "move": "move migrate",
+        "restore": "restore rollback revert recover merge",
+        "verify check": "verify check scrub fsck validate",
+        "export": "export mount",
+        "unexport": "unexport unmount umount",
+        "split": "split suspend pause disconnect",
+        "resync reconnect": "resync resume sync connect invalidate",
+        "swap": "swap switch switchover secondary demote",
+        "reload": "reload adjust",
+        "cancel": "cancel kill abort",
+        "serve": "start up",
+    }.items()
+    for word in words.split()
+}
+"""The verbs that each word can mean. Those that the noun has are advised."""
+
+_RETENTION = (
+    "snapshot schedule --keep or pairvol backup vault --keep to set a retention; pairvol snapshot delete and"
+    " pairvol backup delete delete a single one"
+)
+_PRIMARY = "pair swap; only if the other site is lost, use pairvol pair takeover"
+_REPLICATE = "volume set NAME --active-active or --active-passive"
+_SMALLER = "volume add with the smaller size, and copy the data at a host, because a volume cannot shrink"
+
+REPLACEMENTS = {
+    "watch": "status --watch",
+    "version": "--version",
+    "stop": "job cancel for a job, pairvol pair split for replication, or pairvol backup remove for backups; to stop"
+    " the array, press Ctrl-C in pairvol serve, or run systemctl stop pairvol",
+    **dict.fromkeys(("log", "logs", "history"), "events"),
+    **dict.fromkeys(("save", "saveconfig"), "config show to see the configuration; each command saves its own change"),
+    **dict.fromkeys(("primary", "failover"), _PRIMARY),
+    "failback": "pair resync, and then pairvol pair swap at the site that is to be the primary",
+    **dict.fromkeys(("shrink", "reduce"), _SMALLER),
+    "volume rename": "volume add with the new name, and copy the data at a host, because a volume cannot be renamed",
+    "clone": "snapshot export for a writable view of a snapshot, or pairvol backup restore --as for a new volume",
+    **dict.fromkeys(("map", "bind", "attach", "share", "allow"), "host add IQN --volume NAME"),
+    **dict.fromkeys(("unmap", "unbind", "detach", "unshare"), "host remove IQN --volume NAME"),
+    **dict.fromkeys(("forget", "prune", "expire"), _RETENTION),
+    **dict.fromkeys(("send", "ship"), f"backup add for copies at a vault, or pairvol {_REPLICATE} for a replica"),
+    **dict.fromkeys(("receive", "recv"), "backup restore"),
+    **dict.fromkeys(("replicate", "pair add"), _REPLICATE),
+    "import": "volume add --from IMAGE",
+    "volume replace": "volume move",
+    "volume promote": _PRIMARY,
+    "pair promote": _PRIMARY,
+    "pair remove": "pair split to suspend replication, or pairvol volume set NAME --local to end it",
+    "pair set": "volume set",
+    "pair list": "status",
+    "pair status": "status",
+    "backup init": "init SITE --vault on the vault's machine, and then pairvol backup add",
+    "backup set": "backup add to change the schedule, or pairvol backup vault to change the retention",
+    "site add": "site token, and then pairvol join on the new machine",
+    "witness add": "witness set",
+    "witness list": "status",
+    "witness status": "status",
+    "token list": "site list --credentials",
+    "token revoke": "token remove",
+    "config profile": "token add NAME",
+    "config set": "volume set, host set, site set or witness set, or edit the --config file and run config reload",
+    **{name: f"cci {name}" for name in CCI_NAMES},
+    **{name: f"cci pair{name}" for name in ("volchk", "curchk", "evtwait")},
+}
+"""The advice for a verb, or a noun and a verb, for which no command is a mere synonym."""
+
+USUAL_COMMANDS = {"snapshot": ["snapshot create"], "backup": ["backup add", "backup run"]}
+"""The advice for a noun that other software uses as a verb."""
+
+
+class Topic(NamedTuple):
+    """One purpose for which other software has options."""
+
+    pattern: str
+    """A regular expression for the names of those options, in lower case and with hyphens between words."""
+    arguments: str
+    """The options and positional arguments that serve the purpose in some command of pairvol."""
+    letters: str = ""
+    """Short options. They have many meanings, so they count only if the command has one of ``arguments``."""
+    note: str = ""
+    otherwise: str = ""
+    """The advice for a command that has none of ``arguments``. By default, the commands that have one are named."""
+
+
+TOPICS = (
+    Topic(
+        r"dry|^(n|no-?op|no-?act|test|simulate|pretend|preview|plan|what-?if|check(-only)?)$",
+        "--dry-run",
+        letters="t",
+        otherwise="this command has no dry run, so anything that it changes takes effect at once",
+    ),
+    Topic(
+        r"replica|mirror|copies|redundan|place|^(raid.*|ha|drbd|sync|synchronous|protocol|nodes|.*two-primaries)$",
+        "--active-active --active-passive --two-sites",
+        letters="m",
+        note="replication is synchronous, with one replica at each of two sites; pairvol backup add keeps more copies",
+        otherwise="pairvol volume add and pairvol volume set replicate a volume with --active-active or"
+        " --active-passive",
+    ),
+    Topic(r"crypt|luks|cipher|passphrase|^key-?(format|location|file)$", "", note=CONCEPTS["encryption"]),
+    Topic(
+        r"read-?only|write-?protect|^(ro|permissions?|immutable)$",
+        "--read-only --write-protected",
+        letters="rp",
+        otherwise="use --read-only with pairvol host add, host set or snapshot export, or --write-protected with"
+        " pairvol volume add",
+    ),
+    Topic(r"mutual|outgoing|bidirectional", "--mutual --mutual-user --mutual-secret-file"),
+    Topic(
+        r"^(?!mutual|outgoing).*(chap|auth|user|account|credential)",
+        "--chap-user --chap-secret-file --user --access",
+        otherwise="CHAP is a setting of a host: pairvol host add requires it by default, and takes --chap-user and"
+        " --chap-secret-file",
+    ),
+    Topic(
+        r"^(?!mutual|outgoing).*(pass(word|wd|$)|secret)",
+        "--chap-secret-file --password-file --broker-password-file --access",
+        note="a secret is read from a file, because other users can see a command line",
+        otherwise="pairvol host add takes a host's --chap-secret-file; a vault has a token instead of a password, and"
+        " does not encrypt its data",
+    ),
+    Topic(
+        r"^keep($|-(last|within|.*ly$))|retain|retention",
+        "--keep",
+        note="one list has all rules, such as --keep 12,all:1d,48h,30d,12w",
+        otherwise="set a retention with --keep of pairvol snapshot schedule or pairvol backup vault",
+    ),
+    Topic(r"thick|reserv|prealloc|^(fat|no-?sparse|no-?thin)$", "--full"),
+    Topic(r"^(thin|sparse|thin-?pool)$", "", note="a volume is thin by default, unless it is added with --full"),
+    Topic(r"^(vol-?|virtual-?)?size$|^(extents|capacity)$", "SIZE", letters="LV", otherwise="use pairvol volume grow"),
+    Topic(r"^(vol-?)?(block|sector)-?size$|^bs$", "--block", letters="b"),
+    Topic(r"^(volume|vol|resource|dataset|lv|name)$", "NAME --volume", letters="n"),
+    Topic(r"^(snap|snapshot|name|tag)$", "SNAPSHOT POINT", otherwise="pairvol snapshot create takes a snapshot"),
+    Topic(r"^(initiator(-name)?|iqn|wwn|host|client)$", "IQN --host"),
+    Topic(r"^(initiator-address|ip|subnet|network|allow)$", "--address", letters="I"),
+    Topic(r"^(mapped-)?luns?$", "--lun --volume"),
+    Topic(r"^(backing-store|file-or-dev|dev|device|disk|path)$", "--file", letters="b"),
+    Topic(r"pool$|^(vg|tid|targetname)$", "", note="there are no pools, and each site is one iSCSI target"),
+    Topic(r"^(repo|repository|remote)$", "--vault TOKEN", letters="r"),
+    Topic(r"^(target|dest|destination|to-resource|new-name)$", "--as --to --target-name"),
+    Topic(r"^(schedule|cron|interval|frequency|hourly|daily|weekly)$", "--every --at --interval"),
+    Topic(r"limit|bandwidth|rate$", "RATE --rate --background-rate"),
+    Topic(r"^(site|node)$", "SITE --site --near", otherwise="run the command at that site, or select it with -a"),
+    Topic(r"^(all|recursive)$", "", note="a list is complete by default, and a group's name selects all its volumes"),
+    Topic(r"discard-my-data", "--from", note="--from names the site whose data is kept"),
+    Topic(r"^(follow|watch|tail)$", "--follow --watch", letters="fw"),
+    Topic(r"^(yes|assume-?yes|confirm)$", "--force", letters="fy", note="no confirmation is prompted for"),
+    Topic(r"^(output|(report-?)?format|yaml|csv|machine-readable|parse?able)$", "--json", letters="oH"),
+)
