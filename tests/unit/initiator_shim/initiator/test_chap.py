@@ -55,7 +55,7 @@ def test_offered_auth_methods_follow_the_credentials(chap: ChapCredentials | Non
 
 def test_one_way_chap_login_succeeds() -> None:
     exchange = Exchange()
-    assert exchange.respond({"AuthMethod": "CHAP"}) == {"CHAP_A": "8,7,6,5"}
+    assert exchange.respond({"AuthMethod": "CHAP"}) == {"CHAP_A": "8,6,5,7"}
     assert exchange.request is not None and not exchange.request.transit
     expected = response("7", 200, SECRET, bytes(range(32)))
     assert exchange.respond(CHALLENGE) == {"CHAP_N": USER, "CHAP_R": expected}
