@@ -22,6 +22,8 @@ systemd-analyze systemd the service units
 debootstrap debootstrap the service units, and scripts/test-debian
 prometheus prometheus metrics, alert rules and the dashboard
 mandb man-db the manual pages in the wheel
+hexdump bsdextrautils dumps in device profiles
+xxd xxd dumps in device profiles
 chromium chromium the web UI
 openssl openssl the TLS commands in the documentation
 curl curl the HTTP control interface, and the API

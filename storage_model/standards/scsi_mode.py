@@ -28,6 +28,8 @@ ALL_PAGES = 0x3F
 ALL_SUBPAGES = 0xFF
 SUBPAGE_FORMAT = 0x40
 """The SPF bit in the first byte of a page: the header has a subpage code and a two-byte length."""
+WRITE_PROTECT = 0x80
+"""The WP bit in the header of the mode data."""
 DPOFUA = 0x10
 """The bit in the header of the mode data with which a disk reports that it supports DPO and FUA."""
 

@@ -5,10 +5,10 @@ from dataclasses import dataclass, replace
 
 from storage_model.standards import scsi_pages as pages
 from storage_model.standards.scsi_cdb import OperationCode
-from storage_model.standards.scsi_mode import DPOFUA, ModePage, ModePageLayout
+from storage_model.standards.scsi_mode import CONTROL_SWP, DPOFUA, WRITE_PROTECT, ModePage, ModePageLayout
 from storage_model.standards.scsi_pages import Association, DesignatorType, VpdPage
 from target.configuration.device_profiles.identifiers import replace_identifiers
-from target.configuration.device_profiles.profile import DeviceProfile, ModeData
+from target.configuration.device_profiles.profile import LBPU, DeviceProfile, ModeData, split_identification
 from target.configuration.volumes import VolumeConfig
 from target.scsi.commands.supported import is_supported, list_command
 from target.scsi.commands.table import ROWS_BY_KEY
@@ -20,6 +20,7 @@ _STANDARD_ROWS = {key: row for key, row in ROWS_BY_KEY.items() if row.operation_
 """The commands that a profile can remove. Pair control stays, unlisted, because ``pairvol status`` needs it."""
 _INQUIRY_FIELDS = {"vendor": (8, 8), "product": (16, 16), "revision": (32, 4)}
 _PS = 0x80
+_PROVISIONING_WITHOUT_UNMAP = bytes((0, pages.THIN_PROVISIONING_BODY[1] & ~LBPU)) + pages.THIN_PROVISIONING_BODY[2:]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,7 +35,7 @@ class _EmulatedIdentity(UnitIdentity):
         """The preferred designator or, without page 83h, the serial number. None unless it is from the profile."""
         if VpdPage.DEVICE_IDENTIFICATION not in self.vpd[VpdPage.SUPPORTED_PAGES]:
             return self.vpd.get(VpdPage.UNIT_SERIAL_NUMBER)
-        return self.designators[0].value if self.designators else None
+        return self.designators[0].value if self.designators else self.vpd.get(VpdPage.DEVICE_IDENTIFICATION) or None
 
     def present_inquiry(self, own: bytes) -> bytes:
         return self.inquiry or own
@@ -55,12 +56,14 @@ def _insert_own_port(body: bytes, own: bytes) -> bytes:
     """Give page 83h the array's port numbers and iSCSI names, which must match its ALUA data and the session."""
     own_by_kind = {each[1] & 0x3F: each for each in pages.split_designators(own)}  # by association and type
     numbers = DesignatorType.RELATIVE_TARGET_PORT, DesignatorType.TARGET_PORT_GROUP
-    return b"".join(
+    descriptors, rest = split_identification(body)
+    replaced = b"".join(
         each[:3] + own_by_kind.get(each[1] & 0x3F, each)[3:]
         if each[1] & 0x0F in numbers or each[4:8] == b"iqn."
         else each
-        for each in pages.split_designators(body)
+        for each in descriptors
     )
+    return replaced + rest
 
 
 def make_identity(config: VolumeConfig, wwid: str) -> UnitIdentity:
@@ -76,10 +79,13 @@ def make_identity(config: VolumeConfig, wwid: str) -> UnitIdentity:
     codes = profile.vpd_codes & {*VpdPage, *profile.vpd}
     if config.max_transfer_bytes:
         codes |= {VpdPage.SUPPORTED_PAGES, VpdPage.BLOCK_LIMITS}
-    page = pages.vpd_page(VpdPage.DEVICE_IDENTIFICATION, profile.vpd.get(VpdPage.DEVICE_IDENTIFICATION, b""))
+    descriptors, _ = split_identification(profile.vpd.get(VpdPage.DEVICE_IDENTIFICATION, b""))
+    page = pages.vpd_page(VpdPage.DEVICE_IDENTIFICATION, b"".join(descriptors))
     designators = [each for each in pages.decode_designators(page) if each.association == Association.LOGICAL_UNIT]
     designators.sort(key=lambda each: (each.designator_type != DesignatorType.NAA, -len(each.value)))  # the WWID first
     vpd = {**profile.vpd, VpdPage.SUPPORTED_PAGES: bytes(sorted(codes))}
+    if config.thin and not profile.has_unmap:
+        vpd.setdefault(VpdPage.LOGICAL_BLOCK_PROVISIONING, _PROVISIONING_WITHOUT_UNMAP)
     return _EmulatedIdentity(
         wwid, designators=tuple(designators), inquiry=bytes(inquiry), vpd=vpd, **config.inquiry_fields
     )
@@ -103,12 +109,21 @@ def make_features(config: VolumeConfig) -> UnitFeatures:
         features = replace(features, provisioning_field=int.from_bytes(profile.capacity[14:16]))
     if profile.mode:
         layouts = tuple(_list_layouts(profile.mode, profile.changeable))
-        features = replace(features, mode_layouts=layouts, device_specific=profile.mode.device_specific & DPOFUA)
+        features = replace(features, mode_layouts=layouts, device_specific=_get_device_specific(profile.mode))
     if profile.commands:
         keys = set(map(_find_key, profile.commands))  # some disks list an operation code without its service actions
         missing = frozenset(key for key in _STANDARD_ROWS if key not in keys and (key[0], None) not in keys)
         features = replace(features, listed_commands=tuple(map(_add_usage, profile.commands)), missing_commands=missing)
+    if not profile.has_unmap:
+        features = replace(features, missing_commands=features.missing_commands | {(OperationCode.UNMAP, None)})
     return features
+
+
+def _get_device_specific(mode: ModeData) -> int:
+    """Return DPOFUA and WP. If the control page's SWP explains WP, a host can still lift the protection."""
+    byte, mask = CONTROL_SWP
+    has_swp = int.from_bytes(mode.pages.get(ModePage.CONTROL, b"")[byte : byte + 1]) & mask
+    return mode.device_specific & (DPOFUA if has_swp else DPOFUA | WRITE_PROTECT)
 
 
 def _find_key(command: ListedCommand) -> CommandKey:

@@ -286,6 +286,8 @@ class ServedVolume:
             features=make_features(config),
             erase_snapshots=partial(snapshots.erase, config.name, "erased by SANITIZE"),
         )
+        for note in config.device_profile.notes.lines if config.device_profile else ():
+            profile_log.warning("volume %s: device profile %s: %s", config.name, config.emulate, note)
         if config.device_profile and (missing := ", ".join(list_missing_features(config.device_profile, unit))):
             profile_log.warning(
                 "volume %s: device profile %s promises features that pairvol lacks: %s",

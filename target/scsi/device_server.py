@@ -37,7 +37,7 @@ from target.runtime.host_load import HostLoad
 from target.scsi.admission import Admission
 from target.scsi.check_condition import build_check_condition, end_task, map_volume_error
 from target.scsi.commands.block import synchronize_cache
-from target.scsi.commands.supported import is_missing, reject_command
+from target.scsi.commands.supported import reject_command, restrict_row
 from target.scsi.commands.table import COMMAND_ROWS, ROWS_BY_OPCODE, find_row
 from target.scsi.fast_path_unit import FastPathUnit
 from target.scsi.fault_effects import inject_faults, make_row_for_reply
@@ -475,8 +475,8 @@ class DeviceServer:
         if len(cdb) < _CDB_LENGTH:
             cdb = cdb.ljust(_CDB_LENGTH, b"\0")
         row = find_row(cdb)
-        if lu.features.missing_commands and is_missing(row, lu) and not isinstance(task, CopyManagerTask):
-            row = None
+        if lu.features.restricts_commands and row is not None and not isinstance(task, CopyManagerTask):
+            row = restrict_row(row, lu)
         if lu.stale_nexuses and nexus in lu.stale_nexuses and cdb[0] not in _ALLOWED_WITH_STALE_LUN:
             return execute_without_unit(task, self.visible_units(nexus), self.build_report)
         if cdb[0] == _TEST_UNIT_READY:

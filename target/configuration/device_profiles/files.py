@@ -1,5 +1,6 @@
 """The loading of the device profile that a volume's ``emulate`` key names. [IO]"""
 
+import codecs
 import os
 import tomllib
 from dataclasses import replace
@@ -7,9 +8,9 @@ from pathlib import Path
 
 from storage_model.errors import UserError
 from storage_model.options.toml_errors import explain_toml_error
-from target.configuration.device_profiles.hex_text import remove_headings
-from target.configuration.device_profiles.profile import DeviceProfile
-from target.configuration.schema import Document, Origin, list_keys, read_table, write_value
+from target.configuration.device_profiles.profile import DeviceProfile, Notes
+from target.configuration.device_profiles.replies import KINDS, read_reply
+from target.configuration.schema import Origin, list_keys, read_table, write_value
 from target.configuration.volumes import VolumeConfig
 
 SHIPPED = {name: Path(__file__).with_name(f"{name}.toml") for name in ("tgt", "lio", "scsi_debug")}
@@ -40,37 +41,50 @@ def attach_device_profile(volume: VolumeConfig) -> VolumeConfig:
 
 
 def load_device_profile(name: str, where: str) -> DeviceProfile:
-    """Read a shipped profile or a file, and the hex file that each ``KEY_file`` in it names. Raises UserError."""
-    return read_table(DeviceProfile, *read_profile_document(name, where))
-
-
-def read_profile_document(name: str, where: str) -> tuple[Document, Origin]:
-    """Return the unvalidated keys of a profile, with its hex files inlined, and their origin. Raises UserError."""
+    """Read a shipped profile or a file, and the dump that each ``KEY_file`` in it names. Raises UserError."""
     path = SHIPPED.get(name, Path(name))
     text = _read_text(path, where, f"give {', '.join(SHIPPED)} or a file from pairvol capture")
     try:
         values = tomllib.loads(text)
     except (ValueError, RecursionError) as error:
-        fix = 'correct that line; a device profile names a hex file like this: vpd_file = "vpd.hex"'
+        fix = 'correct that line; a device profile names a dump like this: vpd_file = "vpd.txt"'
         raise explain_toml_error(error, text, name, fix) from None
-    labels = {}
-    for key in list_keys(DeviceProfile).values():
-        if key.kind is str and (file := values.pop(f"{key.name}_file", None)) is not None:
-            label = labels[key.name] = f"{name}: {key.name}_file"
-            if key.name in values:
-                raise UserError(f"{label} and {key.name} are both set", fix="omit one of them")
-            output = _read_text(path.parent / str(file), label, "give a hex file, relative to the device profile")
-            values[key.name] = remove_headings(output)
     if not values:  # as a failed capture leaves it
-        raise UserError(f"{where}: {path} is empty", fix="write it with pairvol capture")
-    return values, Origin(name, labels=labels)
+        raise UserError(f"{where}: {path} is empty", fix="write it with pairvol capture, or name a dump in it")
+    labels = {}
+    notes = []
+    for key in KINDS:
+        file = values.pop(f"{key}_file", None)
+        label = labels[key] = f"{name}: {key}" if file is None else f"{name}: {key}_file"
+        if file is not None:
+            if key in values:
+                raise UserError(f"{label} and {key} are both set", fix="omit one of them")
+            values[key] = _read_text(path.parent / str(file), label, "give a file, relative to the device profile")
+        if isinstance(values.get(key), str):
+            reply = read_reply(key, values[key], label)
+            values[key] = reply.data.hex()
+            if file is not None or reply.repairs or not reply.is_plain:
+                notes.append(f"{key}: {'; '.join((reply.summary, *reply.repairs))}")
+    if notes and (omitted := [key for key in KINDS if key not in values and key != "changeable"]):
+        notes.append(f"{', '.join(omitted)}: not given; filled in with pairvol's own replies")
+    profile = read_table(DeviceProfile, values, Origin(name, labels=labels))
+    return replace(profile, notes=Notes(tuple(notes)))
 
 
 def _read_text(path: Path, where: str, fix: str) -> str:
+    """Return the text of a file, or the bytes of a binary file in hexadecimal."""
     try:
         if path.stat().st_size <= _MAX_FILE_BYTES and path.is_file():
-            return path.read_text(encoding="utf-8")
+            return _decode(path.read_bytes())
         reason = "not a regular file of at most 1 MiB"
     except (OSError, ValueError) as error:
-        reason = str(error.strerror) if isinstance(error, OSError) else "not a text file"
+        reason = str(error.strerror) if isinstance(error, OSError) else "not a valid path"
     raise UserError(f"{where}: {path}: {reason}", fix=fix)
+
+
+def _decode(content: bytes) -> str:
+    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):  # as PowerShell writes it
+        return content.decode("utf-16", "replace")
+    if b"\0" in content[:8]:  # every reply has a zero in its header
+        return content.hex()
+    return content.decode("utf-8-sig", "replace")

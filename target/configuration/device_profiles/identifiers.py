@@ -1,15 +1,23 @@
 """The replacement of the serial numbers, WWIDs, names and addresses in a device profile.
 
-A new identifier has the length, punctuation and company ID of the old one, because host software depends on them. Its
-digits come from a seed alone. A hash of the old value would reveal a short serial number to a search.
+A new identifier has the length, punctuation and vendor prefix of the old one, because host software depends on them. If
+the old one contains the serial number, the new one contains the new serial number. The new digits come from a seed
+alone. A hash of the old value would reveal a short serial number to a search.
 """
 
 import re
 from dataclasses import replace
+from difflib import SequenceMatcher
 from hashlib import shake_128
 
-from storage_model.standards.scsi_pages import DesignatorType, VpdPage, name_string, split_designators
-from target.configuration.device_profiles.profile import DeviceProfile, ModeData, split_ports
+from storage_model.standards.scsi_pages import DesignatorType, VpdPage, name_string
+from target.configuration.device_profiles.profile import (
+    DeviceProfile,
+    ModeData,
+    is_bare_identifier,
+    split_identification,
+    split_ports,
+)
 
 ATA_INFORMATION = 0x89
 _ADDRESS_LISTS = (0x84, 0x85)  # Software Interface Identification, Management Network Addresses
@@ -24,12 +32,18 @@ _PUNCTUATION = b"\0 -:._,"
 _IDENTIFY = slice(56, 568)
 """The ATA IDENTIFY DEVICE data in the body of page 89h."""
 _MIN_DISTINCTIVE_SERIAL = 6
+_MIN_SHARED_DIGITS = 8
+"""The length from which a part of the serial number does not occur in a WWID by chance."""
+_MAX_SEARCHED_SERIAL = 128
+_NAA_6_PREFIX = re.compile(".{8}0{0,8}")
+"""The digits by which drivers and udev rules know a vendor: the NAA, the company ID, one more digit, and zeros."""
 
 
 def replace_identifiers(profile: DeviceProfile, seed: str) -> DeviceProfile:
     """Return ``profile`` with identifiers that follow from ``seed``, in all standard places."""
     serial = profile.vpd.get(VpdPage.UNIT_SERIAL_NUMBER, b"").strip(_PUNCTUATION)
-    new = _Replacer(seed, serial, product=profile.inquiry[16:32].strip())
+    identification = profile.vpd.get(VpdPage.DEVICE_IDENTIFICATION, b"")
+    new = _Replacer(seed, serial, profile.inquiry[16:32].strip(), identification)
     inquiry = profile.inquiry
     if len(serial) >= _MIN_DISTINCTIVE_SERIAL:
         inquiry = inquiry.replace(serial, new.text(serial))
@@ -55,20 +69,48 @@ def _keep_known(data: ModeData | None) -> ModeData | None:
     return replace(data, pages=pages)
 
 
+def _get_prefix_mask(kind: int, value: bytes) -> str:
+    """Return the hexadecimal mask of the bits that name the vendor in a binary designator."""
+    if kind == _EUI_64:
+        return "0000000000000000ffffff" if len(value) == 16 else "ffffff"
+    if kind != DesignatorType.NAA or not value:
+        return ""
+    if value[0] >> 4 == 6 and (prefix := _NAA_6_PREFIX.match(value.hex())):
+        return ("f" * prefix.end()).ljust(16, "0")
+    return {2: "f000ffffff", 5: "fffffff0"}.get(value[0] >> 4, "f0")
+
+
+def _locate_digits(serial: bytes, value: bytes) -> dict[int, int]:
+    """Map the position of each hexadecimal digit of ``value`` that comes from ``serial`` to its position there."""
+    positions = [each.start() for each in re.finditer(rb"[0-9A-Fa-f]", serial[:_MAX_SEARCHED_SERIAL])]
+    digits = bytes(serial[at] for at in positions).decode().lower()
+    start, serial_start, size = SequenceMatcher(None, value.hex(), digits, autojunk=False).find_longest_match()
+    is_whole = size == len(digits) >= _MIN_DISTINCTIVE_SERIAL
+    if not is_whole and (size < _MIN_SHARED_DIGITS or len(set(digits[serial_start:][:size])) < 3):
+        return {}
+    return {start + each: positions[serial_start + each] for each in range(size)}
+
+
 class _Replacer:
     """A source of new identifiers. Equal identifiers get equal replacements, so that the pages stay consistent."""
 
-    def __init__(self, seed: str, serial: bytes, product: bytes) -> None:
+    def __init__(self, seed: str, serial: bytes, product: bytes, identification: bytes) -> None:
         self._seed = seed
         self._serial = serial
         self._product = product
         self._numbers: dict[bytes, int] = {}
+        self._new_serial = self._make_serial(identification)
 
     def page(self, code: int, body: bytes) -> bytes:
         if code == VpdPage.UNIT_SERIAL_NUMBER:
             return body.replace(self._serial, self.text(self._serial))
         if code == VpdPage.DEVICE_IDENTIFICATION:
-            return self._descriptors(split_designators(body))
+            descriptors, rest = split_identification(body)
+            if is_bare_identifier(body):
+                return self._designator(DesignatorType.NAA, body)
+            if len(rest) > 4:  # a descriptor that is cut off
+                rest = rest[:4] + self._descriptors([rest])[4:].ljust(len(rest), b"\0")[: len(rest) - 4]
+            return self._descriptors(descriptors) + rest
         if code == VpdPage.SCSI_PORTS:
             ports = ((start, self._descriptors(designators)) for start, designators in split_ports(body))
             return b"".join(start + bytes(6) + len(names).to_bytes(2) + names for start, names in ports)
@@ -79,6 +121,31 @@ class _Replacer:
         return body
 
     def text(self, old: bytes) -> bytes:
+        return self._new_serial if old == self._serial else self._random_text(old)
+
+    def _make_serial(self, identification: bytes) -> bytes:
+        """Return a new serial number, with the digits that the old one shares with the vendor prefix of a WWID."""
+        if not self._serial:
+            return b""
+        serial = bytearray(self._random_text(self._serial))
+        values = [(each[1] & 0x0F, each[4:]) for each in split_identification(identification)[0]]
+        for kind, value in [(DesignatorType.NAA, identification)] if is_bare_identifier(identification) else values:
+            mask = _get_prefix_mask(kind, value)
+            for position, serial_position in _locate_digits(self._serial, value).items() if mask else ():
+                if mask[position : position + 1] == "f":
+                    serial[serial_position] = self._serial[serial_position]
+        return bytes(serial)
+
+    def _embed_serial(self, old: bytes, new: bytes) -> bytes:
+        """Put the new serial number into the designator ``new``, in the place and form that ``old`` has the old one."""
+        if len(self._serial) >= _MIN_DISTINCTIVE_SERIAL and (start := old.rfind(self._serial)) >= 0:
+            return new[:start] + self._new_serial + new[start + len(self._serial) :]
+        digits = list(new.hex())
+        for position, serial_position in _locate_digits(self._serial, old).items():
+            digits[position] = chr(self._new_serial[serial_position])
+        return bytes.fromhex("".join(digits))
+
+    def _random_text(self, old: bytes) -> bytes:
         digits = b"0123456789" if old.isdigit() else b"0123456789ABCDEF" if old.isupper() else b"0123456789abcdef"
         pairs = zip(old, self._random(old), strict=True)
         return bytes(byte if byte in _PUNCTUATION else digits[random % len(digits)] for byte, random in pairs)
@@ -99,10 +166,8 @@ class _Replacer:
         """Replace one designator (SPC-4 7.8.6)."""
         if kind in _NUMBERS or not any(old):
             return old
-        if kind == DesignatorType.NAA and is_binary:
-            return self._binary(old, {2: "f000ffffff", 5: "fffffff0", 6: "fffffff0"}.get(old[0] >> 4, "f0"))
-        if kind == _EUI_64 and is_binary:
-            return self._binary(old, "0000000000000000ffffff" if len(old) == 16 else "ffffff")
+        if kind in (DesignatorType.NAA, _EUI_64) and is_binary:
+            return self._embed_serial(old, self._binary(old, _get_prefix_mask(kind, old)))
         if kind == DesignatorType.SCSI_NAME_STRING:
             return self._name(old)
         if kind == DesignatorType.T10_VENDOR_ID:
@@ -113,7 +178,11 @@ class _Replacer:
             return old[:start] + b"".join(map(self.text, parts))
         if kind == _UUID:
             return self._binary(old, "ffff 000000000000 f000 c0")  # the type, version and variant
-        return self._random(old) if is_binary else self.text(old)
+        if is_binary:
+            return self._embed_serial(old, self._random(old))
+        if len(self._serial) >= _MIN_DISTINCTIVE_SERIAL and self._serial in old:
+            return b"".join(map(self.text, old.partition(self._serial)))
+        return self.text(old)
 
     def _name(self, old: bytes) -> bytes:
         if name := re.match(rb"(naa\.|eui\.)((?:[0-9A-Fa-f]{16})+)(,[tL],0x)?", old):

@@ -6,16 +6,15 @@ from collections.abc import Iterator
 from dataclasses import astuple
 from enum import IntEnum
 
-from storage_model.standards.scsi_mode import CACHING_WCE, DPOFUA, ModePage
+from storage_model.standards.scsi_mode import CACHING_WCE, DPOFUA, WRITE_PROTECT, ModePage
 from storage_model.standards.scsi_pages import (
     BLOCK_LIMITS,
     Association,
     DesignatorType,
     VpdPage,
-    split_designators,
     vpd_page,
 )
-from target.configuration.device_profiles.profile import DeviceProfile, ModeData
+from target.configuration.device_profiles.profile import DeviceProfile, ModeData, split_identification
 from target.configuration.schema import write_table
 from target.scsi.commands.table import ROWS_BY_KEY
 from target.scsi.unit.features import ListedCommand
@@ -61,10 +60,12 @@ def _name(kind: type[IntEnum], code: int, default: str = "") -> str:
 def _dump_vpd_page(code: int, body: bytes) -> Iterator[str]:
     yield from _dump(vpd_page(code, body)[:4], f"page {code:02X}h {_name(VpdPage, code)}".strip())
     if code == VpdPage.DEVICE_IDENTIFICATION:
-        for each in split_designators(body):
+        descriptors, rest = split_identification(body)
+        for each in descriptors:
             kind = _name(DesignatorType, each[1] & 0x0F, f"type {each[1] & 0x0F}")
             value = each[4:].hex() if each[0] & 0x0F == 1 else _quote(each[4:])
             yield from _dump(each, f"  {_name(Association, each[1] >> 4 & 3).lower()}: {kind} {value}")
+        yield from _dump(rest, "  not a designation descriptor") if rest else ()
     elif code == VpdPage.BLOCK_LIMITS:
         for field, value in zip(BLOCK_LIMITS.subcons, astuple(BlockLimits.decode(body)), strict=True):
             data = body[: field.sizeof()]
@@ -80,7 +81,8 @@ def _dump_vpd_page(code: int, body: bytes) -> Iterator[str]:
 
 def _dump_mode(data: ModeData) -> Iterator[str]:
     header = (6 + sum(map(len, data.pages.values()))).to_bytes(2) + bytes((0, data.device_specific, 0, 0, 0, 0))
-    yield from _dump(header, f"header: DPOFUA {bool(data.device_specific & DPOFUA):d}")
+    protection = ", WP 1" if data.device_specific & WRITE_PROTECT else ""
+    yield from _dump(header, f"header: DPOFUA {bool(data.device_specific & DPOFUA):d}{protection}")
     for code, page in data.pages.items():
         cache = f": WCE {bool(page[CACHING_WCE[0]] & CACHING_WCE[1]):d}" if code == ModePage.CACHING else ""
         yield from _dump(page, f"page {code & 0xFF:02X}h/{code >> 8:02X}h {_name(ModePage, code)}{cache}".strip())

@@ -8,6 +8,7 @@ from storage_model.standards.scsi_mode import (
     ALL_SUBPAGES,
     NO_PAGE,
     SUBPAGE_FORMAT,
+    WRITE_PROTECT,
     ModePage,
     ModePageLayout,
 )
@@ -16,7 +17,6 @@ from target.scsi.unit.command_context import CommandContext, invalid_field, inva
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.scsi.unit.task import TaskOutcome
 
-_WP = 0x80
 _DBD = 0x08
 _LLBAA = 0x10
 
@@ -41,7 +41,7 @@ async def mode_sense(context: CommandContext) -> TaskOutcome:
     descriptor = b"" if cdb[1] & _DBD else _block_descriptor(lu, long_lba)
     body = descriptor + b"".join(_get_page(lu, layout, page_control) for layout in layouts)
     protected = lu.is_write_protected or context.server.is_read_only(context.task.nexus)
-    device_specific = lu.features.device_specific | (_WP if protected else 0)
+    device_specific = lu.features.device_specific | (WRITE_PROTECT if protected else 0)
     if six:
         header = bytes((min(len(body) + 3, 0xFF), 0, device_specific, len(descriptor)))
     else:
@@ -58,12 +58,12 @@ def _select_layouts(lu: LogicalUnit, page_code: int, subpage: int) -> list[ModeP
     if (page_code, subpage) == (NO_PAGE, 0) and NO_PAGE not in lu.mode_pages:
         return []
     of_page = [layout for layout in lu.features.mode_layouts if page_code in (ALL_PAGES, layout.page_code)]
-    if not of_page:
+    if not of_page and page_code != ALL_PAGES:
         raise invalid_field(2, 5)
     if page_code == ALL_PAGES and subpage not in (0, ALL_SUBPAGES):
         raise invalid_field(3)
     layouts = [layout for layout in of_page if subpage in (ALL_SUBPAGES, layout.subpage)]
-    if not layouts:
+    if of_page and not layouts:
         raise invalid_field(3)
     return layouts
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from functools import cache
 
 from storage_model.errors import CheckCondition
 from storage_model.standards.scsi_cdb import UNMAP_BIT, OperationCode
@@ -12,6 +13,16 @@ from target.scsi.unit.command_context import unsupported_command
 from target.scsi.unit.command_row import CommandRow
 from target.scsi.unit.features import ListedCommand
 from target.scsi.unit.logical_unit import LogicalUnit
+
+_DPO_AND_FUA = 0x18
+_COMMANDS_WITH_FUA = frozenset(
+    (
+        *(OperationCode[f"{name}_{length}"] for name in ("READ", "WRITE") for length in (10, 12, 16)),
+        OperationCode.COMPARE_AND_WRITE,
+        OperationCode.ORWRITE_16,
+        OperationCode.WRITE_ATOMIC_16,
+    )
+)
 
 
 def is_supported(row: CommandRow, lu: LogicalUnit) -> bool:
@@ -34,18 +45,40 @@ def is_supported(row: CommandRow, lu: LogicalUnit) -> bool:
 
 def list_commands(rows: Iterable[CommandRow], lu: LogicalUnit) -> Sequence[ListedCommand]:
     """Return the commands that REPORT SUPPORTED OPERATION CODES reports for the LU."""
-    return lu.features.listed_commands or [
+    commands = lu.features.listed_commands or [
         list_command(row if lu.is_thin else _clear_unmap_bit(row)) for row in rows if is_supported(row, lu)
     ]
+    return commands if lu.features.has_fua else [replace(each, usage=_clear_fua(each.usage)) for each in commands]
 
 
 def list_command(row: CommandRow) -> ListedCommand:
     return ListedCommand(row.operation_code, row.service_action, row.usage, row.timeout_seconds)
 
 
-def is_missing(row: CommandRow | None, lu: LogicalUnit) -> bool:
+def is_missing(row: CommandRow, lu: LogicalUnit) -> bool:
     """Return True if the command set of the LU lacks a command of the command table."""
-    return row is not None and (row.operation_code, row.service_action) in lu.features.missing_commands
+    return (row.operation_code, row.service_action) in lu.features.missing_commands
+
+
+def restrict_row(row: CommandRow, lu: LogicalUnit) -> CommandRow | None:
+    """Return the row by which an LU with a device profile checks a command, or None if it lacks the command."""
+    if is_missing(row, lu):
+        return None
+    return row if lu.features.has_fua or row.operation_code not in _COMMANDS_WITH_FUA else _forbid_fua(row)
+
+
+@cache
+def _forbid_fua(row: CommandRow) -> CommandRow:
+    rejected = bytearray(row.rejected_bits)
+    rejected[1] |= _DPO_AND_FUA
+    return replace(row, usage=_clear_fua(row.usage), rejected_bits=bytes(rejected))
+
+
+def _clear_fua(usage: bytes) -> bytes:
+    """Return the CDB usage data of a command without the DPO and FUA bits."""
+    if len(usage) < 2 or usage[0] not in _COMMANDS_WITH_FUA:
+        return usage
+    return bytes((usage[0], usage[1] & ~_DPO_AND_FUA, *usage[2:]))
 
 
 def reject_command(operation_code: int, rows: Iterable[CommandRow], lu: LogicalUnit) -> CheckCondition:

@@ -1,11 +1,11 @@
 """The properties in which a logical unit can differ from pairvol's own disk, for a device profile."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from struct import pack
 from typing import TypeAlias
 
-from storage_model.standards.scsi_mode import DPOFUA, MODE_PAGES, ModePageLayout
+from storage_model.standards.scsi_mode import DPOFUA, MODE_PAGES, WRITE_PROTECT, ModePageLayout
 from target.scsi.unit.limits import BlockLimits
 
 CommandKey: TypeAlias = tuple[int, int | None]
@@ -47,10 +47,23 @@ class UnitFeatures:
     """Bytes 14 and 15 of READ CAPACITY(16): LBPME, LBPRZ and the lowest aligned LBA."""
     mode_layouts: Sequence[ModePageLayout] = MODE_PAGES
     device_specific: int = DPOFUA
-    """The DEVICE-SPECIFIC PARAMETER of MODE SENSE, without WP."""
+    """The DEVICE-SPECIFIC PARAMETER of MODE SENSE. WP makes the LU read-only, and without DPOFUA it rejects FUA."""
     listed_commands: Sequence[ListedCommand] | None = None
     missing_commands: frozenset[CommandKey] = frozenset()
     """The commands of the command table that the LU rejects as unknown."""
+    restricts_commands: bool = field(init=False)
+    """True if the LU rejects a command or flag of the command table. Precomputed, because each command tests it."""
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "restricts_commands", bool(self.missing_commands) or not self.has_fua)
+
+    @property
+    def has_fua(self) -> bool:
+        return bool(self.device_specific & DPOFUA)
+
+    @property
+    def is_write_protected(self) -> bool:
+        return bool(self.device_specific & WRITE_PROTECT)
 
 
 OWN_FEATURES = UnitFeatures()

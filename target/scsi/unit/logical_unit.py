@@ -429,7 +429,7 @@ class LogicalUnit:
         self.operation_store: OperationStore = NullOperationStore()
         self.throttle: ThrottleFunction = no_throttle
         self.erase_snapshots = erase_snapshots
-        self._is_read_only = write_protected
+        self._is_read_only = write_protected or features.is_write_protected
         self.mode_pages: dict[int, bytearray] = {}
         self.reset_mode_pages()
 
@@ -442,7 +442,7 @@ class LogicalUnit:
         self._volume = volume
         self.block_count = volume.size_bytes // volume.block_length
         self.direct_volume = volume if isinstance(volume, DirectVolume) else None
-        has_fast_path = self.features.missing_commands.isdisjoint(_FAST_PATH_COMMANDS)
+        has_fast_path = self.features.has_fua and self.features.missing_commands.isdisjoint(_FAST_PATH_COMMANDS)
         self.vectored_volume = volume if has_fast_path and isinstance(volume, VectoredVolume) else None
         self.batch_volume = volume if isinstance(volume, BatchVolume) else None
         self._set_limits(is_atomic=isinstance(volume, AtomicVolume))

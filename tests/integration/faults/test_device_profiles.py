@@ -1,6 +1,7 @@
 """Volumes that emulate a disk, and ``pairvol capture``. tests/system/linux/device_profiles.py uses the real disks."""
 
 import re
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
@@ -264,14 +265,13 @@ def test_missing_features_are_named_in_a_warning(iscsi_array_factory: ArrayFacto
         ("00 80 00 00", "", "not TOML.*vpd_file"),
         ("vdp = '00'", "", "vdp is not a known key"),
         ("vpd = 3", "", "vpd = 3 must be text"),
-        ("vpd = '00 8x'", "", "vpd: '00 8x' is not hexadecimal; write"),
-        ("vpd = '00 80 00 04 31'", "", "vpd: the page .* has 5 of its 8 bytes; give the output of sg_vpd"),
+        ("vpd = '00 80 00 01 3g'", "", "vpd: line 1: '00 80 00 01 3g' is not hexadecimal; correct"),
         ("vpd = 'vpd.hex'", "", "'vpd.hex' is not hexadecimal; .* append _file"),
         ("vpd_file = 'none.hex'", "", "vpd_file: .*none.hex: No such file"),
-        ("inquiry = '00'", "", "inquiry: 1 bytes are fewer than 36"),
+        ("inquiry = '00'", "", "inquiry has no standard INQUIRY data"),
         ("capacity = '0000ffff 00000208'", "", "capacity: pairvol lacks blocks of 520 bytes"),
-        ("mode = '03 00 00 00'", "", r"mode: .* not the MODE SENSE\(10\) header"),
-        ("commands = '00'", "", "commands: it is not a list"),
+        ("mode = '03 07 00 00'", "", "mode has no MODE SENSE data"),
+        ("commands = '00'", "", "commands has no list of supported"),
         ("login = {MaxBurstLength = 1}", "", "login.MaxBurstLength = 1 must be 512 to"),
         ("capacity = '0000ffff 00001000'", ",block=512", "block is 512, but device profile .* has 4096; omit"),
         ("capacity = '0000ffff 00001000'", ",thin", "provisioning is thin, but .* has full"),
@@ -355,3 +355,71 @@ def test_login_keys_that_are_shared_or_not_in_effect_get_a_warning(iscsi_array_f
     iscsi_array_factory().add_volume("1M,emulate=tgt")
     found = re.findall(r"volume(\d)\S*: .* login keys (apply to all|are not in effect)", caplog.text)
     assert found == [("0", "apply to all"), ("2", "are not in effect"), ("1", "are not in effect")]
+
+
+def test_binary_file_that_is_cut_short_loads_with_a_note(iscsi_array_factory: ArrayFactory, caplog) -> None:
+    inquiry = bytes.fromhex("00000612 5b000002") + b"ACME    Array 9000      0100"
+    Path("inquiry").write_bytes(inquiry)
+    disk = iscsi_array_factory(emulating('inquiry_file = "inquiry"')).device()
+    assert disk.send("12 00 00 00ff 00", read=255).data == inquiry + bytes(60)
+    assert "filled in the last 60 of the 96 bytes" in caplog.text
+    assert "capacity, vpd, mode, commands: not given" in caplog.text
+
+
+@pytest.mark.parametrize("body", ["6001 2380 0102 0304 0506 0708 090a 0b0c", "0103 0010 6001 2380 0102 0304 0506"])
+def test_malformed_page_83h_keeps_its_form(iscsi_array_factory: ArrayFactory, capture, body: str) -> None:
+    page = vpd_page(0x83, bytes.fromhex(body))
+    array = iscsi_array_factory(emulating(f"vpd = '{page.hex()}'"))
+    for served in (read_vpd(array.device(), 0x83), vpd_page(0x83, capture(array.url).vpd[0x83])):
+        assert len(served) == len(page) and served != page
+        assert served.startswith(page[: page.index(b"\x80") + 1])
+
+
+@pytest.mark.parametrize(
+    ("serial", "derive"),
+    [
+        ("7aXk$Q2mPz0b", lambda serial: "60012340" + serial.encode().hex()),
+        ("5D1E0C9A44B2F70800011A2B", lambda serial: "60012340" + serial.lower()),
+        ("9d1e0c9a-44b2-f708-1001-1a2b3c4d5e6f", lambda serial: "6001234" + serial.replace("-", "")[:25]),
+        ("600123405d1e0c9a44b2f70800011a2b", lambda serial: serial),
+        ("5d1e0c9a44b2f708", lambda serial: "6001234000000000" + serial),
+    ],
+    ids=["ASCII", "hexadecimal", "UUID", "whole WWID", "long prefix"],
+)
+def test_wwid_follows_from_the_new_serial_number(
+    iscsi_array_factory: ArrayFactory, capture, serial: str, derive: Callable[[str], str]
+) -> None:
+    pages = vpd_page(0x80, serial.encode()) + vpd_page(0x83, bytes.fromhex("01030010" + derive(serial)))
+    capture(iscsi_array_factory(emulating(f"keep_identifiers = true\nvpd = '{pages.hex()}'")).url)
+    array = iscsi_array_factory(["8M,emulate=captured.toml"] * 2)
+    serials = [read_vpd(array.device(lun), 0x80)[4:].decode() for lun in range(2)]
+    assert len({serial, *serials}) == 3
+    for lun, each in enumerate(serials):
+        assert read_vpd(array.device(lun), 0x83)[8:24].hex() == derive(each)
+        assert derive(each).startswith("6001234")
+
+
+@pytest.mark.parametrize("store", ["file=disk.img", "memory"], ids=["fast path", "general path"])
+@pytest.mark.parametrize(
+    ("header", "senses"),
+    [("10", [None, None, None]), ("00", [None, INVALID_FIELD, INVALID_FIELD]), ("90", ["7/27/00", "7/27/00", None])],
+    ids=["FUA", "no FUA", "write-protected"],
+)
+def test_mode_header_is_enforced(iscsi_array_factory: ArrayFactory, store: str, header: str, senses: list) -> None:
+    disk = iscsi_array_factory(emulating(f"mode = '03 00 {header} 00'") + f",{store}", record=False).device()
+    writes = [disk.send(f"2a {flags} 00000000 00 0001 00", write=bytes(512)) for flags in ("00", "08")]
+    read = disk.send("28 08 00000000 00 0001 00", read=512)
+    assert [each.sense for each in (*writes, read)] == senses
+    assert disk.send("1a 08 3f 00 ff 00", read=255).data[2:3].hex() == header
+
+
+@pytest.mark.parametrize("capacity", ["", f"capacity = '{0xFFFF:016x} 00000200 0000c000 {0:032x}'"], ids=["", "LBPME"])
+@pytest.mark.parametrize(
+    "text",
+    ["vpd = '00b20004 00400200'", "vpd = '00000002 0080'", f"vpd = '{vpd_page(0xB0, bytes(60)).hex()}'"],
+    ids=["only WRITE SAME", "no page B2h", "no limits for UNMAP"],
+)
+def test_disk_without_unmap_rejects_it(iscsi_array_factory: ArrayFactory, text: str, capacity: str) -> None:
+    disk = iscsi_array_factory(emulating(f"{text}\n{capacity}")).device()
+    assert disk.send("42 00 00000000 00 0018 00", write=unmap_parameter_list([(0, 8)])).sense == INVALID_OPCODE
+    assert read_vpd(disk, 0xB2)[5:6] < b"\x80"

@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from storage_model.standards.scsi_mode import WRITE_PROTECT
+from target.configuration.device_profiles.files import load_device_profile
 from target.harness.arrays import ArrayProgram
 from tests.system.linux.guest import Guest
 from tests.system.linux.linux_array import PORTAL, TARGET
@@ -33,6 +35,28 @@ def _list_unexpected(share: Path, disk: str, kind: str, view: str) -> list[str]:
     print(*lines or [f"{disk}.{kind}.{view}: {len(real)} equal lines"], sep="\n")
     expected = [_PORTS, *[_IDENTIFIERS, _ADDRESSES] * (kind == "shipped"), *[_ADAPTER] * (disk == "scsi_debug")]
     return [line for line in lines if not re.search("|".join(expected), line)]
+
+
+async def test_real_dumps_load_and_lio_accepts_chap(guest: Guest, network: Network, linux_directory: Path) -> None:
+    """This test comes first, because it needs /dev/sda, and only it removes its scsi_debug disk."""
+    share = linux_directory / guest.name
+    step = await guest.start("device_dumps.sh", {})
+    await step.announces("ready", within=200)
+    url = f"iscsi://{guest_address(guest.number)}:3262/iqn.2026-11.org.example:chap/1"
+    capture = f"{sys.executable} -m target capture {url} --chap-user user --chap-secret-env SECRET"
+    await network.run("sh", "-c", f"SECRET=a-secret-of-16-b {capture} >{share}/chap.toml")
+    await step.tell("done")
+    await step.ended()
+    lio = load_device_profile(f"{share}/chap.toml", "")
+    assert lio.vpd[0x83][4:20].hex() == "6001405" + lio.vpd[0x80].decode().replace("-", "")[:25]
+    assert lio.mode and lio.mode.device_specific & WRITE_PROTECT
+
+    def load(file: Path) -> object:
+        (share / "dump.toml").write_text(f'{file.stem}_file = "{file}"')
+        value = getattr(load_device_profile(f"{share}/dump.toml", ""), file.stem)
+        return value[0x83] if file.stem == "vpd" else value
+
+    assert [file.name for file in (share / "dumps").iterdir() if load(file) != load(file.with_suffix(".0"))] == []
 
 
 async def test_linux_sees_the_same_disk(require_tool, guest: Guest, network: Network, linux_directory: Path) -> None:
