@@ -3,6 +3,7 @@
 import hashlib
 from binascii import Error, a2b_base64
 from collections.abc import Callable
+from contextlib import suppress
 from enum import IntEnum
 from typing import Any
 
@@ -14,6 +15,7 @@ MAX_NAME_BYTES = 255
 CHAP_KEYS = ("CHAP_A", "CHAP_I", "CHAP_C", "CHAP_N", "CHAP_R")
 
 _HEX_DIGITS = frozenset("0123456789abcdefABCDEF")
+_TOO_LONG = f"longer than {MAX_BINARY_BYTES} bytes"
 
 
 class ChapAlgorithm(IntEnum):
@@ -46,8 +48,10 @@ def challenge_length(algorithm: ChapAlgorithm) -> int:
 
 def choose_algorithm(offered: str) -> ChapAlgorithm | None:
     """Return the first supported algorithm of a CHAP_A list, in the offered order (§6.2.1), or None."""
-    known = {str(int(algorithm)): algorithm for algorithm in ChapAlgorithm}
-    return next((known[number] for number in offered.split(",") if number in known), None)
+    for text in offered.split(","):
+        with suppress(ValueError):
+            return ChapAlgorithm(parse_number(text))
+    return None
 
 
 def decode_identifier(text: str) -> int:
@@ -69,25 +73,30 @@ def encode_binary(value: bytes) -> str:
 def decode_binary(text: str) -> bytes:
     """Decode a binary value: ``0x`` followed by hexadecimal digits, or ``0b`` followed by base64 (§6.1).
 
-    Raises ``ValueError`` for malformed, empty or oversized values. The length is checked before decoding; a missing
-    check caused a buffer overflow in the Linux target (CVE-2018-14633).
+    An odd number of hexadecimal digits has an implicit leading zero. Raises ``ValueError`` for malformed, empty or
+    oversized values, with a message that follows "the value is". The length is checked before decoding; a missing check
+    caused a buffer overflow in the Linux target (CVE-2018-14633).
     """
     prefix = text[:2]
     digits = text[2:]
-    if prefix in ("0x", "0X"):
-        if not 0 < len(digits) <= 2 * MAX_BINARY_BYTES or len(digits) % 2:
-            raise ValueError(f"expected an even number of hexadecimal digits, 2 to {2 * MAX_BINARY_BYTES}")
-        if not _HEX_DIGITS.issuperset(digits):  # bytes.fromhex alone would take spaces
-            raise ValueError("not hexadecimal")
-        return bytes.fromhex(digits)
-    if prefix in ("0b", "0B"):
-        if not 0 < len(digits) <= (MAX_BINARY_BYTES + 2) // 3 * 4:
-            raise ValueError(f"expected a base64 value of 1 to {MAX_BINARY_BYTES} bytes")
-        try:
-            value = a2b_base64(digits.encode("ascii"), strict_mode=True)
-        except (Error, UnicodeEncodeError):
-            raise ValueError("not base64") from None
-        if not 0 < len(value) <= MAX_BINARY_BYTES:
-            raise ValueError(f"the decoded value must have 1 to {MAX_BINARY_BYTES} bytes")
-        return value
-    raise ValueError("the binary value does not start with 0x or 0b")
+    if prefix not in ("0x", "0X", "0b", "0B") or not digits:
+        raise ValueError("neither 0x with hexadecimal digits nor 0b with base64")
+    if len(digits) > 2 * MAX_BINARY_BYTES:
+        raise ValueError(_TOO_LONG)
+    value = _decode_hexadecimal(digits) if prefix in ("0x", "0X") else _decode_base64(digits)
+    if len(value) > MAX_BINARY_BYTES:
+        raise ValueError(_TOO_LONG)
+    return value
+
+
+def _decode_hexadecimal(digits: str) -> bytes:
+    if not _HEX_DIGITS.issuperset(digits):  # bytes.fromhex alone would take spaces
+        raise ValueError("not hexadecimal")
+    return bytes.fromhex("0" * (len(digits) % 2) + digits)
+
+
+def _decode_base64(digits: str) -> bytes:
+    with suppress(Error, UnicodeEncodeError):
+        if value := a2b_base64(digits.encode("ascii"), strict_mode=True):
+            return value
+    raise ValueError("not base64 with the padding of RFC 4648")

@@ -40,8 +40,15 @@ MALFORMED = {
     "a reserved value": "Reject",
     "a list": "0x00,0x01",
 }
-OF_ANOTHER_LENGTH = {"one byte", "one byte more than the hash", "one byte less than the hash", "1024 bytes"}
-"""Cases whose length is invalid for a response but valid for a challenge."""
+VALID_CHALLENGES = {
+    "odd number of digits",
+    "one digit",
+    "one byte",
+    "one byte more than the hash",
+    "one byte less than the hash",
+    "1024 bytes",
+}
+"""Cases that are wrong as a response but valid as a challenge."""
 CHALLENGE = "0x" + "5a" * 16
 
 
@@ -68,7 +75,7 @@ async def test_malformed_chap_response_fails_authentication(case: str, array: Ch
         assert await refused(initiator) is LoginStatus.AUTHENTICATION_FAILURE
 
 
-@pytest.mark.parametrize("case", sorted(set(MALFORMED) - OF_ANOTHER_LENGTH))
+@pytest.mark.parametrize("case", sorted(set(MALFORMED) - VALID_CHALLENGES))
 async def test_malformed_initiator_challenge_fails_authentication(case: str, array: ChapArray) -> None:
     """The response is correct, so that the target goes on to parse the challenge."""
     async with array.challenged() as (initiator, keys):

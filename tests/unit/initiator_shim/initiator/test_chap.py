@@ -114,7 +114,7 @@ def test_mutual_chap_fails_if_the_target_chooses_no_method() -> None:
         {"CHAP_I": "256"},
         {"CHAP_I": "-1"},
         {"CHAP_C": "0x"},
-        {"CHAP_C": "0xabc"},
+        {"CHAP_C": "0xabcg"},
         {"CHAP_C": "0x" + "00" * 1025},
         {"CHAP_N": "too early"},
     ],

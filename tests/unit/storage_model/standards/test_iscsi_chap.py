@@ -44,7 +44,7 @@ def test_response_with_identifier_0_and_a_challenge_of_one_byte() -> None:
 
 @pytest.mark.parametrize(
     ("offered", "chosen"),
-    [("5", 5), ("7,5", 7), ("5,7", 5), ("99,8,6", 8), ("6", 6), ("99", None), ("", None), ("05", None), ("5 ", None)],
+    [("5", 5), ("7,5", 7), ("5,7", 5), ("99,8,6", 8), ("6", 6), ("99", None), ("", None), ("0x5", 5), ("5 ", None)],
 )
 def test_first_supported_algorithm_of_the_offer_is_chosen(offered: str, chosen: int | None) -> None:
     assert choose_algorithm(offered) == chosen
@@ -56,6 +56,8 @@ def test_first_supported_algorithm_of_the_offer_is_chosen(offered: str, chosen: 
         ("0x00", b"\0"),
         ("0x0001ff", b"\0\1\xff"),
         ("0XaBcD", b"\xab\xcd"),
+        ("0xabc", b"\x0a\xbc"),
+        ("0x1", b"\1"),
         ("0bQUJD", b"ABC"),
         ("0BQUI=", b"AB"),
         ("0bAA==", b"\0"),
@@ -73,8 +75,6 @@ MALFORMED = {
     "0x alone": "0x",
     "0b alone": "0b",
     "half a prefix": "0",
-    "odd number of hexadecimal digits": "0xabc",
-    "one hexadecimal digit": "0x1",
     "no hexadecimal digit": "0x0g",
     "space among the digits": "0x00 00 ",
     "sign": "0x-1",
@@ -89,6 +89,7 @@ MALFORMED = {
     "base64 with a space": "0bQU JD",
     "base64url digits": "0b-_-_",
     "base64 of no ASCII": "0bÄÄÄÄ",
+    "one digit too long": "0x0" + "00" * MAX_BINARY_BYTES,
     "one byte too long": "0x" + "00" * (MAX_BINARY_BYTES + 1),
     "base64, one byte too long": "0b" + "AAAA" * (MAX_BINARY_BYTES // 3) + "AAA=",
     "1 MiB of hexadecimal digits": "0x" + "f" * (1 << 20),
