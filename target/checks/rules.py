@@ -42,7 +42,7 @@ class Rule(Enum):
     KEY_ANSWER = MUST, RFC, "§6.2", "Answer the target's offers with admissible values."
     VENDOR_KEY = MUST, RFC, "§13.22", "Send X- keys only in normal sessions."
     CHAP_KEYS = MUST, RFC, "§12.1.3", "Offer MD5, and send all required CHAP keys."
-    CHAP_ENCODING = MUST, RFC, "§12.1.3", "Send CHAP values in a valid encoding and length."
+    CHAP_ENCODING = MUST, RFC, "§6.1, §12.1.3", "Send CHAP values in a valid encoding and length."
     CHAP_CHALLENGE = MUST, RFC, "§9.2.1", "Never reuse the target's challenge."
     DISCOVERY_REQUEST = SHOULD, RFC, "§4.3", "Send only SendTargets and Logout in discovery."
 

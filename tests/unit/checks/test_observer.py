@@ -221,10 +221,11 @@ def test_empty_login_request_needs_a_purpose(flags: dict[str, Any], reports: lis
         ({"CHAP_R": "0X" + 31 * "A"}, None),
         ({"CHAP_R": "0b" + 22 * "A" + "=="}, None),
         ({"CHAP_C": "0x" + 1024 * "ab", "CHAP_I": "0xff"}, None),
-        ({"CHAP_C": "12345"}, None),
+        ({"CHAP_C": "12345"}, "CHAP_C is neither 0x with hexadecimal digits nor 0b with base64"),
+        ({"CHAP_R": "0b" + 22 * "A"}, "CHAP_R is not base64 with the padding of RFC 4648"),
         ({"CHAP_R": "0x" + 15 * "ab"}, "CHAP_R has 15 bytes, but MD5 has 16"),
         ({"CHAP_R": 16 * "ab"}, "CHAP_R is neither 0x with hexadecimal digits nor 0b with base64"),
-        ({"CHAP_C": "0x" + 1025 * "ab"}, "CHAP_C has 1025 bytes, but the limit is 1024"),
+        ({"CHAP_C": "0x" + 1025 * "ab"}, "CHAP_C is longer than 1024 bytes"),
         ({"CHAP_I": "-3"}, "CHAP_I is not a number from 0 to 255"),
     ],
 )
@@ -234,6 +235,15 @@ def test_chap_values_may_have_any_encoding_of_the_standard(changed: dict[str, st
     keys = {"CHAP_N": "host", "CHAP_R": "0x" + 16 * "ab", "CHAP_I": "0", "CHAP_C": "0x02", **changed}
     results = observe(offer, challenge, pdus.LoginRequestPdu(data=format_text(keys)))
     assert list_reports(results) == ([f"chap-encoding: {report}"] if report else [])
+
+
+@pytest.mark.parametrize("reflected", ["0x0abc", "0XABC", "0bCrw="])
+def test_reflected_challenge_is_reported_in_any_encoding(reflected: str) -> None:
+    offer = pdus.LoginRequestPdu(data=format_text({**NAMES, "CHAP_A": "5"}))
+    challenge = pdus.LoginResponsePdu(data=format_text({"CHAP_A": "5", "CHAP_I": "1", "CHAP_C": "0x0abc"}))
+    keys = {"CHAP_N": "host", "CHAP_R": "0x" + 16 * "ab", "CHAP_I": "0", "CHAP_C": reflected}
+    results = observe(offer, challenge, pdus.LoginRequestPdu(data=format_text(keys)))
+    assert list_reports(results) == ["chap-challenge: CHAP_C equals the target's challenge"]
 
 
 def test_name_of_a_chap_algorithm_is_reported_as_an_encoding() -> None:
