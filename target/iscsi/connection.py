@@ -564,6 +564,8 @@ class Connection:
 
     def _reject(self, raw: RawPdu, error: RemoteProtocolError) -> None:
         self._report_response(raw.itt, None)
+        if raw.opcode == Opcode.TEXT_REQUEST and not raw.immediate and not raw.data_digest_failed:
+            self._window.reject(int.from_bytes(raw.bhs[24:28]))
         self._events.append(PduRejected(raw.opcode, error.reason, str(error)))
         stat_sn = self._outgoing.take_stat_sn()
         self._outgoing.send(RejectPdu(error.reason, RESERVED_TAG, stat_sn, *self._cmd_sn_window, data=raw.bhs))

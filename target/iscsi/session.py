@@ -39,6 +39,7 @@ class CommandWindow(Generic[T]):
         self.active = 0
         self._size = size
         self._out_of_order: dict[int, T | None] = {}
+        self._rejected_cmd_sn: int | None = None
 
     @property
     def max_cmd_sn(self) -> int:
@@ -68,12 +69,24 @@ class CommandWindow(Generic[T]):
 
         A duplicate CmdSN or one outside the window is silently ignored, as the RFC requires.
         """
+        if self.exp_cmd_sn == self._rejected_cmd_sn:
+            self._rejected_cmd_sn = None
+            if cmd_sn == serial_add(self.exp_cmd_sn, 1):  # the initiator does not plug the gap
+                self.exp_cmd_sn = cmd_sn
         if self.try_accept(cmd_sn):
             return [item]
         if not self.is_in_window(cmd_sn) or cmd_sn in self._out_of_order:
             return []
         self._out_of_order[cmd_sn] = item
         return self._deliver()
+
+    def reject(self, cmd_sn: int) -> None:
+        """Expect ``cmd_sn`` again, because its request was rejected (§7.3), unless a later one has been delivered.
+
+        The initiator may also continue with the next CmdSN, so that one without this recovery keeps its session.
+        """
+        if self.exp_cmd_sn == serial_add(cmd_sn, 1):
+            self.exp_cmd_sn = self._rejected_cmd_sn = cmd_sn
 
     def cancel(self, cmd_sn: int) -> list[T]:
         """Skip ``cmd_sn``, whose command was aborted. Return the later items that can now be delivered, in order."""

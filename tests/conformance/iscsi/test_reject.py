@@ -7,6 +7,8 @@ from storage_model.standards.iscsi_pdu import (
     RejectPdu,
     RejectReason,
     SnackRequestPdu,
+    TextRequestPdu,
+    TextResponsePdu,
 )
 from storage_model.standards.iscsi_stream import EncodablePdu, RawPdu
 from tests.support.iscsi_driver import Driver, logged_in
@@ -50,3 +52,17 @@ def test_data_out_for_a_read_is_rejected_and_for_an_unknown_task_ignored() -> No
     driver.send(driver.read(1, 4))
     assert rejected(driver, DataOutPdu(itt=1, data=b"x")) == RejectReason.PROTOCOL_ERROR
     assert driver.send(DataOutPdu(itt=2, data=b"x")) == []  # ignored, because its task may have been aborted
+
+
+@pytest.mark.parametrize("step", [0, 1], ids=["gap is plugged", "gap is ignored"])
+def test_rejected_text_request_does_not_use_up_its_cmd_sn(step: int) -> None:
+    """§7.3."""
+    driver = logged_in()
+    first = driver.cmd_sn
+    (reject,) = driver.send(TextRequestPdu(immediate=False, itt=1, cmd_sn=first, data=b"no pair\0"))
+    assert isinstance(reject, RejectPdu) and reject.exp_cmd_sn == first
+    for cmd_sn in (first + step, first + step + 1):
+        request = TextRequestPdu(immediate=False, itt=1, cmd_sn=cmd_sn, data=b"SendTargets=\0")
+        (response,) = driver.send(request)
+        assert isinstance(response, TextResponsePdu) and response.exp_cmd_sn == cmd_sn + 1
+        assert driver.send(request) == []  # a duplicate
