@@ -233,8 +233,8 @@ class Testbed:
             volume = self._load_volume(text, free_lun)
             if volume.lun in used:
                 raise UserError(f"LUN {volume.lun} is in use", fix=f"remove its volume first, or use LUN {free_lun}")
-            self.array.server.attachments.forget(volume.lun)
-            await self._change_volumes((*self._added_volumes, volume), self._removed_names)
+            with self.array.server.attachments.forgetting(volume.lun):
+                await self._change_volumes((*self._added_volumes, volume), self._removed_names)
             return volume.lun
 
     def _load_volume(self, text: str, default_lun: int) -> VolumeConfig:

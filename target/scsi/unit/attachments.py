@@ -11,10 +11,11 @@ would corrupt it.
 4. A host with an attachment to another WWID is *stale* at that LUN, in all of its present and future sessions.
 5. Only an operator's :meth:`Attachments.reattach` ends that state. So does the return of the host's own disk to the
    LUN, unless the host has read the other WWID meanwhile.
-6. A test that reuses a LUN calls :meth:`Attachments.forget` first, so that its hosts get no such protection.
+6. A test that reuses a LUN does so in :meth:`Attachments.forgetting`, so that its hosts get no such protection.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import replace
 
 from msgspec import field
@@ -250,10 +251,21 @@ class Attachments:
         if unit.pair is not None:
             unit.pair.share_attachments({host: ""})
 
-    def forget(self, lun: int) -> None:
-        """End all attachments at a LUN that has no LU, so that every host is admitted to the next one."""
-        for host in list(self._luns.get(lun, ())):
+    @contextmanager
+    def forgetting(self, lun: int) -> Iterator[None]:
+        """End all attachments at a LUN without an LU, so that every host is admitted to the LU that the block adds.
+
+        If the block raises, the attachments return.
+        """
+        earlier = dict(self._luns.get(lun, {}))
+        for host in earlier:
             self._store(lun, host, Attachment())
+        try:
+            yield
+        except BaseException:
+            for host, attachment in earlier.items():
+                self._store(lun, host, attachment)
+            raise
 
     def rebind(self, unit: LogicalUnit) -> None:
         """Move the sessions that never read the LU's old WWID to its new one, unless the peer reports another.

@@ -86,6 +86,17 @@ def test_reused_lun_has_nothing_of_the_removed_volume(
     assert len(wwids) == 3
 
 
+def test_failed_addition_keeps_the_record_of_the_hosts_at_its_lun(iscsi_array: IscsiArray, tmp_path: Path) -> None:
+    iscsi_array.add_volume("1M", lun=5)
+    disk = iscsi_array.device(5)
+    assert write(disk).is_good
+    iscsi_array.remove_volume(5)
+    with pytest.raises(UserError, match="missing"):
+        iscsi_array.add_volume(f"file={tmp_path}/missing", lun=5)
+    hosts = iscsi_array.thread.call(lambda: iscsi_array.array.server.attachments.list_hosts(5))
+    assert hosts == {disk.initiator_name}
+
+
 def test_file_returns_at_another_lun_with_its_wwid_and_data(iscsi_array: IscsiArray, tmp_path: Path) -> None:
     wwid = iscsi_array.add_volume(f"1M,file={tmp_path}/disk", lun=300).wwid
     assert write(iscsi_array.device(300), letters=b"d").is_good
