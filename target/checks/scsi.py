@@ -65,8 +65,8 @@ _UNLIMITED = 0, 0xFFFFFFFF
 
 def describe_disk(units: Mapping[int, LogicalUnit], faults: FaultInjector, lun: int) -> DiskProperties:
     """Return the properties that the LU at ``lun`` reports, without those that a fault may have hidden."""
-    if (unit := units.get(lun)) is None:
-        return DiskProperties(allows_lun_in_cdb=False)
+    if (unit := units.get(lun)) is None:  # a scan may assume the SCSI version of another LUN
+        return DiskProperties()
     disk = DiskProperties()
     if (lun, Description.CAPACITY) not in faults.obscured:
         disk = DiskProperties(unit.block_length, unit.block_count)

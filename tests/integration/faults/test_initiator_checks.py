@@ -131,6 +131,13 @@ def test_rule_that_is_tolerated_over_http_passes_strict(require_tool: Callable[[
     assert done.stdout.splitlines() == ["no rule is named 'ExpStatSN': did you mean exp-stat-sn?", "1", "[]"]
 
 
+def test_scan_of_a_scsi_2_target_may_have_the_lun_in_the_cdb(iscsi_array: IscsiArray) -> None:
+    iscsi_array.reply("INQUIRY", data=bytes.fromhex("00 00 02 02 1f").ljust(36, b"\0"), lun=0)
+    assert iscsi_array.device(0).send("12 00 00 00 24 00", read=36).data[2] == 2
+    iscsi_array.device(1).send("12 20 00 00 24 00", read=36)
+    assert iscsi_array.violations == []
+
+
 def test_reply_at_one_site_may_be_trusted_at_the_other(active_active_pair: ActiveActivePair) -> None:
     active_active_pair.a.reply("READ CAPACITY(10)", data=bytes.fromhex("001fffff 00000200"))
     assert active_active_pair.a.device().send("25" + "00" * 9, read=8).is_good
