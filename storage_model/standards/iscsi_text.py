@@ -30,7 +30,7 @@ class NegotiationRule(Enum):
     AND = auto()
     OR = auto()
     DECLARATIVE = auto()  # no answer
-    OBSOLETE = auto()  # answered Reject (§13.24)
+    OBSOLETE = auto()  # answered Reject (§13.25)
 
 
 # Cached, because an enum member lookup is slower than the comparison that uses it, and a login has twenty keys.
@@ -97,7 +97,7 @@ KEYS: Mapping[str, KeyRule] = {
     "ErrorRecoveryLevel": KeyRule(NegotiationRule.MINIMUM, "0", _LOGIN, 0, 2),
     "SessionType": KeyRule(NegotiationRule.DECLARATIVE, "Normal", _LOGIN),
     "TaskReporting": KeyRule(NegotiationRule.LIST, "RFC3720", _LOGIN, values=_TASK_REPORTING),
-    "iSCSIProtocolLevel": KeyRule(NegotiationRule.MINIMUM, "1", _LOGIN, 0, 31),  # RFC 7144 §3.1.1
+    "iSCSIProtocolLevel": KeyRule(NegotiationRule.MINIMUM, "1", _LOGIN, 0, 31),  # RFC 7144 §7.1.1
     "IFMarker": KeyRule(
         NegotiationRule.AND, NO, _LOGIN
     ),  # obsolete too, but No is a permitted answer, and the one peers know
