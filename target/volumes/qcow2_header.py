@@ -3,8 +3,10 @@
 import os
 import re
 import struct
+import zlib
 
 _DATA_FILE = 1 << 2  # of the incompatible features
+_NOT_DEFLATE = 1 << 3
 _EXTENDED_L2 = 1 << 4
 _HEADER_BYTES = 80
 _OFFSET_MASK = (1 << 56) - (1 << 9)
@@ -28,6 +30,7 @@ def measure_tables(descriptor: int) -> int:
     l1_offset = int.from_bytes(header[40:48])
     entry_bytes = 16 if _get_features(header) & _EXTENDED_L2 else 8
     needed_bytes = l1_offset + l1_bytes
+    last_cluster = (0, 0)
     l1_table = os.pread(descriptor, l1_bytes, l1_offset).ljust(l1_bytes, b"\0")
     for (l1_entry,) in struct.iter_unpack(">Q", l1_table):
         if l2_offset := l1_entry & _OFFSET_MASK:
@@ -35,15 +38,26 @@ def measure_tables(descriptor: int) -> int:
             needed_bytes = max(needed_bytes, l2_offset + (1 << cluster_bits))
             for match in _COMPRESSED.finditer(l2_table[::entry_bytes]):
                 start = match.start() * entry_bytes
-                needed_bytes = max(needed_bytes, _find_last_sector(l2_table[start : start + 8], cluster_bits) + 1)
-    return needed_bytes
+                last_cluster = max(last_cluster, _locate_compressed(l2_table[start : start + 8], cluster_bits))
+    offset, end = last_cluster
+    if _get_features(header) & _NOT_DEFLATE or _can_inflate(os.pread(descriptor, end - offset, offset), cluster_bits):
+        end -= 511  # the file may end inside the cluster's last sector
+    return max(needed_bytes, end)
 
 
-def _find_last_sector(l2_entry: bytes, cluster_bits: int) -> int:
-    """Return the file offset of the last sector of a compressed cluster. The file may end inside that sector."""
+def _locate_compressed(l2_entry: bytes, cluster_bits: int) -> tuple[int, int]:
+    """Return the file offsets of the start of a compressed cluster, and of the end of its last sector."""
     offset_bits = 70 - cluster_bits
     further_sectors, offset = divmod(int.from_bytes(l2_entry) % (1 << 62), 1 << offset_bits)
-    return (offset // 512 + further_sectors) * 512
+    return offset, (offset // 512 + further_sectors + 1) * 512
+
+
+def _can_inflate(data: bytes, cluster_bits: int) -> bool:
+    """Return True if ``data`` yields a whole cluster. QEMU would inflate zeros in place of missing bytes."""
+    try:
+        return len(zlib.decompressobj(-zlib.MAX_WBITS).decompress(data, 1 << cluster_bits)) == 1 << cluster_bits
+    except zlib.error:
+        return False
 
 
 def _get_features(header: bytes) -> int:

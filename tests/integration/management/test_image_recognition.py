@@ -181,6 +181,19 @@ async def test_qcow2_cut_in_its_last_l2_table_is_refused(workshop: Workshop) -> 
         await workshop.add(image, force=True)
 
 
+@pytest.mark.parametrize("compression", ["zlib", "zstd"])
+async def test_compressed_qcow2_may_lack_its_padding_but_no_data(workshop: Workshop, compression: str) -> None:
+    data = workshop.make_disk().read_bytes()
+    image = workshop.convert(f"-O qcow2 -c -o compression_type={compression}")
+    unpadded_bytes = len(image.read_bytes().rstrip(b"\0"))
+    assert 16 < unpadded_bytes % 512 < 500, "both cuts must be in the last sector"
+    os.truncate(image, unpadded_bytes + 2)
+    assert await workshop.add(image) == data
+    os.truncate(image, unpadded_bytes - 16)
+    with pytest.raises(UserError, match=r"truncated|complete"):
+        await workshop.add(image, force=True)
+
+
 async def test_qcow2_with_wrong_reference_counts_is_refused(workshop: Workshop) -> None:
     workshop.make_disk()
     image = workshop.convert("-O qcow2")
