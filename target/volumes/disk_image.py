@@ -122,10 +122,10 @@ class DiskImage:
     def has_partial_sector(self) -> bool:
         return self.container is None and self.file_bytes % _SECTOR_BYTES != 0
 
-    async def check(self) -> None:
-        """Raise UserError if the image or a file that it names is encrypted, truncated or corrupt."""
+    async def check(self) -> list[str]:
+        """Return the files that the image names. Raises UserError if it or one of them is encrypted or damaged."""
         if self.container is None:
-            return
+            return []
         layers = decode_json(list[_Layer], await self._read("info", "--backing-chain", "--output=json", self.path))
         if any(layer.encrypted for layer in layers):
             fix = "first decrypt it with qemu-img convert -O raw, and its options --object secret and --image-opts"
@@ -138,6 +138,8 @@ class DiskImage:
                 name = make_printable(layer.filename)
                 fix = f"{_COPY_AGAIN}; qemu-img check {name} lists the errors"
                 raise UserError(f"--from {self.path}: {self._name(Path(name))} is corrupt", fix=fix)
+        paths = [Path(layer.filename) for layer in layers] + [extent.path for each in extents for extent in each]
+        return [self._name(path) for path in dict.fromkeys(paths) if path != self.path]
 
     def _measure_layer(self, layer: _Layer) -> list[_Extent]:
         """Return the files with the data of one image of the backing chain. Blocks."""

@@ -140,6 +140,15 @@ async def test_image_with_a_further_file_is_exact_and_each_cut_of_that_is_refuse
         await workshop.assert_cuts_are_refused(image, workshop.directory / name, force=True)
 
 
+async def test_forced_dry_run_lists_the_named_files_and_the_other_warnings(workshop: Workshop) -> None:
+    (private := workshop.directory / "private").write_bytes(b"key " * 128)
+    workshop.run("qemu-img create -f qcow2 -b private -F raw middle")
+    workshop.run("qemu-img create -f qcow2 -b middle -F qcow2 image")
+    output = await workshop.print_import(workshop.directory / "image", "--force", "--dry-run")
+    assert f"names: {workshop.directory / 'middle'}, {private}\n" in output
+    assert "LOSS: hosts may get no usable disk" in output
+
+
 async def test_other_format_gets_a_conversion_that_is_exact_and_each_cut_is_refused(workshop: Workshop) -> None:
     data = workshop.make_disk().read_bytes()
     for options in _CONVERTED:

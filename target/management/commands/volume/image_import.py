@@ -2,7 +2,7 @@
 
 import fcntl
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -38,16 +38,16 @@ async def add_or_import_volume(context: Context, request: VolumeAddRequest) -> V
     await _check_options(context, request, source := Path(request.image))
     settings = _parse_settings(context, request)
     image = await access_store(source, partial(DiskImage.examine, source))
-    if image.has_references:  # qemu-img opens them even to check the image
+    if image.has_references and not context.is_forced:  # qemu-img opens them even to check the image
         text = f"hosts can read any file of this machine that {source} names as a backing file, data file or extent"
         await context.present(Plan((f"import {source}",), (Loss(LossKind.DATA, text),)))
-    await report_while(context, image.check(), lambda: f"checking {source}")
+    named_files = await report_while(context, image.check(), lambda: f"checking {source}")
     image_bytes, data_bytes = await report_while(context, image.measure(), lambda: f"measuring {source}")
     content = await image.identify_content(image_bytes)
     if request.block is None and content is not None:
         request = replace(request, block=_choose_block_size(source, content))
         settings = _parse_settings(context, request)
-    warnings = tuple(_list_warnings(image, image_bytes, content, settings.block))
+    warnings = (*_warn_of_files(source, named_files), *_list_warnings(image, image_bytes, content, settings.block))
     found = "unknown content" if content is None else content.description
     description = f"{image.format_name}, {settings.block}-byte blocks, {found}"
     settings = replace(settings, size_bytes=_choose_size(settings, source, image_bytes))
@@ -109,6 +109,11 @@ def _choose_block_size(source: Path, content: DiskContent) -> int:
             fix="add --block 512, or --block 4096 if blockdev --getss printed that for the original disk",
         )
     return content.block_sizes[0]
+
+
+def _warn_of_files(source: Path, named_files: Sequence[str]) -> Iterator[str]:
+    if named_files:
+        yield f"hosts can read the files that {source} names: {', '.join(named_files)}"
 
 
 def _list_warnings(image: DiskImage, image_bytes: int, content: DiskContent | None, block: int) -> Iterator[str]:
