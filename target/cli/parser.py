@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NoReturn
 
 from storage_model.errors import UserError
-from target.cli.syntax import GivenOption, Syntax, describe, is_required_option, name_argument
+from target.cli.syntax import GivenOption, Syntax, describe, is_required_option, is_single_valued, name_argument
 
 _FOREIGN_MARKS = {"NAME": "=/@", "VOLUME": "=/@", **dict.fromkeys(("SNAPSHOT", "SITE", "POINT", "SIZE", "RATE"), "=")}
 """For each positional argument, the characters that show a form of other software: KEY=VALUE, or POOL/NAME@SNAPSHOT."""
@@ -35,6 +35,7 @@ class OneLineParser(argparse.ArgumentParser):
         try:
             _check_words(syntax, options, positionals)
             _check_values(syntax, options, positionals)
+            _check_repetitions(syntax, options)
             _check_completeness(syntax, options, positionals)
             return self.parse_args(_join(options, positionals))
         except UserError as error:
@@ -89,14 +90,32 @@ def _check_values(syntax: Syntax, options: Sequence[GivenOption], positionals: S
             raise UserError(f"{flag} has no value", fix=f"give a value after {describe(action, flag)}")
         for value in values:
             _check_choice(action, value)
-        if action.metavar == "RETENTION" and sum(option.action is action for option in options) > 1:
-            raise UserError(f"{flag} is given twice", fix="give all rules in one list, such as 7d,4w")
     for action, word in _assign(syntax, positionals):
         if word == "--":
             raise UserError("-- is given twice", fix=f"give {describe(action)} in place of the second")
         if action.metavar == "SIZE" and word.startswith("-"):
             raise UserError(f"SIZE {word} is negative, and a volume cannot shrink", fix="give the total size")
         _check_choice(action, word)
+
+
+def _check_repetitions(syntax: Syntax, options: Sequence[GivenOption]) -> None:
+    """Raise UserError if an option would replace an earlier value in silence.
+
+    That is intended for ``-a``, which an alias or the container sets, and for the shim, whose unit appends $OPTIONS.
+    """
+    first_options: dict[argparse.Action, GivenOption] = {}
+    for option in options:
+        flag, action, values = option
+        assert action is not None
+        first = first_options.setdefault(action, option)
+        if syntax.name == "shim" or "-a" in action.option_strings:
+            continue
+        if isinstance(action, argparse.BooleanOptionalAction) and flag != first.flag:
+            raise UserError(f"{first.flag} cannot be combined with {flag}", fix="give only one of them")
+        if is_single_valued(action) and values != first.values:
+            is_list = action.metavar == "RETENTION"
+            fix = "give all rules in one list, such as 7d,4w" if is_list else "it takes one value, so choose one"
+            raise UserError(f"{flag} is given twice", fix=fix)
 
 
 def _check_choice(action: argparse.Action, value: str) -> None:

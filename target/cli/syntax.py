@@ -22,7 +22,7 @@ class Syntax:
         self.name = name
         self.replaced_options = replaced_options
         self._usage = parser.usage
-        # argparse has no public way to list its declarations. These are the only private names that we read.
+        # argparse has no public way to list its declarations. Only this module reads its private names.
         self.actions = parser._actions
         self.exclusive_groups = [(each._group_actions, each.required) for each in parser._mutually_exclusive_groups]
         self.options = {flag: action for action in self.actions for flag in action.option_strings}
@@ -80,6 +80,10 @@ def is_option(argument: str) -> bool:
 
 def is_required_option(action: argparse.Action) -> bool:
     return action.required and bool(action.option_strings)
+
+
+def is_single_valued(action: argparse.Action) -> bool:
+    return isinstance(action, argparse._StoreAction)
 
 
 def name_argument(action: argparse.Action) -> str:

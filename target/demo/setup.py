@@ -74,11 +74,13 @@ class DemoOperator:
         )
 
     async def _start_proxy(self, link: LinkProxy) -> tuple[str, ...]:
-        """Start a proxy that can be cut. Return the options that put the link of paris behind it, as behind NAT."""
+        """Put the link of paris behind a proxy that can be cut, as behind NAT. Return the further options of join."""
         _, port = await link.listen()
         self._cleanup.push_async_callback(link.close)
         self._cleanup.callback(link.cut, CutMode.RESET)
-        return f"--link-port={port}", f"--listen={_LOOPBACK}:{self._link_ports['paris']}"
+        listen = f"--listen={_LOOPBACK}:{self._link_ports['paris']}"
+        self._link_ports["paris"] = port
+        return (listen,)
 
     async def _add_volumes(self, berlin: SiteProcess) -> None:
         async def is_connected() -> bool:

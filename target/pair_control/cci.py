@@ -23,7 +23,8 @@ def translate_cci_options(arguments: Sequence[str], name: str) -> list[str]:
     """
     words = [f"--instance={match[1]}" if (match := _INSTANCE_OPTION.fullmatch(each)) else each for each in arguments]
     if name == "pairdisplay":
-        return [f"--columns={word[2:]}" if _FORMAT_OPTION.fullmatch(word) else word for word in words]
+        columns = "".join(word[2:] for word in words if _FORMAT_OPTION.fullmatch(word))
+        return [f"--columns={columns}" if _FORMAT_OPTION.fullmatch(word) else word for word in words]
     if name in ("paircreate", "pairresync"):
         for index, word in enumerate(words[:-1]):
             if word == "-c" and _COPY_PACE_VALUE.fullmatch(words[index + 1]):
