@@ -16,6 +16,7 @@ from target.cli.syntax import GivenOption, Syntax, describe, format_option, name
 from target.cli.table import load_commands
 
 _MAX_NAMED_COMMANDS = 5
+_MAX_SHORT_FLAG_LENGTH = 4
 _SETTING = re.compile(r"([A-Za-z][\w:/.-]*)=(.*)")
 _POOL_PATH = re.compile(r"(?:/dev/)?(?:\w[\w.-]*/)+(\w[\w.-]*)")
 _LETTERS = re.compile(r"-([A-Za-z]{1,3})(?:[0-9].*)?")
@@ -73,7 +74,7 @@ def explain_options(syntax: Syntax, unknown: Sequence[GivenOption]) -> str:
     """Return the advice for every one of the ``unknown`` options, so that the next attempt lacks none."""
     flags_by_advice: dict[_Advice, list[str]] = {}
     for option in unknown:
-        flags_by_advice.setdefault(_advise(syntax, option), []).append(option.flag)
+        flags_by_advice.setdefault(_advise(syntax, option), []).append(_hide_attached_value(syntax, option.flag))
     parts = [
         f"unknown option {', '.join(flags)}" + (f": {advice.text}" if advice.text else "")
         for advice, flags in flags_by_advice.items()
@@ -81,6 +82,14 @@ def explain_options(syntax: Syntax, unknown: Sequence[GivenOption]) -> str:
     if not all(advice.is_certain for advice in flags_by_advice):
         parts.append(_list_options(syntax))
     return "; ".join(parts)
+
+
+def _hide_attached_value(syntax: Syntax, flag: str) -> str:
+    """Return ``flag`` without a value that may be part of it, as in ``-pSECRET`` and ``--password:SECRET``."""
+    if flag.startswith("--"):
+        return re.sub(r"[^\w-].*", "...", flag, flags=re.DOTALL)
+    is_name = flag in syntax.replaced_options or f"-{flag}" in syntax.options
+    return f"{flag[:2]}..." if flag.startswith("-") and len(flag) > _MAX_SHORT_FLAG_LENGTH and not is_name else flag
 
 
 def _advise(syntax: Syntax, option: GivenOption) -> _Advice:
@@ -100,6 +109,8 @@ def _advise(syntax: Syntax, option: GivenOption) -> _Advice:
         return _Advice(_advise_on_topics(syntax, topics), all(_select(syntax, topic) for topic in topics))
     if corrections := find_corrections(name, syntax.documented_options):
         return _Advice(f"did you mean {' or '.join(corrections)}?", True)
+    if (short := syntax.options.get(option.flag[:2])) and short.nargs is None:
+        return _Advice(f"put a space between {option.flag[:2]} and its value", False)
     return _Advice(_name_owners(syntax, [f"--{name}"]), False)
 
 

@@ -82,6 +82,7 @@ def test_options_may_stand_between_arguments(line: str, expected: dict[str, obje
         ("init rome --address 192.0.2.1 --address 198.51.100.1", "--address is given twice; it takes one value"),
         ("cci pairsplit -g shop -g mail", "-g is given twice"),
         ("host set h --read-only --no-read-only", "--read-only cannot be combined with --no-read-only"),
+        ("cci pairdisplay -gshop", "put a space between -g and its value"),
         ("host add --volume db h", "before --volume, which takes all arguments that follow it"),
         ("site set paris", "add one of these: --link-address, "),
     ],
@@ -138,3 +139,9 @@ def test_password_option_names_the_secret_file_and_is_not_printed(words: list[st
     with pytest.raises(UserError, match="use --chap-secret-file") as raised:
         parse_arguments(["host", "add", "iqn.2026-11.org.example:a", *words])
     assert "hunter2" not in str(raised.value)
+
+
+@pytest.mark.parametrize("secret", ["-phunter2", "-p2hunter", "--password:hunter2", "--password -xhunter2"])
+@pytest.mark.parametrize("command", ["host add h", "host create h"])
+def test_secret_that_is_attached_to_an_option_is_not_printed(command: str, secret: str) -> None:
+    assert "hunter" not in explain(*command.split(), *secret.split())
