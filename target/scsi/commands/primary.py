@@ -78,12 +78,13 @@ async def inquiry(context: CommandContext) -> TaskOutcome:
             raise invalid_field(2)
         context.server.attachments.record_use(nexus, lu)
         identity = lu.identity
+        ports = len(context.server.port_groups if lu.gateway is None else lu.gateway.group_states())
         data = pages.standard_inquiry(
             identity.vendor,
             identity.product,
             identity.revision,
             removable=lu.is_removable,
-            ports=len(context.server.port_groups if lu.gateway is None else lu.gateway.group_states()),
+            ports=ports if lu.pair is None else ports + 1,  # for MULTIP; the peer has at least one port
         )
         return context.data_in(identity.present_inquiry(data), allocation_length)
     body = lu.identity.present_vpd(cdb[2], _vpd_body(context, cdb[2]))

@@ -20,6 +20,7 @@ from tests.support.pair_reservations import PREEMPT, REGISTER, RESERVE, WRITE_EX
 TARGET = "iqn.2003-01.org.example:shop"
 HOSTS = {"berlin": "iqn.2026-11.org.example:node1", "paris": "iqn.2026-11.org.example:node2"}
 ALL_TG_PT = 0x04
+MULTIP = 0x10
 REGISTER_AND_MOVE = 0x07
 ISID = b"\x80equal"
 
@@ -67,6 +68,7 @@ async def test_both_sites_are_one_target(tmp_path: Path) -> None:
             report = await execute(path, bytes((0xA3, 0x0A, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0)), length=1024)
             states = {each.group: each.state for each in decode_target_port_groups(bytes(report.data_in))}
             assert states == {1: AccessState.ACTIVE_OPTIMIZED, 2: AccessState.ACTIVE_NON_OPTIMIZED}
+            assert (await execute(path, bytes((0x12, 0, 0, 0, 36, 0)), length=36)).data_in[6] & MULTIP
 
         await reserve_out(node1[0], REGISTER, 0, 1, ALL_TG_PT)
         await reserve_out(node2[1], REGISTER, 0, 2, ALL_TG_PT)
