@@ -7,14 +7,23 @@ from typing import NamedTuple
 
 from storage_model.errors import UserError
 from target.cli.command import Command
-from target.cli.habits import CONCEPTS, NOUN_SYNONYMS, REPLACEMENTS, USUAL_COMMANDS, VERB_SYNONYMS
-from target.cli.option_advice import explain_options, list_unknown_options, read_syntax
+from target.cli.habits import CONCEPTS, DESTINATION, NOUN_SYNONYMS, REPLACEMENTS, USUAL_COMMANDS, VERB_SYNONYMS
+from target.cli.option_advice import (
+    count_unmatched_options,
+    explain_name,
+    explain_options,
+    is_about,
+    list_unknown_options,
+    read_syntax,
+)
 from target.cli.spelling import find_corrections
-from target.cli.syntax import is_option
+from target.cli.syntax import Syntax, is_option
 from target.cli.table import NOUNS, WORDS, load_commands
 
 _MAX_DESCRIBED_COMMANDS = 3
 _TGTADM_SELECTORS = ("--lld", "--op", "--mode")
+_OTHER_COPY = {"snapshot": "backup", "backup": "snapshot"}
+"""Snapshots and recovery points have similar verbs, but a command for one kind does nothing to the other."""
 
 
 class _Meaning(NamedTuple):
@@ -22,6 +31,8 @@ class _Meaning(NamedTuple):
 
     noun: str
     verb: str
+    typed_noun: str = ""
+    """The user's word for the noun, which can be more specific, as ``lun`` is."""
 
 
 def explain_command(words: Sequence[str], arguments: Sequence[str]) -> UserError:
@@ -37,10 +48,18 @@ def explain_command(words: Sequence[str], arguments: Sequence[str]) -> UserError
     fix = CONCEPTS.get(meaning.noun) or _format_suggestions(_suggest(meaning, commands), commands)
     if not fix and not words:
         return UserError(problem, fix="to start an array, use pairvol serve (see pairvol --help)")
-    parts = [fix, _carry_options(fix, commands, arguments)]
+    named = _list_named_commands(fix, commands)
+    parts = [fix]
+    usage = ""
+    if named:
+        syntax = min(named, key=lambda each: count_unmatched_options(each, arguments))
+        details = _carry_arguments(syntax, [each for each in arguments if each not in words[:1] or "/" not in each])
+        parts.append(f"for {syntax.name}: {details}" if details and len(named) > 1 else details)
+        if meaning.noun not in CONCEPTS and any(action.required for action in syntax.actions):
+            usage = f" {syntax.format_usage()}"
     if not fix or (meaning.noun in NOUNS and not meaning.verb):
         parts.append(_format_words(meaning.noun))
-    return UserError(problem, fix="; ".join(filter(None, parts)))
+    return UserError(problem, fix="; ".join(filter(None, parts)) + usage)
 
 
 def _list_words(noun: str) -> Sequence[str]:
@@ -56,7 +75,7 @@ def _interpret(arguments: Sequence[str], verbs: Collection[str]) -> _Meaning:
     """Find the noun and the verb in either order, also within ``lvcreate``, ``set-property`` or a path of targetcli."""
     noun = ""
     verb = ""
-    is_plural = False
+    typed_noun = ""
     has_passed_name = False
     for previous, argument in pairwise(["", *arguments]):
         if is_option(argument) or previous == "--lld":
@@ -72,15 +91,17 @@ def _interpret(arguments: Sequence[str], verbs: Collection[str]) -> _Meaning:
                 verb = part
             elif _find_noun(part) and not (noun and verb):
                 noun = _find_noun(part)
-                is_plural = part.endswith("s") and part not in NOUNS
+                typed_noun = "" if part in NOUNS else part
         if noun and verb:
             break
+    if "restore" in VERB_SYNONYMS.get(verb, ()) and any(is_about(DESTINATION, each) for each in arguments):
+        return _Meaning(noun, "clone")  # never advise overwriting the original
     names = [each for each in arguments if not is_option(each) and "=" not in each]
     if noun in ("", "volume", "snapshot") and any("@" in each for each in names) and verb not in REPLACEMENTS:
         return _Meaning("snapshot", verb)
     if not noun and verb and any(each.startswith("iqn.") for each in names):
         return _Meaning("host", verb)
-    return _Meaning(noun, verb or ("list" if is_plural else ""))
+    return _Meaning(noun, verb or ("list" if typed_noun.endswith("s") else ""), typed_noun)
 
 
 def _split_compound(word: str) -> list[str]:
@@ -101,9 +122,12 @@ def _find_noun(word: str) -> str:
 
 def _suggest(meaning: _Meaning, commands: Sequence[Command]) -> list[str]:
     """Return the commands for ``meaning``, without the leading ``pairvol``."""
-    noun, verb = meaning
+    noun, verb, typed_noun = meaning
     names = [command.name for command in commands]
     verbs = (verb, *VERB_SYNONYMS.get(verb, ()))
+    typed = [f"{word} {each}" for word in (typed_noun, typed_noun.removesuffix("s")) for each in verbs]
+    if specific := [REPLACEMENTS[name] for name in typed if name in REPLACEMENTS and name.split()[0] not in NOUNS]:
+        return specific[:1]
     candidates = [f"{noun} {each}" for each in verbs]
     if own := [name for name in names if name in candidates]:
         return own
@@ -113,7 +137,8 @@ def _suggest(meaning: _Meaning, commands: Sequence[Command]) -> list[str]:
         return USUAL_COMMANDS.get(noun, [])
     if "remove" in verbs:
         verbs = () if noun else ("remove", "delete")  # never advise removing another kind of object
-    if elsewhere := [name for name in names if name.split()[-1] in verbs]:
+    related = [name for name in names if name.split()[0] != _OTHER_COPY.get(noun)]
+    if elsewhere := [name for name in related if name.split()[-1] in verbs]:
         return elsewhere
     return [] if noun else _suggest(_Meaning("volume", verb), commands)
 
@@ -125,18 +150,19 @@ def _format_suggestions(suggestions: Sequence[str], commands: Sequence[Command])
     return f"use {choices}" if choices else ""
 
 
-def _carry_options(fix: str, commands: Sequence[Command], arguments: Sequence[str]) -> str:
-    """Return the advice on the given options for the first command in ``fix``, so that the next attempt loses none."""
+def _list_named_commands(fix: str, commands: Sequence[Command]) -> list[Syntax]:
+    """Return the commands that ``fix`` names, in its order."""
     named = [each for each in commands if f"pairvol {each.name}" in fix]
-    if not named:
-        return ""
-    syntax = read_syntax(min(named, key=lambda each: fix.index(f"pairvol {each.name}")))
+    return [read_syntax(each) for each in sorted(named, key=lambda each: fix.index(f"pairvol {each.name}"))]
+
+
+def _carry_arguments(syntax: Syntax, arguments: Sequence[str]) -> str:
+    """Return the advice on the given options and names for the advised command, so that the next attempt loses none."""
     options, positionals = syntax.split(arguments)
     options = [each for each in options if each.flag not in _TGTADM_SELECTORS]
-    parts = []
+    parts = [explain_name(syntax, each) for each in positionals if "=" not in each and not each.startswith("/")]
     if known := [each.flag for each in options if each.action is not None]:
         parts.append(f"put {' and '.join(known)} after the command")
     if unknown := list_unknown_options(options, positionals):
         parts.append(explain_options(syntax, unknown))
-    prefix = f"for {syntax.name}: " if parts and len(named) > 1 else ""
-    return prefix + "; ".join(parts)
+    return "; ".join(filter(None, parts))

@@ -36,7 +36,8 @@ CONCEPTS = {
     " uses a particular file or device, and pairvol volume list shows the used space",
     "group": "pairvol volume add and pairvol volume set put a volume into a consistency group with --group, and"
     " pairvol volume list shows the groups",
-    "portal": "pairvol site set --portal sets the addresses at which hosts log in",
+    "portal": "pairvol site set --portal ADDRESS:PORT ... replaces all addresses at which hosts log in, so also give"
+    " the current ones that are to stay, which pairvol site list shows",
     "encryption": "pairvol has no encryption that protects stored data or iSCSI traffic; put the volume's store, or the"
     " vault's state directory, on an encrypted device such as LUKS",
 }
@@ -68,8 +69,16 @@ VERB_SYNONYMS = {
 """The verbs that each word can mean. Those that the noun has are advised."""
 
 _RETENTION = (
-    "snapshot schedule --keep or pairvol backup vault --keep to set a retention; pairvol snapshot delete and"
-    " pairvol backup delete delete a single one"
+    "backup vault --keep at the vault to set the retention of recovery points, or pairvol snapshot schedule --every"
+    " --keep for snapshots; nothing needs pruning, because old ones expire when new ones arrive"
+)
+_CLONE = (
+    "snapshot export for a writable view of a snapshot, which cannot become a new volume, or pairvol backup restore"
+    " --as NEW for a new volume from a recovery point"
+)
+_HOLD = (
+    "backup run for a held recovery point of the current data; a snapshot cannot be held, and the array deletes"
+    " snapshots if space runs out"
 )
 _PRIMARY = "pair swap; only if the other site is lost, use pairvol pair takeover"
 _REPLICATE = "volume set NAME --active-active or --active-passive"
@@ -86,10 +95,18 @@ REPLACEMENTS = {
     "failback": "pair resync, and then pairvol pair swap at the site that is to be the primary",
     **dict.fromkeys(("shrink", "reduce"), _SMALLER),
     "volume rename": "volume add with the new name, and copy the data at a host, because a volume cannot be renamed",
-    "clone": "snapshot export for a writable view of a snapshot, or pairvol backup restore --as for a new volume",
+    "clone": _CLONE,
     **dict.fromkeys(("map", "bind", "attach", "share", "allow"), "host add IQN --volume NAME"),
     **dict.fromkeys(("unmap", "unbind", "detach", "unshare"), "host remove IQN --volume NAME"),
+    "lun add": "host add IQN --volume NAME to map an existing volume, whose LUN is the same for all hosts, or"
+    " pairvol volume add for a new volume",
+    "lun remove": "host remove IQN --volume NAME to unmap a volume, or pairvol volume remove to stop serving it",
     **dict.fromkeys(("forget", "prune", "expire"), _RETENTION),
+    "snapshots list": "snapshot list (the snapshots at the sites) or pairvol backup list (the recovery points at a"
+    " vault)",
+    **dict.fromkeys(("snapshot hold", "snapshot protect", "snapshot lock"), _HOLD),
+    "backup export": "backup promote --as NEW at the vault, or pairvol backup restore --as NEW, and give the new volume"
+    " to a host, because a recovery point cannot be mounted",
     **dict.fromkeys(("send", "ship"), f"backup add for copies at a vault, or pairvol {_REPLICATE} for a replica"),
     **dict.fromkeys(("receive", "recv"), "backup restore"),
     **dict.fromkeys(("replicate", "pair add"), _REPLICATE),
@@ -114,7 +131,11 @@ REPLACEMENTS = {
     **{name: f"cci {name}" for name in CCI_NAMES},
     **{name: f"cci pair{name}" for name in ("volchk", "curchk", "evtwait")},
 }
-"""The advice for a verb, or a noun and a verb, for which no command is a mere synonym."""
+"""The advice for a verb, or a noun and a verb, for which no command is a mere synonym.
+
+The noun may be a word of other software. The first command of an advice is explained in detail, unless the user's
+options fit another one better.
+"""
 
 USUAL_COMMANDS = {"snapshot": ["snapshot create"], "backup": ["backup add", "backup run"]}
 """The advice for a noun that other software uses as a verb."""
@@ -133,6 +154,13 @@ class Topic(NamedTuple):
     otherwise: str = ""
     """The advice for a command that has none of ``arguments``. By default, the commands that have one are named."""
 
+
+DESTINATION = Topic(
+    r"^(target|dest|destination|to-resource|new-name)$",
+    "--as --to --target-name",
+    otherwise="only pairvol backup restore --as and pairvol snapshot export provide old data without overwriting the"
+    " volume",
+)
 
 TOPICS = (
     Topic(
@@ -174,22 +202,30 @@ TOPICS = (
     Topic(
         r"^keep($|-(last|within|.*ly$))|retain|retention",
         "--keep",
-        note="one list has all rules, such as --keep 12,all:1d,48h,30d,12w",
+        note="one list has all rules, such as --keep 12,7d,4w for the last 12, 7 daily and 4 weekly ones",
         otherwise="set a retention with --keep of pairvol snapshot schedule or pairvol backup vault",
+    ),
+    Topic(
+        r"quota",
+        "--quota",
+        otherwise="a volume has no quota besides its size, and its snapshots have none; only pairvol backup vault and"
+        " pairvol snapshot export have --quota",
     ),
     Topic(r"thick|reserv|prealloc|^(fat|no-?sparse|no-?thin)$", "--full"),
     Topic(r"^(thin|sparse|thin-?pool)$", "", note="a volume is thin by default, unless it is added with --full"),
     Topic(r"^(vol-?|virtual-?)?size$|^(extents|capacity)$", "SIZE", letters="LV", otherwise="use pairvol volume grow"),
     Topic(r"^(vol-?)?(block|sector)-?size$|^bs$", "--block", letters="b"),
-    Topic(r"^(volume|vol|resource|dataset|lv|name)$", "NAME --volume", letters="n"),
-    Topic(r"^(snap|snapshot|name|tag)$", "SNAPSHOT POINT", otherwise="pairvol snapshot create takes a snapshot"),
+    Topic(r"^(volume|vol|(from-)?resource|dataset|lv|name)$", "NAME --volume", letters="n"),
+    Topic(
+        r"^(snap|(from-)?snapshot|name|tag)$", "SNAPSHOT POINT", otherwise="pairvol snapshot create takes a snapshot"
+    ),
     Topic(r"^(initiator(-name)?|iqn|wwn|host|client)$", "IQN --host"),
     Topic(r"^(initiator-address|ip|subnet|network|allow)$", "--address", letters="I"),
     Topic(r"^(mapped-)?luns?$", "--lun --volume"),
     Topic(r"^(backing-store|file-or-dev|dev|device|disk|path)$", "--file", letters="b"),
     Topic(r"pool$|^(vg|tid|targetname)$", "", note="there are no pools, and each site is one iSCSI target"),
     Topic(r"^(repo|repository|remote)$", "--vault TOKEN", letters="r"),
-    Topic(r"^(target|dest|destination|to-resource|new-name)$", "--as --to --target-name"),
+    DESTINATION,
     Topic(r"^(schedule|cron|interval|frequency|hourly|daily|weekly)$", "--every --at --interval"),
     Topic(r"limit|bandwidth|rate$", "RATE --rate --background-rate"),
     Topic(r"^(site|node)$", "SITE --site --near", otherwise="run the command at that site, or select it with -a"),

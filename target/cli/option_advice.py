@@ -12,7 +12,7 @@ from typing import NamedTuple
 from target.cli.command import SURPLUS_WORD, Command
 from target.cli.habits import TOPICS, Topic
 from target.cli.spelling import find_corrections, squeeze
-from target.cli.syntax import GivenOption, Syntax, describe, format_option, name_argument
+from target.cli.syntax import GivenOption, Syntax, describe, format_option, is_option, name_argument
 from target.cli.table import load_commands
 
 _MAX_NAMED_COMMANDS = 5
@@ -49,7 +49,7 @@ def explain_arguments(
     """
     unknown = list_unknown_options(options, [*foreign, *surplus])
     names = [word for word in foreign if not _SETTING.fullmatch(word)]
-    problems = [_explain_name(syntax, word) for word in names]
+    problems = [explain_name(syntax, word) for word in names]
     if unknown:
         problems.append(explain_options(syntax, unknown))
     elif surplus:
@@ -58,7 +58,10 @@ def explain_arguments(
 
 
 def list_unknown_options(options: Iterable[GivenOption], words: Iterable[str]) -> list[GivenOption]:
-    """Return the unknown ones of ``options``, and an option for each KEY=VALUE among ``words`` or after ``-o``."""
+    """Return the unknown ones of ``options``, and an option for each KEY=VALUE.
+
+    Those are among ``words``, after ``-o``, or at the end of a list, as in ``--volume db readonly=1``.
+    """
     unknown = []
     settings = list(words)
     for option in options:
@@ -66,8 +69,20 @@ def list_unknown_options(options: Iterable[GivenOption], words: Iterable[str]) -
             settings += option.values[0].split(",")
         elif option.action is None:
             unknown.append(option)
+        else:
+            settings += option.values[1:]
     matches = filter(None, map(_SETTING.fullmatch, settings))
     return unknown + [GivenOption(f"{match[1]}=", None, (match[2],)) for match in matches]
+
+
+def count_unmatched_options(syntax: Syntax, arguments: Sequence[str]) -> int:
+    """Return the number of options among ``arguments`` for which the command has no equivalent."""
+    return sum(not _advise(syntax, each).is_certain for each in list_unknown_options(*syntax.split(arguments)))
+
+
+def is_about(topic: Topic, argument: str) -> bool:
+    """Return True if ``argument`` is an option with the purpose ``topic``."""
+    return is_option(argument) and topic in _find_topics(_normalize(argument.partition("=")[0]))
 
 
 def explain_options(syntax: Syntax, unknown: Sequence[GivenOption]) -> str:
@@ -208,7 +223,7 @@ def _explain_surplus(syntax: Syntax, surplus: Sequence[str]) -> str:
     return f"unexpected argument {surplus[0]!r}: {'; '.join(filter(None, [*hints, general]))}"
 
 
-def _explain_name(syntax: Syntax, word: str) -> str:
+def explain_name(syntax: Syntax, word: str) -> str:
     """Return the error for a name in the form POOL/VOLUME or VOLUME@SNAPSHOT, or "" for another form."""
     path, at, snapshot = word.partition("@")
     in_pool = _POOL_PATH.fullmatch(path)

@@ -73,7 +73,8 @@ def _check_words(syntax: Syntax, options: Sequence[GivenOption], positionals: Se
     assigned = _assign(syntax, positionals)
     surplus = positionals[len(assigned) :]
     foreign = [word for action, word in assigned if set(word) & set(_FOREIGN_MARKS.get(name_argument(action), ""))]
-    if surplus or foreign or any(option.action is None for option in options):
+    has_listed_setting = any("=" in value for option in options for value in option.values[1:])
+    if surplus or foreign or has_listed_setting or any(option.action is None for option in options):
         from target.cli.option_advice import explain_arguments  # imported lazily: a valid command does not need it
 
         if problem := explain_arguments(syntax, options, foreign, surplus):

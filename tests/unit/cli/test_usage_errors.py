@@ -105,6 +105,15 @@ def test_wrong_argument_has_a_fix(line: str, advice: str) -> None:
         ("volume remove db -n", "use --dry-run"),
         ("destroy -nv tank/db@a", "use --dry-run"),
         ("volume destroy db --dry-run", "put --dry-run after the command"),
+        ("host add h --volume db write_protect=1", "use --read-only"),
+        ("acl create h --volume db write_protect=1", "use --read-only"),
+        ("volume set db refquota=1G", "a volume has no quota besides its size"),
+        ("snapshot hold keep db@a", "a snapshot cannot be held"),
+        ("hold keep tank/db@a", "a snapshot cannot be held"),
+        ("snapshot restore db a --to-resource new", "without overwriting the volume"),
+        ("portals create 192.0.2.1", "also give the current ones"),
+        ("/iscsi/iqn.2003-01.org.example:a/tpg1/luns delete 0", "; use pairvol host remove IQN --volume NAME"),
+        ("forget --keep-daily 7", "for backup vault: unknown option --keep-daily: use --keep"),
         ("path grant /srv -n", "has no dry run"),
         ("cci paircreate -g shop -n", "use --dry-run"),  # some versions of argparse expand it to -nocopy
     ],
@@ -127,6 +136,20 @@ def test_advice_keeps_the_requested_protection(line: str, advice: str) -> None:
 )
 def test_similar_word_with_another_meaning_is_not_advised(line: str) -> None:
     assert "did you mean" not in explain(*line.split())
+
+
+@pytest.mark.parametrize(
+    ("line", "wrong"),
+    [
+        ("restore latest --target /srv/out", "snapshot restore"),
+        ("snapshot resource restore --from-snapshot a --to-resource=new", "snapshot restore"),
+        ("snapshot release db a", "backup release"),
+        ("backup mount /mnt", "snapshot export"),
+        ("backup umount /mnt", "snapshot unexport"),
+    ],
+)
+def test_command_for_other_data_is_not_advised(line: str, wrong: str) -> None:
+    assert wrong not in explain(*line.split())
 
 
 def test_omitted_first_argument_is_explained_too() -> None:
