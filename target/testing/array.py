@@ -262,7 +262,8 @@ class IscsiArray:
 
     def volume(self, lun: int = 0) -> "VolumeData":
         """Return direct access to the data of the volume at ``lun``."""
-        return VolumeData(self, self.thread.call(partial(self._testbed.find_unit, lun)).lun)
+        wwid = self.thread.call(lambda: self._testbed.find_unit(lun).identity.linux_wwid)
+        return VolumeData(self, lun, wwid)
 
     def add_volume(self, volume: str, *, lun: int | None = None) -> "VolumeData":
         """Add a volume such as ``"1G,block=4096"`` at ``lun``, by default the lowest free one.
@@ -322,35 +323,43 @@ class Snapshot:
 class VolumeData:
     """The data of one volume, without an initiator. Faults, reservations and the request history do not apply.
 
-    A call transfers at most 64 MiB. It raises UserError for an invalid range, and VolumeError if the store fails.
+    A call transfers at most 64 MiB. It raises UserError for an invalid range or if the LUN now has another WWID, and
+    VolumeError if the store fails.
     """
 
     array: IscsiArray
     lun: int
+    wwid: str
+    """The WWID, as ``multipath -ll`` shows it. It stays the same after the volume has been removed."""
 
     @property
     def url(self) -> str:
         """The URL of the volume at the first port."""
         return f"iscsi://{self.array.address}/{self.array.iqn}/{self.lun}"
 
-    @property
-    def wwid(self) -> str:
-        """The WWID, as ``multipath -ll`` shows it."""
-        return self.array.thread.call(lambda: self.array._testbed.find_unit(self.lun).identity.linux_wwid)
-
     def read(self, lba: int = 0, blocks: int = 1) -> bytes:
         """Return logical blocks with every completed write, flushed or not. At a site, they are from its replica."""
+        self._check_wwid()
         return self.array.thread.run(self.array._testbed.read_blocks(self.lun, lba, blocks))
 
     def write(self, lba: int, data: Buffer) -> None:
         """Write whole logical blocks, which survive a power cut. Not possible for a replicated volume."""
+        self._check_wwid()
         self.array.thread.run(self.array._testbed.write_blocks(self.lun, lba, _check_bytes(data)))
+
+    def _check_wwid(self) -> None:
+        current = self.array.volume(self.lun).wwid
+        if current != self.wwid:
+            raise UserError(
+                f"LUN {self.lun} now has the WWID {current}, not {self.wwid}",
+                fix=f"call volume({self.lun}) to access the new volume",
+            )
 
 
 class Port:
     """A target port: one portal group with one address, which is also one ALUA target port group."""
 
-    __slots__ = ("_testbed", "_thread", "address", "number", "urls")  # so that a misspelled assignment fails
+    __slots__ = ("_testbed", "_thread", "address", "number")  # so that a misspelled assignment fails
 
     def __init__(self, thread: LoopThread, testbed: Testbed, number: int) -> None:
         self._thread = thread
@@ -358,8 +367,11 @@ class Port:
         self.number = number
         self.address = thread.call(partial(testbed.get_address, number))
         """The ``host:port`` at which the port listens."""
-        self.urls = tuple(url for url in testbed.array.urls if url.startswith(f"iscsi://{self.address}/"))
+
+    @property
+    def urls(self) -> tuple[str, ...]:
         """The URL of each volume at this port."""
+        return tuple(url for url in self._testbed.array.urls if url.startswith(f"iscsi://{self.address}/"))
 
     @property
     def url(self) -> str:

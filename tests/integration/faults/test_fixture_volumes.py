@@ -97,6 +97,24 @@ def test_failed_addition_keeps_the_record_of_the_hosts_at_its_lun(iscsi_array: I
     assert hosts == {disk.initiator_name}
 
 
+def test_removed_volume_keeps_its_wwid_and_cannot_access_its_successor(iscsi_array: IscsiArray) -> None:
+    old = iscsi_array.add_volume("1M", lun=5)
+    iscsi_array.remove_volume(5)
+    new = iscsi_array.add_volume("1M", lun=5)
+    assert old.wwid != new.wwid
+    with pytest.raises(UserError, match="LUN 5 now has the WWID"):
+        old.write(0, BLOCK)
+    with pytest.raises(UserError, match="LUN 5 now has the WWID"):
+        old.read()
+    assert new.read() == bytes(512)
+
+
+def test_port_lists_a_volume_that_is_added_later(iscsi_array: IscsiArray) -> None:
+    port = iscsi_array.port(1)
+    volume = iscsi_array.add_volume("1M")
+    assert port.urls == (iscsi_array.url, volume.url)
+
+
 def test_file_returns_at_another_lun_with_its_wwid_and_data(iscsi_array: IscsiArray, tmp_path: Path) -> None:
     wwid = iscsi_array.add_volume(f"1M,file={tmp_path}/disk", lun=300).wwid
     assert write(iscsi_array.device(300), letters=b"d").is_good
