@@ -161,9 +161,11 @@ class ArrayResources:
             *routes,
             web.get(_FAULT, self._get_fault),
             web.delete(_FAULT, self._remove_fault),
+            web.get("/luns", self._list_volumes),
             web.post("/luns", self._add_volume),
             web.get(_LUN, self._get_volume),
             web.delete(_LUN, self._remove_volume),
+            web.get(f"{_LUN}{_PORT}/alua", self._get_alua_of_lun),
             web.post(f"{_LUN}{_PORT}/alua", self._set_alua_of_lun),
             web.get(_BLOCKS, self._read_blocks),
             web.post(_BLOCKS, self._write_blocks),
@@ -241,6 +243,9 @@ class ArrayResources:
                 raise UserError(f"{setting!r} is not possible over HTTP", fix=f"use {', '.join(_VOLUME_SETTINGS)}")
         return _reply(self._describe_volume(await self._testbed.add_volume(text)), status=201)
 
+    async def _list_volumes(self, request: web.Request) -> web.Response:
+        return _reply([self._describe_volume(lun) for lun in sorted(self._testbed.array.units)])
+
     async def _get_volume(self, request: web.Request) -> web.Response:
         return _reply(self._describe_volume(int(request.match_info["lun"])))
 
@@ -251,6 +256,10 @@ class ArrayResources:
     async def _remove_volume(self, request: web.Request) -> web.Response:
         await asyncio.shield(self._testbed.remove_volume(int(request.match_info["lun"])))
         return web.Response(status=204)
+
+    async def _get_alua_of_lun(self, request: web.Request) -> web.Response:
+        state = self._testbed.get_alua(int(request.match_info["port"]), int(request.match_info["lun"]))
+        return _reply({"state": state})
 
     async def _set_alua_of_lun(self, request: web.Request) -> web.Response:
         state = await read_text(request)

@@ -192,6 +192,7 @@ async def test_added_volume_can_emulate_only_a_shipped_profile(array: IscsiArray
 async def test_lun_is_chosen_removed_and_reused(array: IscsiArray, http) -> None:
     old = await call(http, "POST", "/luns", "1M,lun=9")
     assert old == await call(http, "GET", "/luns/9") and old["wwid"] == array.volume(9).wwid
+    assert await call(http, "GET", "/luns") == [await call(http, "GET", f"/luns/{lun}") for lun in (0, 1, 9)]
     disk = array.device(9)
     await call(http, "DELETE", "/luns/9")
     assert read(disk).sense == "5/25/00"
@@ -202,3 +203,5 @@ async def test_lun_is_chosen_removed_and_reused(array: IscsiArray, http) -> None
 async def test_alua_state_is_set_for_one_lun(array: IscsiArray, http) -> None:
     await call(http, "POST", "/luns/1/ports/2/alua", "unavailable")
     assert [read(array.device(lun, port=2)).sense for lun in (0, 1)] == [None, "2/04/0C"]
+    assert await call(http, "GET", "/luns/1/ports/2/alua") == {"state": "unavailable"}
+    assert await call(http, "GET", "/luns/0/ports/2/alua") == {"state": "active/optimized"}
