@@ -9,7 +9,7 @@ from storage_model.process.secret_files import read_secret
 
 _OPTION_HELP = {
     "--chap-user": ("NAME", "CHAP user name for logging in to the array"),
-    "--chap-secret-file": ("FILE", "read the CHAP secret from this file, which only its owner may be able to read"),
+    "--chap-secret-file": ("FILE", "read the CHAP secret from this file, which other users must not be able to read"),
     "--chap-secret-env": ("NAME", "read the CHAP secret from this environment variable"),
     "--mutual-user": ("NAME", "require mutual CHAP: the array must authenticate with this user name"),
     "--mutual-secret-file": ("FILE", "read the array's mutual CHAP secret from this file"),

@@ -43,7 +43,7 @@ from target.model.management.command import CommandSpec, RequestT, ResultT
 
 _API_FIX = (
     "on the array's machine, use -a STATE_DIR, which needs no account; elsewhere, use the profile that"
-    " pairvol token add prints there"
+    " pairvol token add prints there; a temporary array has an API only with pairvol run -a STATE_DIR"
 )
 _ACCOUNT_FAILURES = (LoginStatus.AUTHENTICATION_FAILURE, LoginStatus.AUTHORIZATION_FAILURE)
 

@@ -56,7 +56,7 @@ access rule settings for --access (an [[access]] section uses '_' for '-', and t
   mutual-secret-env=NAME   read the mutual CHAP secret from this environment variable
   --discovery and the [discovery] section accept only the chap- and mutual- settings.
 
-login keys for --login and the [login] section (RFC 7143; only the last two lines affect discovery sessions):
+login keys for --login and the [login] section (RFC 7143; discovery uses only ChapChallengeLength and Discovery*):
   HeaderDigest, DataDigest   CRC32C or None; an initiator that does not accept the value cannot log in
   InitialR2T, ImmediateData  Yes or No
   MaxBurstLength, FirstBurstLength, MaxRecvDataSegmentLength (bytes), MaxOutstandingR2T, DefaultTime2Wait (seconds)
