@@ -130,7 +130,8 @@ class _Replacer:
         serial = bytearray(self._random_text(self._serial))
         values = [(each[1] & 0x0F, each[4:]) for each in split_identification(identification)[0]]
         for kind, value in [(DesignatorType.NAA, identification)] if is_bare_identifier(identification) else values:
-            mask = _get_prefix_mask(kind, value)
+            is_embedded_as_text = self._serial in value  # then its digits match the prefix only by chance
+            mask = "" if is_embedded_as_text else _get_prefix_mask(kind, value)
             for position, serial_position in _locate_digits(self._serial, value).items() if mask else ():
                 if mask[position : position + 1] == "f":
                     serial[serial_position] = self._serial[serial_position]

@@ -383,8 +383,9 @@ def test_malformed_page_83h_keeps_its_form(iscsi_array_factory: ArrayFactory, ca
         ("9d1e0c9a-44b2-f708-1001-1a2b3c4d5e6f", lambda serial: "6001234" + serial.replace("-", "")[:25]),
         ("600123405d1e0c9a44b2f70800011a2b", lambda serial: serial),
         ("5d1e0c9a44b2f708", lambda serial: "6001234000000000" + serial),
+        ("00000000", lambda serial: "6001234000000000" + serial.encode().hex()),
     ],
-    ids=["ASCII", "hexadecimal", "UUID", "whole WWID", "long prefix"],
+    ids=["ASCII", "hexadecimal", "UUID", "whole WWID", "long prefix", "zeros"],
 )
 def test_wwid_follows_from_the_new_serial_number(
     iscsi_array_factory: ArrayFactory, capture, serial: str, derive: Callable[[str], str]
