@@ -2,10 +2,12 @@
 
 import re
 from dataclasses import dataclass, replace
-from itertools import pairwise
+from itertools import pairwise, takewhile
 
 _MIN_LABELLED_WORDS = 4
 _MIN_LABELLED_DIGITS = 16
+_MIN_ALIGNED_DIGITS = 5
+MAX_LABEL_LENGTH = 200
 _TERMINAL_CODE = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 _BOLD = re.compile(r"\*\*(\w[\w ]{0,200}\w)\*\*")
 _NUMBER_IN_LABEL = re.compile(r"(?<=[A-Za-z] )(?:0x)?[0-9A-Fa-f]{1,2}h?:(?=\s)")
@@ -14,8 +16,11 @@ _COMMENT = re.compile(r"/\*.{0,200}?\*/|(?:^|(?<=\s))(?:#|//).*")
 _STRING_LITERAL = re.compile(r"""b?(['"])((?:\\x[0-9a-fA-F]{2}|\\[0tnr\\'"]|(?!\1)[ -\[\]-~])+)\1""")
 _TOKEN = re.compile(r"""[^\s,;#()\[\]{}<>"'`|=]+""")
 _WORD = re.compile(r"(?:0x|\$)?([0-9a-f]+|(?:[0-9a-f]{2})*(?:xx|\?\?|\*\*)[0-9a-fx?*]*)h?(:?)")
-_INTERRUPTION = re.compile(r"(?i) (\S{2,5}) [0-9a-f]{2,4}\b|\W*(\S+)(?: [0-9a-f]{2}\b){3}")
+_INTERRUPTION = re.compile(r"(?i) (\S{2,5}) [0-9a-f]{2,4}\b|\W{0,80}(\S{1,80})(?: [0-9a-f]{2}\b){3}")
 _JOINED_BYTES = re.compile(r"[0-9a-fx]{2}(?:[:-][0-9a-fx]{2})+:?")
+_BYTE_COUNT = re.compile(r"(?:\[(\d{1,5})\]:|\b(\d{1,5}) =)\s*$")
+_HASH_IN_BYTE = re.compile(r"(?i)(?:\b[0-9a-f]{2} {1,2}){2}(?:#[0-9a-f]|[0-9a-f]#)(?!\S)")
+_DIGIT = re.compile("[0-9A-Fa-fXx]")
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +46,7 @@ class Line:
     @property
     def label(self) -> str:
         """The letters before the words. They are the same in consecutive lines of one dump in a log."""
-        return _keep_letters(self.text[: self.words[0].start])
+        return _keep_letters(self.text[: min(self.words[0].start, MAX_LABEL_LENGTH)])
 
     @property
     def rest(self) -> str:
@@ -51,6 +56,17 @@ class Line:
     def is_repeat_mark(self) -> bool:
         """True for the ``*`` with which od, hexdump and xxd replace repetitions of the line before."""
         return self.text.strip("> \t\\") == "*"
+
+    @property
+    def is_whole_packet(self) -> bool:
+        """True if the words follow their own length, as in ``81[8]:`` or ``8 =`` in a trace with a packet per line."""
+        count = _BYTE_COUNT.search(self.text[: self.words[0].start][-MAX_LABEL_LENGTH:])
+        return count is not None and 2 * int(count[1] or count[2]) == sum(len(each.digits) for each in self.words)
+
+    @property
+    def has_hash_in_byte(self) -> bool:
+        """True for a mistyped byte that looks like the start of a comment."""
+        return not self.has_ascii and _HASH_IN_BYTE.search(self.original) is not None
 
     @property
     def has_offset(self) -> bool:
@@ -73,6 +89,29 @@ class Line:
         others = [each for each in tokens if not _WORD.fullmatch(each.lower()) and any(map(str.isalnum, each))]
         is_mixed = byte_count > len(self.words) or len(self.label) <= 2
         return byte_count >= max(3, len(others) + 1) and is_mixed and any(len(each) <= 5 for each in others)
+
+    def is_mistyped_row(self, neighbour: "Line") -> bool:
+        """Return True if the line has the layout of ``neighbour``'s words, except for one character in a digit's place.
+
+        Without this comparison, that character would end the line's data, or turn the whole line into text.
+        """
+        span = slice(neighbour.words[0].start, neighbour.words[-1].end)
+        layout = _DIGIT.sub("0", neighbour.text[span])
+        has_only_ascii_left = self.has_ascii and len(self.original[len(self.text) :].strip()) <= len(self.words)
+        own = _DIGIT.sub("0", (self.text if has_only_ascii_left else self.original)[span])
+        pairs = list(takewhile(lambda pair: pair != ("0", " "), zip(layout, own, strict=False)))  # a row may be shorter
+        wrong = [at for at, (expected, found) in enumerate(pairs) if expected != found]
+        if len(wrong) != 1 or pairs.count(("0", "0")) < _MIN_ALIGNED_DIGITS:
+            return False
+        at = wrong[0]
+        return layout[at] == "0" and own[at] not in "`'\")]}\t…" and "0" in own[max(at - 1, 0) : at + 2]
+
+    def continues(self, previous: "Line") -> bool:
+        """Return True if the line can be the next one of a dump without offsets."""
+        if self.is_whole_packet or previous.is_whole_packet:
+            return False
+        starts_log_entry = re.match(r" \w", self.rest)  # the words are an address or a time
+        return self.label == previous.label or self.is_damaged or not (self.label or starts_log_entry)
 
     def is_data(self, previous: "Line | None") -> bool:
         """Return True unless the words look like part of a sentence. ``previous`` is the last line with data."""
@@ -134,7 +173,7 @@ def parse_line(number: int, original: str, previous: Line | None) -> Line:
     label = previous.label if previous else ""
 
     def rank(run: list[Word]) -> tuple[bool, int]:
-        is_aligned = bool(label) and _keep_letters(text[: min(run[0].start, 200)]) == label
+        is_aligned = bool(label) and _keep_letters(text[: min(run[0].start, MAX_LABEL_LENGTH)]) == label
         return is_aligned, sum(len(each.digits) for each in run)
 
     line = Line(number, original, text, tuple(max(_find_runs(text), key=rank, default=())))
@@ -146,13 +185,14 @@ def parse_line(number: int, original: str, previous: Line | None) -> Line:
 def _find_runs(text: str) -> list[list[Word]]:
     """Return the runs of words that only spaces and commas separate. A word with a colon starts a run."""
     runs: list[list[Word]] = []
-    text = text.replace(" - ", "   ")  # some programs mark the middle of a row
+    text = text.replace(" - ", "   ").rstrip()  # some programs mark the middle of a row
     for token in _TOKEN.finditer(text):
         run = runs[-1] if runs else []
         is_adjacent = bool(run) and not text[run[-1].end : token.start()].replace(",", "").strip(" \t\xa0|")
         follows_offset = is_adjacent and len(run[-1].digits) >= 4
-        words = _parse_token(token, may_be_time=not follows_offset and token.end() < len(text.rstrip()))
-        if words and is_adjacent and not words[0].has_colon and "|" not in text[run[0].end + 3 : token.start()][-3:]:
+        words = _parse_token(token, may_be_time=not follows_offset and token.end() < len(text))
+        follows_bar = is_adjacent and "|" in text[max(run[0].end + 3, token.start() - 3) : token.start()]
+        if words and is_adjacent and not words[0].has_colon and not follows_bar:
             run += words
         elif words:
             runs.append(words)

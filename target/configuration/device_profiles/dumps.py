@@ -5,14 +5,16 @@ of them, and ``replies.py`` decides by their contents.
 """
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import accumulate
+from itertools import accumulate, pairwise
 
 from storage_model.standards.scsi_cdb import cdb_length
-from target.configuration.device_profiles.dump_lines import Line, parse_line
+from target.configuration.device_profiles.dump_lines import MAX_LABEL_LENGTH, Line, parse_line
 
 MAX_DUMP_BYTES = 1 << 17
+_MAX_REPEATED_BYTES = 1 << 17
+"""The most bytes that all ``*`` lines of a text stand for."""
 PLAIN_FORMS = ("hexadecimal bytes", "hexadecimal big-endian words")
 _MASK_FILL = "30"
 _ROW_BYTES = (8, 16, 32)
@@ -63,6 +65,8 @@ class _Block:
     problem: str = ""
     is_repeating: bool = False
     padding_bytes: int = 0
+    repeated_bytes: int = 0
+    """The bytes that a ``*`` before the latest line stands for."""
 
     @property
     def is_cdb(self) -> bool:
@@ -71,17 +75,18 @@ class _Block:
         if len(self.rows) > 1 or not 6 <= length <= 16 or not re.fullmatch("[0-9a-f]{2}", first.cells[0]):
             return False
         above = first.heading.strip().rpartition("\n")[2]
-        label = _CDB_LABEL.search(first.line.text[: first.line.words[0].start] if first.line.label else above)
+        before = first.line.text[: first.line.words[0].start] if first.line.label else above
+        label = _CDB_LABEL.search(before[-MAX_LABEL_LENGTH:])
         return label is not None and ("cdb" in label[0].lower() or length == cdb_length(int(first.cells[0], 16)))
 
-    def extend_table(self, line: Line, heading: str) -> bool:
+    def extend_table(self, line: Line, heading: str, max_repeated_bytes: int) -> bool:
         """Add ``line`` if its offset follows the last row's. A lone offset gives the length of the dump."""
         last = self.rows[-1]
         length = _count_bytes(last.cells)
         cells = line.list_cells()
         steps = {radix: _subtract(line, last.line, radix) for radix in self.radixes}
         if self.is_repeating:
-            steps = {radix: step for radix, step in steps.items() if length <= step <= MAX_DUMP_BYTES}
+            steps = {radix: step for radix, step in steps.items() if 0 <= step - length <= max_repeated_bytes}
             steps = {radix: step for radix, step in steps.items() if not (cells and step % length)}
         else:
             shortest = length if cells else length - _count_bytes(last.cells[-1:]) + 1
@@ -95,6 +100,7 @@ class _Block:
             return False
         self.radixes = list(steps)
         self.rows += [_Row(last.line, last.cells, "")] * ((step - 1) // length)
+        self.repeated_bytes = max(step - length, 0)
         self.padding_bytes = 0 if cells else -step % length
         self.rows += [_Row(line, cells, heading)] if cells else []
         self.is_repeating = False
@@ -109,11 +115,12 @@ class _Block:
         is_similar = line.has_offset or len(line.words) == len(last.words) or step in _ROW_BYTES
         return is_similar and 0 < step <= MAX_DUMP_BYTES and not step % 8
 
-    def finish(self) -> Dump:
+    def finish(self, typos: Mapping[int, str]) -> Dump:
         first = self.rows[0].line.number
         last = self.rows[-1].line.number
         readings = tuple(self._list_readings())
-        problem = self.problem or self._find_lost_word()
+        typo = next((typos[row.line.number] for row in self.rows if row.line.number in typos), "")
+        problem = typo or self.problem or self._find_lost_word()
         if not readings:
             problem = problem or f"line {first}: a word has an odd number of digits"
         is_masked = any("x" in cell for row in self.rows for cell in row.cells)
@@ -170,6 +177,7 @@ class _Scanner:
         self._table: _Block | None = None
         self._run: _Block | None = None
         self._heading: list[str] = []
+        self._repeated_bytes = 0
 
     def add_text(self, line: Line) -> None:
         self._heading.append(line.original)
@@ -182,7 +190,8 @@ class _Scanner:
 
     def add_data(self, line: Line, following: Line | None) -> None:
         heading = "\n".join(self._heading)
-        if self._table and self._table.extend_table(line, heading):
+        if self._table and self._table.extend_table(line, heading, _MAX_REPEATED_BYTES - self._repeated_bytes):
+            self._repeated_bytes += self._table.repeated_bytes
             self._run = None
         elif self._table and not self._run and self._table.is_ahead(line):
             gap = f"line {line.number}: the offset {line.words[0].digits} does not follow the line before"
@@ -206,12 +215,12 @@ class _Scanner:
     def _add_plain(self, line: Line, heading: str) -> None:
         row = _Row(line, [each.digits for each in line.words], heading)
         run = self._run
-        if run is None or run.is_cdb or (line.label not in ("", run.rows[-1].line.label) and not line.is_damaged):
+        if run is None or run.is_cdb or not line.continues(run.rows[-1].line):
             run = _Block([])
             self.blocks.append(run)
         run.rows.append(row)
         if line.is_damaged:
-            run.problem = f"line {line.number}: {line.text.strip()[:60]!r} is not hexadecimal"
+            run.problem = _describe_typo(line)
         self._run = None if line.rest.strip().startswith(("...", "…")) else run
         if len(line.words) > 8:  # a shorter line may be the wrapped ASCII column of a table
             self._table = None
@@ -234,7 +243,16 @@ def find_dumps(text: str) -> list[Dump]:
             scanner.add_data(line, following.get(line.number))
         else:
             scanner.add_text(line)
-    return [block.finish() for block in scanner.blocks]
+    typos = {number: _describe_typo(line) for number, line in data.items() if line.has_hash_in_byte}
+    for pair in pairwise(lines):
+        for line, neighbour in (pair, pair[::-1]):
+            if neighbour.number in data and line.is_mistyped_row(neighbour):
+                typos[line.number] = typos[neighbour.number] = _describe_typo(line)
+    return [block.finish(typos) for block in scanner.blocks]
+
+
+def _describe_typo(line: Line) -> str:
+    return f"line {line.number}: {line.original.strip()[:60]!r} is not hexadecimal"
 
 
 def _starts_table(line: Line, following: Line | None, *, is_in_run: bool) -> bool:

@@ -162,7 +162,7 @@ def _make_mode_header(part: Part | None, text: str, repairs: list[str]) -> bytes
 
 
 def _explain_absence(key: str, text: str, dumps: list[Dump], where: str) -> UserError:
-    if re.fullmatch(r"\S*[./]\S+", text):
+    if re.fullmatch(r"\S{0,255}[./]\S{1,255}", text):
         return UserError(f"{where}: {text!r} is not hexadecimal", fix="to name a file, append _file to the key")
     if problem := next((each.problem for each in dumps if each.problem), ""):
         return UserError(f"{where}: {problem}", fix="correct that line, or omit the key")

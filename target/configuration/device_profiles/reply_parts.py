@@ -22,7 +22,7 @@ _MAX_MODE_PAGE_BYTES = 0x400
 _MAX_VPD_BYTES = 0x2000
 _PAGE_CONTROL = re.compile(
     r"page.control: (current|changeable|default|saved)|(current|changeable|default|saved) page.control"
-    r"|sg_modes.*\s(?:--control[= ]|-c ?)([0-3])"
+    r"|sg_modes.{0,200}\s(?:--control[= ]|-c ?)([0-3])"
 )
 
 
@@ -70,6 +70,8 @@ def split_inquiry(reading: Reading) -> list[Part]:
     if len(data) < _MIN_INQUIRY_BYTES:
         repair = f"filled in {name} from byte {len(data)} on, with spaces up to the revision and zeros after it"
         part = Part(name, data.ljust(_MIN_INQUIRY_BYTES).ljust(length, b"\0"), data, (repair,))
+    if data[0] != PERIPHERAL_DISK:  # so that a disk is preferred among the readings
+        part = part.with_repair(f"kept the device type {data[0]:02X}h")
     return [part.with_repair(f"kept the ADDITIONAL LENGTH of {data[4]}") if length < _MIN_INQUIRY_BYTES else part]
 
 

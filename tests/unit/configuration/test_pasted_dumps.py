@@ -6,6 +6,7 @@ import pytest
 
 from storage_model.errors import UserError
 from storage_model.standards.scsi_pages import vpd_page
+from target.configuration.device_profiles.dumps import find_dumps
 from target.configuration.device_profiles.replies import read_reply
 
 INQUIRY = bytes.fromhex("00 00 06 12 1f 10 00 02") + b"ACME    Array 9000      0100"
@@ -121,6 +122,36 @@ def test_each_key_takes_its_reply_from_a_verbose_log() -> None:
     assert read("mode", text) == bytes.fromhex("00 00 00 90 00 00 00 00") + CACHING
 
 
+def test_next_entry_of_a_usbmon_trace_is_not_data() -> None:
+    start = bytes.fromhex("00800001 1f000000") + INQUIRY[8:32]  # in the other byte order, it would be a tape
+    text = f"c1d2e300 1000000100 C Bi:1:004:1 0 36 = {start.hex(' ', 4)}\n"
+    text += "c1d2e380 1000000200 S Bi:1:004:1 -115 13 <"
+    assert read("inquiry", text) == start + b"    "
+
+
+@pytest.mark.parametrize("prefix", ["81[{}]: ", "c1d2e300 100 C Bi:1:004:1 0 {} = "])
+def test_each_packet_of_a_trace_is_a_dump(prefix: str) -> None:
+    capacity = bytes.fromhex("0001ffff 00000200")
+    status = b"USBS" + bytes(9)
+    text = "\n".join(prefix.format(len(each)) + each.hex(" ") for each in (status, capacity, status, INQUIRY, status))
+    assert (read("capacity", text), read("inquiry", text)) == (capacity, INQUIRY)
+
+
+@pytest.mark.parametrize("typo", "#O,;|-")
+@pytest.mark.parametrize("form", ["sg3_utils", "plain", "hexdump -C", "xxd", "od", "colons", "C", "string"])
+def test_mistyped_digit_is_refused(form: str, typo: str) -> None:
+    text = dump(LIMITS, FORMS[form])
+    for line_start in (0, text.index("\n"), text.rindex("\n", 0, -1)):
+        at = text.index("0", line_start + 20)
+        with pytest.raises(UserError):
+            read("vpd", text[:at] + typo + text[at + 1 :])
+
+
+def test_stars_of_a_text_stand_for_a_limited_number_of_bytes() -> None:
+    dumps = find_dumps("00000000 00 80 00 04 31 32 33 34\n*\n00010000\n" * 20)
+    assert 0x10000 < sum(len(each.readings[0].data) for each in dumps) < 0x30000
+
+
 def test_page_of_sg_modes_that_resembles_a_header_is_a_page() -> None:
     page = bytes.fromhex("03 16").ljust(24, b"\0")
     assert read("mode", f">> Format, page_control: current\n{dump(page, sg)}")[8:] == page
@@ -160,6 +191,7 @@ def test_repair_is_reported(key: str, text: str, data: bytes, repair: str) -> No
         ("vpd", dump(LIMITS, sg).replace("00 b0 00 3c 01", "00 b0 00 3c"), "line 2: the offset 10 does not follow"),
         ("vpd", dump(LIMITS, plain).replace("40 00 00", "4O 00 00"), "line 1: .* is not hexadecimal"),
         ("vpd", dump(LIMITS, plain).replace("\n00", "\nO0", 1), "line 2: .* is not hexadecimal"),
+        ("vpd", "00 80 00 04 31 #2 33 34", "line 1: .* is not hexadecimal"),
         ("vpd", "0000 00 80 00 08 31 32 33 34 / 35 36 37 38", "line 1: the bytes from '35' on are not understood"),
         ("vpd", f"{LIMITS[:16].hex(' ')}\n*\n00 01", "line 2: without offsets"),
         ("vpd", dump(SERIAL, sg) + dump(SERIAL[:-1] + b"1", sg), "page 80h occurs twice .* lines 1-2, lines 3-4"),
