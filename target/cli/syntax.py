@@ -35,8 +35,8 @@ class Syntax:
 
     def split(self, arguments: Sequence[str]) -> tuple[list[GivenOption], list[str]]:
         """Return the options and the positional arguments, which may be in any order. No option is abbreviated."""
-        options = []
-        positionals = []
+        options: list[GivenOption] = []
+        positionals: list[str] = []
         remaining = deque(arguments)
         while remaining:
             argument = remaining.popleft()
