@@ -77,11 +77,13 @@ def _interpret(arguments: Sequence[str], verbs: Collection[str]) -> _Meaning:
     verb = ""
     typed_noun = ""
     has_passed_name = False
+    has_unknown_subject = False
     for previous, argument in pairwise(["", *arguments]):
         if is_option(argument) or previous == "--lld":
             continue
         parts = [argument] if argument in verbs else _split_compound(argument.lower())
         is_known = parts[0] in verbs or bool(_find_noun(parts[0]))
+        has_unknown_subject |= not (noun or verb or is_known or is_option(previous))
         if (noun or verb) and (has_passed_name or not is_known):
             has_passed_name = True
             parts = [argument] if argument in verbs and not verb else []  # as in: volume db delete
@@ -101,6 +103,8 @@ def _interpret(arguments: Sequence[str], verbs: Collection[str]) -> _Meaning:
         return _Meaning("snapshot", verb)
     if not noun and verb and any(each.startswith("iqn.") for each in names):
         return _Meaning("host", verb)
+    if not noun and has_unknown_subject and verb not in REPLACEMENTS:
+        return _Meaning("", "")  # the verb alone would select a command for some other kind of object
     return _Meaning(noun, verb or ("list" if typed_noun.endswith("s") else ""), typed_noun)
 
 
@@ -159,6 +163,8 @@ def _list_named_commands(fix: str, commands: Sequence[Command]) -> list[Syntax]:
 def _carry_arguments(syntax: Syntax, arguments: Sequence[str]) -> str:
     """Return the advice on the given options and names for the advised command, so that the next attempt loses none."""
     options, positionals = syntax.split(arguments)
+    if "set-property" in positionals[:-2]:  # ends with KEY VALUE
+        positionals[-2:] = ["=".join(positionals[-2:])]
     options = [each for each in options if each.flag not in _TGTADM_SELECTORS]
     parts = [explain_name(syntax, each) for each in positionals if "=" not in each and not each.startswith("/")]
     if known := [each.flag for each in options if each.action is not None]:

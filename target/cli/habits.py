@@ -11,20 +11,21 @@ def _invert(synonyms: dict[str, str]) -> dict[str, str]:
 
 NOUN_SYNONYMS = _invert(
     {
-        "volume": "vol lv lun logicalunit disk device resource res r rd vd dataset zvol backstore fileio block ramdisk",
-        "host": "acl initiator client account auth chap user igroup",
+        "volume": "v vol lv lun logicalunit disk device resource res r rd vd dataset zvol backstore fileio block"
+        " ramdisk",
+        "host": "acl initiator client account auth chap user igroup session",
         "snapshot": "snap",
-        "backup": "repo repository vault archive remote",
+        "backup": "repo repository vault archive",
         "pair": "mirror replica replication drbd",
         "site": "node n cluster peer controller satellite",
         "witness": "tiebreaker arbiter quorum",
         "config": "configuration",
         "job": "task",
-        "token": "key",
         "target": "iscsi tpg",
         "pool": "vg pv zpool storage sp",
         "group": "rg cg",
-        "encryption": "luks",
+        "encryption": "luks key",
+        "remote": "s3 bucket",
     }
 )
 """The noun for each of its synonyms. A noun that has no commands is a key of ``CONCEPTS``."""
@@ -38,6 +39,8 @@ CONCEPTS = {
     " pairvol volume list shows the groups",
     "portal": "pairvol site set --portal ADDRESS:PORT ... replaces all addresses at which hosts log in, so also give"
     " the current ones that are to stay, which pairvol site list shows",
+    "remote": "backups go only to a vault, which is another pairvol array, and not to S3 or other storage; pairvol init"
+    " --vault sets one up, and pairvol backup add sends a volume to it",
     "encryption": "pairvol has no encryption that protects stored data or iSCSI traffic; put the volume's store, or the"
     " vault's state directory, on an encrypted device such as LUKS",
 }
@@ -48,7 +51,7 @@ VERB_SYNONYMS = {
         "add create grant": "add create new make mk spawn define",
         "create run": "take now",
         "remove delete cancel revoke": "remove delete destroy rm del drop",
-        "list show": "list ls l show info display get describe dump cat df du stats sessions",
+        "list show": "list ls l show info display get describe dump cat",
         "status list": "status state",
         "set": "set modify change edit update alter configure convert enable disable",
         "grow": "grow resize extend expand enlarge set-size",
@@ -82,6 +85,10 @@ _HOLD = (
 )
 _PRIMARY = "pair swap; only if the other site is lost, use pairvol pair takeover"
 _REPLICATE = "volume set NAME --active-active or --active-passive"
+_RESOURCE = (
+    "volume add with --active-active or --active-passive, which also replicates an existing local volume; without"
+    " either, a volume has no replica"
+)
 _SMALLER = "volume add with the smaller size, and copy the data at a host, because a volume cannot shrink"
 
 REPLACEMENTS = {
@@ -89,7 +96,9 @@ REPLACEMENTS = {
     "version": "--version",
     "stop": "job cancel for a job, pairvol pair split for replication, or pairvol backup remove for backups; to stop"
     " the array, press Ctrl-C in pairvol serve, or run systemctl stop pairvol",
-    **dict.fromkeys(("log", "logs", "history"), "events"),
+    **dict.fromkeys(("log", "logs", "history", "error", "errors"), "events"),
+    **dict.fromkeys(("df", "du", "stats"), "status for the space of volumes, or pairvol backup list for backups"),
+    "schedule": "snapshot schedule for snapshots at the sites, or pairvol backup add for copies at a vault",
     **dict.fromkeys(("save", "saveconfig"), "config show to see the configuration; each command saves its own change"),
     **dict.fromkeys(("primary", "failover"), _PRIMARY),
     "failback": "pair resync, and then pairvol pair swap at the site that is to be the primary",
@@ -100,6 +109,8 @@ REPLACEMENTS = {
     **dict.fromkeys(("unmap", "unbind", "detach", "unshare"), "host remove IQN --volume NAME"),
     "lun add": "host add IQN --volume NAME to map an existing volume, whose LUN is the same for all hosts, or"
     " pairvol volume add for a new volume",
+    **dict.fromkeys(("resource add", "res add", "r add", "rd add"), _RESOURCE),
+    "ramdisk add": "volume add for a volume in a file; only pairvol serve --volume SIZE keeps one in memory",
     "lun remove": "host remove IQN --volume NAME to unmap a volume, or pairvol volume remove to stop serving it",
     **dict.fromkeys(("forget", "prune", "expire"), _RETENTION),
     "snapshots list": "snapshot list (the snapshots at the sites) or pairvol backup list (the recovery points at a"
@@ -120,7 +131,8 @@ REPLACEMENTS = {
     "pair status": "status",
     "backup init": "init SITE --vault on the vault's machine, and then pairvol backup add",
     "backup set": "backup add to change the schedule, or pairvol backup vault to change the retention",
-    "site add": "site token, and then pairvol join on the new machine",
+    "site add": "join on the new machine, with the token from pairvol site token; there are at most two sites, so a"
+    " third machine can only be a vault or the witness",
     "witness add": "witness set",
     "witness list": "status",
     "witness status": "status",
@@ -200,9 +212,11 @@ TOPICS = (
         " does not encrypt its data",
     ),
     Topic(
-        r"^keep($|-(last|within|.*ly$))|retain|retention",
+        r"^keep($|-(last|within|local|remote|.*ly$))|retain|retention",
         "--keep",
-        note="one list has all rules, such as --keep 12,7d,4w for the last 12, 7 daily and 4 weekly ones",
+        note="one list has all rules, such as --keep 12,7d,4w for the last 12, 7 daily and 4 weekly ones, or all:30d"
+        " for everything from 30 days; pairvol snapshot schedule --keep applies only to snapshots, and pairvol backup"
+        " vault --keep only to backups",
         otherwise="set a retention with --keep of pairvol snapshot schedule or pairvol backup vault",
     ),
     Topic(
@@ -230,6 +244,7 @@ TOPICS = (
     Topic(r"limit|bandwidth|rate$", "RATE --rate --background-rate"),
     Topic(r"^(site|node)$", "SITE --site --near", otherwise="run the command at that site, or select it with -a"),
     Topic(r"^(all|recursive)$", "", note="a list is complete by default, and a group's name selects all its volumes"),
+    Topic(r"^(faulty|failed|unhealthy|degraded)$", "", note="pairvol health reports only the problems"),
     Topic(r"discard-my-data", "--from", note="--from names the site whose data is kept"),
     Topic(r"^(follow|watch|tail)$", "--follow --watch", letters="fw"),
     Topic(r"^(yes|assume-?yes|confirm)$", "--force", letters="fy", note="no confirmation is prompted for"),

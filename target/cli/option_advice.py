@@ -110,7 +110,7 @@ def _hide_attached_value(syntax: Syntax, flag: str) -> str:
 def _advise(syntax: Syntax, option: GivenOption) -> _Advice:
     """Return the first advice that applies: by the option's name, by its purpose, by its spelling, or by its owners."""
     value = "".join(option.values)
-    name = _normalize(option.flag)
+    name = _normalize(option.flag.rpartition("/")[2])  # without a namespace, as in DrbdOptions/Net/protocol
     letters = _LETTERS.fullmatch(option.flag)
     topics = _find_topics(name) or (_find_topics(_normalize(value)) if option.flag in _KIND_OPTIONS else [])
     if replacement := syntax.replaced_options.get(option.flag if letters else f"--{name}"):

@@ -139,6 +139,7 @@ COMMANDS = [
         replaced_options={
             "-CLI": "pairvol cci pairdisplay",
             "--peer": "pairvol cci pairdisplay",
+            "-x": "pairvol health, which reports only the problems",
         },
     ),
 ]

@@ -114,6 +114,10 @@ def test_wrong_argument_has_a_fix(line: str, advice: str) -> None:
         ("portals create 192.0.2.1", "also give the current ones"),
         ("/iscsi/iqn.2003-01.org.example:a/tpg1/luns delete 0", "; use pairvol host remove IQN --volume NAME"),
         ("forget --keep-daily 7", "for backup vault: unknown option --keep-daily: use --keep"),
+        ("resource create paris db", "without either, a volume has no replica"),
+        ("volume set-property db DrbdOptions/Net/protocol C", "use --active-active"),
+        ("schedule create nightly --keep-remote 30", "pairvol backup vault --keep only to backups"),
+        ("key add", "pairvol has no encryption"),
         ("path grant /srv -n", "has no dry run"),
         ("cci paircreate -g shop -n", "use --dry-run"),  # some versions of argparse expand it to -nocopy
     ],
