@@ -171,6 +171,8 @@ async def _plan_host(change: CatalogChange, sites: Sequence[_SiteFacts], name: s
         action = f"remove {name}" if host is None else f"give {name} {', '.join(volumes) or 'no volume'}"
         plan += Plan((f"{action} at {site.site}",))
         plan += await site.run(list_losses, _HostRequest(name, public, volumes, has_new_account))
+    if host is not None:
+        plan += Plan(tuple(_describe_access(name, old, host)))
     if (absent := change.absent_site) and before is not None and before.loses_access(host):
         text = f"{name} may be using {absent}, which is not connected, and applies the change when it learns of it"
         plan += Plan(losses=(Loss(LossKind.HOST_DISK, text),))
@@ -178,6 +180,17 @@ async def _plan_host(change: CatalogChange, sites: Sequence[_SiteFacts], name: s
         text = f"hosts that use {absent} without an access rule are locked out when that site connects"
         plan += Plan(losses=(Loss(LossKind.HOST_DISK, text),))
     return plan
+
+
+def _describe_access(name: str, old: Host, new: Host) -> Iterator[str]:
+    """Yield an action for each restriction that the host has with the settings ``new``, and for each that ends."""
+    if new.is_read_only or old.is_read_only:
+        yield f"make all volumes of {name} {'read-only' if new.is_read_only else 'writable'} for that host"
+    if new.addresses:
+        yield f"admit {name} only from {', '.join(new.addresses)}"
+    if new.chap or old.chap:
+        method = "mutual CHAP" if new.mutual else "one-way CHAP" if new.chap else "no CHAP"
+        yield f"require {method} from {name}"
 
 
 def _check_name(text: str) -> str:
