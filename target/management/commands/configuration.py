@@ -6,7 +6,7 @@ from functools import partial
 from pathlib import Path
 
 from storage_model.errors import UserError
-from storage_model.options.address import Address, split_address
+from storage_model.options.address import Address, is_wildcard_address, split_address
 from target.configuration.config import ArrayConfig, config_document
 from target.configuration.credentials import changed_secrets, load_secrets
 from target.configuration.portals import all_portal_groups
@@ -14,6 +14,7 @@ from target.configuration.reload import describe_changes, volume_changes
 from target.configuration.schema import parse_address
 from target.configuration.site_record import DefaultStore, Setup
 from target.configuration.volume_files import keep_equivalent_paths
+from target.management.commands.hosts import list_sessions
 from target.management.commands.listener_probe import probe_listener
 from target.management.execution.context import Context, handles
 from target.management.setup.default_store import check_default_store, parse_default_store
@@ -104,9 +105,34 @@ async def set_portals(context: Context, request: PortalSetRequest) -> PortalSetR
         actions += [f"stop accepting logins at {address}; its sessions stay open" for address in removed]
         if not actions and new.portals != old.portals:
             actions = [f"list the portals in the order {', '.join(map(str, new.portals))}"]
-        await context.present(Plan(tuple(actions)))
+        await context.present(Plan(tuple(actions), _list_portal_losses(context, old, new)))
         await context.change_record(lambda record: replace(record, setup=new))
     return PortalSetResult(context.site, tuple(map(str, new.portals)), removed)
+
+
+def _list_portal_losses(context: Context, old: Setup, new: Setup) -> tuple[Loss, ...]:
+    """Return a loss for each host that is logged in at a portal which ``new`` lacks.
+
+    Behind NAT, a session does not show which public address its host uses, so it counts for each possible portal.
+    """
+    removed = [portal for portal in old.portals if portal not in new.portals]
+    texts = []
+    for host, connections in sorted(list_sessions(context).items()):
+        used = {split_address(connection.local_address) for connection in connections}
+        dropped = [address for address in used if not any(_accepts(portal, address) for portal in new.portals)]
+        texts += [
+            f"{host}, which is logged in at {portal}, cannot log in there again"
+            for portal in removed
+            if any(_accepts(old.localize(portal), address) for address in dropped)
+        ]
+    return tuple(Loss(LossKind.HOST_DISK, text) for text in texts)
+
+
+def _accepts(listener: Address, address: Address) -> bool:
+    """Return True if a socket that listens at ``listener`` accepts connections to ``address``."""
+    is_same_family = (":" in listener.host) == (":" in address.host)
+    is_any_host = is_same_family and is_wildcard_address(listener.host)
+    return listener.port == address.port and (is_any_host or listener.host == address.host)
 
 
 async def _probe_portals(context: Context, old: Setup, new: Setup) -> None:

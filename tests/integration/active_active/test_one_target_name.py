@@ -90,7 +90,7 @@ async def test_both_sites_are_one_target(tmp_path: Path) -> None:
             path.close()
 
         moved = f"127.0.0.1:{free_port()}"
-        await paris.manage("site set --portal", addresses=[moved])
+        await paris.manage("site set --portal", addresses=[moved], force=True)
 
         async def has_moved() -> bool:
             return await discover(*berlin.address, HOSTS["berlin"]) == [(TARGET, [portals[0], f"{moved},2"])]

@@ -127,13 +127,31 @@ async def test_new_volumes_are_in_the_default_store(site: ManagedSite, tmp_path:
     assert f"{site.state}/log.img at berlin" in (await site.cli("volume", "add", "log", "1M")).output
 
 
+async def test_plan_of_a_host_states_its_restrictions(site: ManagedSite) -> None:
+    host = "iqn.2026-11.org.example:host"
+    add = "host", "add", host, "--read-only", "--mutual", "--address", "192.0.2.0/24"
+    plan = (await site.cli(*add, "--dry-run")).output
+    assert f"all volumes of {host} read-only" in plan and "mutual CHAP" in plan and "only from 192.0.2.0/24" in plan
+    assert (await site.cli(*add)).status == 0
+    plan = (await site.cli("host", "set", host, "--no-read-only", "--no-chap", "--dry-run")).output
+    assert f"all volumes of {host} writable" in plan and "no CHAP" in plan
+
+
 async def test_portal_set_moves_the_listener_and_keeps_the_sessions(site: ManagedSite) -> None:
     array = site
     state = site.state
     port = free_port()
     await site.manage("host add", name="iqn.2026-11.org.example:host", chap=False)
     session = await array.connect("iqn.2026-11.org.example:host")
-    await manage(state, "site set --portal", addresses=[f"127.0.0.1:{port}"])
+    move = "site", "set", "--portal", f"127.0.0.1:{port}"
+    loss = f"iqn.2026-11.org.example:host, which is logged in at 127.0.0.1:{site.port}, cannot log in there again"
+    assert f"LOSS: {loss}" in (await site.cli(*move, "--dry-run")).output
+    refused = await site.cli(*move)
+    assert refused.status == 2 and loss in refused.error
+    for portal in (f"127.0.0.1:{site.port}", f"0.0.0.0:{site.port}"):
+        kept = await site.cli("site", "set", "--portal", portal, f"127.0.0.2:{port}", "--dry-run")
+        assert kept.status == 0 and "LOSS" not in kept.output
+    assert (await site.cli(*move, "--force")).status == 0
     with pytest.raises(UserError, match=r"--portal 198.51.100.77: not an address of this machine"):
         await manage(state, "site set --portal", addresses=["127.0.0.2", "198.51.100.77"])
     with pytest.raises(UserError, match="cannot connect to port 0"):
