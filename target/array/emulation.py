@@ -37,6 +37,11 @@ class _EmulatedIdentity(UnitIdentity):
             return self.vpd.get(VpdPage.UNIT_SERIAL_NUMBER)
         return self.designators[0].value if self.designators else self.vpd.get(VpdPage.DEVICE_IDENTIFICATION) or None
 
+    @property
+    def attachment_wwid(self) -> str:
+        """The emulated WWID and the volume's own, because the former may be kept, all zeros or too short to change."""
+        return self.unit_designators()[0].value.hex() + UnitIdentity(self.serial).attachment_wwid
+
     def present_inquiry(self, own: bytes) -> bytes:
         return self.inquiry or own
 
@@ -66,11 +71,15 @@ def _insert_own_port(body: bytes, own: bytes) -> bytes:
     return replaced + rest
 
 
-def make_identity(config: VolumeConfig, wwid: str) -> UnitIdentity:
-    """Return the identity of an unpaired volume. Its identifiers follow from ``wwid``, unless they are kept."""
+def make_identity(config: VolumeConfig, wwid: str, volume_id: str) -> UnitIdentity:
+    """Return the identity of an unpaired volume. Its identifiers follow from ``wwid``.
+
+    A profile's identifiers are kept only under the volume's first WWID, which is ``volume_id``. Otherwise multipath
+    would add the paths of restored data to the map of the old data.
+    """
     if (profile := config.device_profile) is None:
         return UnitIdentity(wwid, designators=(), **config.inquiry_fields)
-    if not profile.keep_identifiers:
+    if not profile.keep_identifiers or wwid != volume_id:
         profile = replace_identifiers(profile, wwid)
     inquiry = bytearray(profile.inquiry)
     for name, text in config.inquiry_fields.items() if inquiry else ():

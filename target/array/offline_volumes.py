@@ -171,11 +171,11 @@ def _make_unit(metadata: MetadataStore, volume: VolumeConfig, name: str) -> Logi
 def _make_unpaired_unit(storage: Storage, volume: VolumeConfig) -> LogicalUnit:
     served = storage.served_files.find(volume)
     size_bytes = (volume.size_bytes or 0) if served is None else served.size_bytes
-    wwid = generate_volume_id() if served is None else storage.metadata.wwid_for(served.volume_id)
+    volume_id = generate_volume_id() if served is None else served.volume_id
     unit = LogicalUnit(
         volume.lun,
         AbsentVolume(max(size_bytes, volume.block_length), volume.block_length),
-        make_identity(volume, wwid),
+        make_identity(volume, storage.metadata.wwid_for(volume_id), volume_id),
         thin=volume.thin,
         physical_block_length=volume.physical_block_length,
         features=make_features(volume),

@@ -265,6 +265,20 @@ class ServedVolume:
         records = self._context.snapshots.list_records(volume=self.name)
         return bool(records or attachments.list_users(self.unit) or attachments.list_lost_users(self.unit))
 
+    def _make_identity(self) -> UnitIdentity:
+        """Return the identity of the unpaired LU, under its stored WWID."""
+        config = self.config
+        volume_id = self.backend.volume_id
+        wwid = self._context.storage.metadata.wwid_for(volume_id)
+        if config.device_profile and config.device_profile.keep_identifiers and wwid != volume_id:
+            profile_log.warning(
+                "volume %s: device profile %s: keep_identifiers no longer applies, because the volume has got a new"
+                " WWID, as in a restore; to serve those identifiers, use a new volume",
+                config.name,
+                config.emulate,
+            )
+        return make_identity(config, wwid, volume_id)
+
     def _make_unit(self) -> LogicalUnit:
         """Return the unpaired LU with its persistent reservations. It accepts APTPL only if they can persist."""
         config = self.config
@@ -277,7 +291,7 @@ class ServedVolume:
         unit = LogicalUnit(
             config.lun,
             backend.decrypt(self.filter),
-            make_identity(config, storage.metadata.wwid_for(backend.volume_id)),
+            self._make_identity(),
             reservation_store=reservations if can_persist else None,
             write_protected=config.write_protected,
             removable=config.removable,
@@ -507,7 +521,7 @@ class ServedVolume:
             return
         await self._context.storage.metadata.save_wwid(self.backend.volume_id, wwid)
         if self.pair is None:
-            self._context.server.set_identity(self.unit, make_identity(self.config, wwid))
+            self._context.server.set_identity(self.unit, self._make_identity())
         else:
             await self.pair.adopt_own_wwid(wwid)
         await self.start_generation(wwid)

@@ -302,8 +302,4 @@ def _has_cache(initiator_name: str) -> bool:
 
 
 def _get_wwid(unit: LogicalUnit) -> str:
-    """Return the WWID of the logical unit: its first designator in VPD page 83h, in hexadecimal.
-
-    Hosts identify the disk by that designator. Any others are ignored, so that adding one does not change the WWID.
-    """
-    return unit.identity.unit_designators()[0].value.hex()
+    return unit.identity.attachment_wwid

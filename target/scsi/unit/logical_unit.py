@@ -331,6 +331,14 @@ class UnitIdentity:
         return own
 
     @property
+    def attachment_wwid(self) -> str:
+        """The WWID whose change makes hosts stale: the first designator in VPD page 83h, in hexadecimal.
+
+        Hosts identify the disk by that designator. Any others are ignored, so that adding one does not change the WWID.
+        """
+        return self.unit_designators()[0].value.hex()
+
+    @property
     def linux_wwid(self) -> str:
         """The WWID as ``multipath -ll`` and /dev/disk/by-id show it: "3", then the NAA designator."""
         found = (each for each in self.unit_designators() if each.designator_type == DesignatorType.NAA)

@@ -424,3 +424,25 @@ def test_disk_without_unmap_rejects_it(iscsi_array_factory: ArrayFactory, text: 
     disk = iscsi_array_factory(emulating(f"{text}\n{capacity}")).device()
     assert disk.send("42 00 00000000 00 0018 00", write=unmap_parameter_list([(0, 8)])).sense == INVALID_OPCODE
     assert read_vpd(disk, 0xB2)[5:6] < b"\x80"
+
+
+@pytest.mark.parametrize(
+    ("setting", "designator", "is_replaced"),
+    [("keep_identifiers = true", "5001234000000001", True), ("", "00" * 8, False), ("", "", False)],
+    ids=["kept", "zeros", "empty"],
+)
+def test_restore_rejects_the_hosts_of_the_old_data(
+    iscsi_array_factory: ArrayFactory, setting: str, designator: str, is_replaced: bool
+) -> None:
+    page = vpd_page(0x83, bytes.fromhex(f"010300 {len(designator) // 2:02x} {designator}"))
+    array = iscsi_array_factory(emulating(f"{setting}\nvpd = '{page.hex()}'") + ",file=disk.img", state_dir="state")
+    disk = array.device()
+    assert read_vpd(disk, 0x83) == page
+    array.pairvol("snapshot", "create", "volume0", "one")
+    assert disk.send("0a 000000 01 00", write=b"x" * 512).is_good
+    array.pairvol("snapshot", "restore", "volume0", "one", "--force")
+    assert disk.send("0a 000000 01 00", write=b"x" * 512).sense == "5/25/00"
+    restored = read_vpd(array.device(host="iqn.2026-11.org.example:other"), 0x83)
+    assert (restored != page) is is_replaced
+    array.restart()
+    assert read_vpd(array.device(host="iqn.2026-11.org.example:other"), 0x83) == restored

@@ -33,7 +33,7 @@ def test_settings_survive_rendering_and_options_override_single_keys(tmp_path: P
 
 
 def test_vendor_and_product_do_not_change_the_wwid() -> None:
-    identity = make_identity(parse_volume_option("64M,vendor=ACME,product=LUN", 0), "30095-0")
+    identity = make_identity(parse_volume_option("64M,vendor=ACME,product=LUN", 0), "30095-0", "30095-0")
     assert (identity.vendor, identity.product, identity.revision) == ("ACME", "LUN", "0001")
     assert identity.unit_designators() == UnitIdentity("30095-0").unit_designators()
 
