@@ -13,6 +13,8 @@ _TIMEOUT_SECONDS = 30.0
 _FIRST_LENGTH = 252
 """The first allocation length. Old disks evaluate only its low byte."""
 _MAX_LENGTH = 0xFFFC
+_MIN_INQUIRY_BYTES = 36
+"""Linux uses this many bytes even if ADDITIONAL LENGTH announces fewer, as it does on some USB disks."""
 _CURRENT_PAGES = "3f"
 _CHANGEABLE_PAGES = "7f"
 
@@ -29,7 +31,7 @@ class DiskReader:
 
     async def read_replies(self) -> dict[str, bytes]:
         """Return the replies by their key in a device profile. Raises UserError or SessionError."""
-        inquiry = await self._read("12 00 00 {:04x} 00", slice(4, 5), 36)
+        inquiry = await self._read("12 00 00 {:04x} 00", slice(4, 5), _MIN_INQUIRY_BYTES, _MIN_INQUIRY_BYTES)
         if inquiry[:1] != bytes((PERIPHERAL_DISK,)):
             raise UserError(f"{self._where} is not a disk", fix="give the LUN or the device of a disk")
         return {
@@ -73,13 +75,16 @@ class DiskReader:
         rows = (row for row in COMMAND_ROWS if row.operation_code < OperationCode.PAIR_CONTROL_IN)
         return bytes(4) + b"".join(list_command(row).encode() for row in rows if row.name not in self._rejected)
 
-    async def _read(self, cdb: str, length_field: slice, first_length: int = _FIRST_LENGTH) -> bytes:
-        """Like :meth:`_send`, for a reply whose ``length_field`` counts the bytes after that field."""
+    async def _read(self, cdb: str, length_field: slice, first_length: int = _FIRST_LENGTH, kept: int = 0) -> bytes:
+        """Like :meth:`_send`, for a reply whose ``length_field`` counts the bytes after that field.
+
+        The first ``kept`` bytes are returned even if that field excludes them.
+        """
         data = await self._send(cdb, first_length)
         length = min(length_field.stop + int.from_bytes(data[length_field]), _MAX_LENGTH)
         if length > first_length:
             data = await self._send(cdb, length)
-        return data and data[:length].ljust(length, b"\0")
+        return data and data[: max(length, kept)].ljust(length, b"\0")
 
     async def _send(self, cdb: str, length: int) -> bytes:
         """Send the hexadecimal ``cdb``, formatted with the allocation ``length``. Return b"" for ILLEGAL REQUEST."""

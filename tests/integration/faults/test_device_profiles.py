@@ -446,3 +446,8 @@ def test_restore_rejects_the_hosts_of_the_old_data(
     assert (restored != page) is is_replaced
     array.restart()
     assert read_vpd(array.device(host="iqn.2026-11.org.example:other"), 0x83) == restored
+
+
+def test_capture_keeps_the_names_after_a_wrong_additional_length(iscsi_array_factory: ArrayFactory, capture) -> None:
+    inquiry = bytes.fromhex("00800001 00000000") + b"ACME    Stick           0100"
+    assert capture(iscsi_array_factory(emulating(f"inquiry = '{inquiry.hex()}'")).url).inquiry == inquiry
