@@ -21,6 +21,9 @@ _JOINED_BYTES = re.compile(r"[0-9a-fx]{2}(?:[:-][0-9a-fx]{2})+:?")
 _BYTE_COUNT = re.compile(r"(?:\[(\d{1,5})\]:|\b(\d{1,5}) =)\s*$")
 _HASH_IN_BYTE = re.compile(r"(?i)(?:\b[0-9a-f]{2} {1,2}){2}(?:#[0-9a-f]|[0-9a-f]#)(?!\S)")
 _DIGIT = re.compile("[0-9A-Fa-fXx]")
+_CHARACTER = re.compile(r"\\[0abfnrtv]|[0-7]{3}|[a-z]{3}|dc[1-4]|[b-v][g-z]|ff|\S")
+"""A byte as ``od -c`` or ``od -a`` prints it."""
+_NUL_CHARACTERS = {"\\0", "nul"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,6 +183,24 @@ def parse_line(number: int, original: str, previous: Line | None) -> Line:
     if not line.words:
         return line
     return line.without_ascii(is_expected=previous is not None and previous.has_ascii)
+
+
+def find_character_rows(lines: list[str]) -> set[int]:
+    """Return the numbers of the lines that show bytes as characters, whose digits would pass for hexadecimal words.
+
+    Every reply has a zero in its header. Without a row that shows one, no line counts.
+    """
+    rows = {number: cells for number, line in enumerate(lines, start=1) if (cells := _split_characters(line))}
+    return set(rows) if any(len(cells) >= 4 and _NUL_CHARACTERS & set(cells) for cells in rows.values()) else set()
+
+
+def _split_characters(line: str) -> list[str]:
+    cells = line.lstrip("> \t").split()
+    if cells and re.fullmatch("[0-9a-f]{6,8}", cells[0]):  # an offset
+        cells = cells[1:]
+        if all(re.fullmatch("[0-7]{3}|ff", each) for each in cells):  # the numbers of od -b or od -tx1
+            return []
+    return cells if all(map(_CHARACTER.fullmatch, cells)) else []
 
 
 def _find_runs(text: str) -> list[list[Word]]:

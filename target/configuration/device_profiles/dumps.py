@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from itertools import accumulate, pairwise
 
 from storage_model.standards.scsi_cdb import cdb_length
-from target.configuration.device_profiles.dump_lines import MAX_LABEL_LENGTH, Line, parse_line
+from target.configuration.device_profiles.dump_lines import MAX_LABEL_LENGTH, Line, find_character_rows, parse_line
 
 MAX_DUMP_BYTES = 1 << 17
 _MAX_REPEATED_BYTES = 1 << 17
@@ -35,6 +35,11 @@ class Reading:
     form: str
     data: bytes
     headings: dict[int, str]
+
+    def cut(self, start: int, end: int) -> "Reading":
+        """Return the rows from byte ``start`` to byte ``end``."""
+        headings = {at - start: heading for at, heading in self.headings.items() if start <= at < end}
+        return Reading(self.form, self.data[start:end], headings)
 
 
 @dataclass(frozen=True, slots=True)
@@ -231,8 +236,11 @@ def find_dumps(text: str) -> list[Dump]:
     lines: list[Line] = []
     data: dict[int, Line] = {}
     previous = None
-    for number, original in enumerate(re.split(r"\r*\n|\r", text), start=1):
-        line = parse_line(number, original, previous)
+    originals = re.split(r"\r*\n|\r", text)
+    character_rows = find_character_rows(originals)
+    for number, original in enumerate(originals, start=1):
+        is_text = number in character_rows
+        line = Line(number, original, original, ()) if is_text else parse_line(number, original, previous)
         lines.append(line)
         if line.is_data(previous) or (line.words and line.is_damaged):
             data[number] = previous = line

@@ -7,6 +7,8 @@ from dataclasses import dataclass, replace
 from storage_model.errors import UserError
 from storage_model.standards.scsi_mode import DPOFUA, WRITE_PROTECT
 from target.configuration.device_profiles import reply_parts
+from target.configuration.device_profiles.adjacent_replies import separate_replies
+from target.configuration.device_profiles.dump_lines import find_character_rows
 from target.configuration.device_profiles.dumps import COMMAND_LINE, PLAIN_FORMS, Dump, Reading, find_dumps
 from target.configuration.device_profiles.reply_parts import CAPACITY_10, CAPACITY_16, MODE_HEADER, PAGE_CONTROLS, Part
 
@@ -24,7 +26,11 @@ class _Kind:
 
     name: str
     operation_codes: tuple[int, ...]
-    split: Callable[[Reading], list[Part]]
+    split_one: Callable[[Reading], list[Part]]
+
+    def split(self, reading: Reading) -> list[Part]:
+        """Return the parts of all replies of this kind in ``reading``."""
+        return [part for reply in separate_replies(reading) for part in self.split_one(reply)]
 
 
 _MODE = _Kind("MODE SENSE data", (0x1A, 0x5A), reply_parts.split_mode)
@@ -164,6 +170,12 @@ def _make_mode_header(part: Part | None, text: str, repairs: list[str]) -> bytes
 def _explain_absence(key: str, text: str, dumps: list[Dump], where: str) -> UserError:
     if re.fullmatch(r"\S{0,255}[./]\S{1,255}", text):
         return UserError(f"{where}: {text!r} is not hexadecimal", fix="to name a file, append _file to the key")
+    has_reply = any(kind.split(reading) for kind in KINDS.values() for dump in dumps for reading in dump.readings)
+    if not has_reply and find_character_rows(text.splitlines()):
+        return UserError(
+            f"{where} shows bytes as characters, as od -c does; that form is not supported",
+            fix="write each byte as two hexadecimal digits, or omit the key",
+        )
     if problem := next((each.problem for each in dumps if each.problem), ""):
         return UserError(f"{where}: {problem}", fix="correct that line, or omit the key")
     readings = [reading for dump in dumps if not dump.is_cdb for reading in dump.readings]

@@ -1,6 +1,7 @@
 """The reading of pasted dumps. tests/system/test_dump_programs.py and linux/device_profiles.py use real programs."""
 
 from collections.abc import Callable
+from itertools import permutations
 
 import pytest
 
@@ -122,6 +123,31 @@ def test_each_key_takes_its_reply_from_a_verbose_log() -> None:
     assert read("mode", text) == bytes.fromhex("00 00 00 90 00 00 00 00") + CACHING
 
 
+@pytest.mark.parametrize("gap", ["", "\n"], ids=["adjacent", "blank line"])
+@pytest.mark.parametrize("announced", [36, 96])
+@pytest.mark.parametrize(
+    ("form", "width"), [(FORMS["string"], 30), (plain, 16), (lambda _, row: swap(row), 16)], ids=["xxd", "od", "words"]
+)
+def test_adjacent_dumps_without_offsets_are_separated(
+    form: Callable[[int, bytes], str], width: int, announced: int, gap: str
+) -> None:
+    replies = {
+        "inquiry": INQUIRY[:4] + bytes((announced - 5,)) + INQUIRY[5:],
+        "vpd": LIMITS,
+        "capacity": bytes.fromhex("00000000 0001ffff 00001000 0000c000").ljust(32, b"\0"),
+        "mode": bytes.fromhex("001a0010 00000000") + CACHING,
+    }
+    for order in permutations(replies):
+        text = gap.join(dump(replies[key], form, width) for key in order)
+        for key, data in replies.items():
+            assert read(key, text) == read(key, data.hex()), (key, order)
+
+
+def test_inquiry_that_is_cut_at_a_full_row_ends_before_a_vpd_page() -> None:
+    text = dump(INQUIRY[:32], plain) + dump(SERIAL, plain)
+    assert (read("inquiry", text), read("vpd", text)) == (INQUIRY[:32] + b"    ", SERIAL)
+
+
 def test_next_entry_of_a_usbmon_trace_is_not_data() -> None:
     start = bytes.fromhex("00800001 1f000000") + INQUIRY[8:32]  # in the other byte order, it would be a tape
     text = f"c1d2e300 1000000100 C Bi:1:004:1 0 36 = {start.hex(' ', 4)}\n"
@@ -201,6 +227,8 @@ def test_repair_is_reported(key: str, text: str, data: bytes, repair: str) -> No
         ("inquiry", dump(vpd_page(0x80, b"A" * 32), sg), "has no standard INQUIRY data"),
         ("inquiry", " Vendor identification: ACME\n Product revision level: 0100", "has no hexadecimal dump"),
         ("mode", f">> Caching, page_control: default\n{dump(CACHING, sg)}", "no MODE SENSE data with current values"),
+        ("inquiry", dump(INQUIRY, plain) + dump(INQUIRY[:-1] + b"1", plain), "INQUIRY data occurs twice"),
+        ("vpd", "0000000  \\0 200  \\0 016   S   N   1   2\n0000010   3   4   5   6", "as characters, as od -c"),
         ("mode", "20 0 0 0", "line 1 can be hexadecimal bytes or decimal bytes"),
     ],
 )
