@@ -165,6 +165,9 @@ def did_you_mean(word: str, known: Iterable[str]) -> str:
 def suggest_name(word: str, known: Iterable[str]) -> str:
     """Return the suffix for an unknown name: the closest of the ``known`` names, or else the first few of them."""
     names = sorted(known)
+    if bare := [name for name in names if word.startswith((f"{name}:", f"{name}=", f"{name},"))]:
+        suffix = word.removeprefix(bare[-1])  # may ask for protection, as in db:ro
+        return f"; {bare[-1]} exists, but a name takes no suffix, so find the option for {suffix!r} with --help"
     listed = ", ".join(names[:_MAX_SUGGESTED_NAMES]) + (", ..." if len(names) > _MAX_SUGGESTED_NAMES else "")
     return did_you_mean(word, names) or (
         f"; choose one of these: {listed}" if names else "; there are none yet, so add one first"

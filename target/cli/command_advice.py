@@ -17,11 +17,12 @@ from target.cli.option_advice import (
     read_syntax,
 )
 from target.cli.spelling import find_corrections
-from target.cli.syntax import Syntax, is_option
+from target.cli.syntax import Syntax, describe, is_option, name_argument
 from target.cli.table import NOUNS, WORDS, load_commands
 
 _MAX_DESCRIBED_COMMANDS = 3
 _TGTADM_SELECTORS = ("--lld", "--op", "--mode")
+_DESTRUCTIVE_VERBS = (" remove", " delete", " restore")
 _OTHER_COPY = {"snapshot": "backup", "backup": "snapshot"}
 """Snapshots and recovery points have similar verbs, but a command for one kind does nothing to the other."""
 
@@ -33,6 +34,8 @@ class _Meaning(NamedTuple):
     verb: str
     typed_noun: str = ""
     """The user's word for the noun, which can be more specific, as ``lun`` is."""
+    words: Sequence[str] = ()
+    """The arguments from which the noun and the verb were read."""
 
 
 def explain_command(words: Sequence[str], arguments: Sequence[str]) -> UserError:
@@ -53,13 +56,27 @@ def explain_command(words: Sequence[str], arguments: Sequence[str]) -> UserError
     usage = ""
     if named:
         syntax = min(named, key=lambda each: count_unmatched_options(each, arguments))
+        names = _list_names(syntax, meaning, arguments)
+        if syntax.name.endswith(_DESTRUCTIVE_VERBS) and len(names) > len(syntax.positionals):
+            takes = " and ".join(map(name_argument, syntax.positionals))
+            doubt = f"pairvol {syntax.name} may destroy more than you mean, because it takes only {takes}"
+            return UserError(problem, fix=f"{doubt}; {_format_words(syntax.name.split()[0])}")
         details = _carry_arguments(syntax, [each for each in arguments if each not in words[:1] or "/" not in each])
         parts.append(f"for {syntax.name}: {details}" if details and len(named) > 1 else details)
+        is_guess = len(named) > 1 and not meaning.noun
+        if is_guess and names and syntax.positionals and not explain_name(syntax, names[0]):
+            parts.append(f"{syntax.name} applies only if {names[0]!r} is {describe(syntax.positionals[0])}")
         if meaning.noun not in CONCEPTS and any(action.required for action in syntax.actions):
             usage = f" {syntax.format_usage()}"
     if not fix or (meaning.noun in NOUNS and not meaning.verb):
         parts.append(_format_words(meaning.noun))
     return UserError(problem, fix="; ".join(filter(None, parts)) + usage)
+
+
+def _list_names(syntax: Syntax, meaning: _Meaning, arguments: Sequence[str]) -> list[str]:
+    """Return the positional arguments that are neither the noun, nor the verb, nor a setting."""
+    _, positionals = syntax.split(arguments)
+    return [each for each in positionals if each not in meaning.words and "=" not in each]
 
 
 def _list_words(noun: str) -> Sequence[str]:
@@ -76,6 +93,7 @@ def _interpret(arguments: Sequence[str], verbs: Collection[str]) -> _Meaning:
     noun = ""
     verb = ""
     typed_noun = ""
+    words: list[str] = []
     has_passed_name = False
     has_unknown_subject = False
     for previous, argument in pairwise(["", *arguments]):
@@ -87,6 +105,8 @@ def _interpret(arguments: Sequence[str], verbs: Collection[str]) -> _Meaning:
         if (noun or verb) and (has_passed_name or not is_known):
             has_passed_name = True
             parts = [argument] if argument in verbs and not verb else []  # as in: volume db delete
+        if parts:
+            words.append(argument)
         for part in parts:
             is_verb = part in verbs and not verb and (bool(noun) or part not in NOUNS)
             if is_verb:
@@ -97,15 +117,15 @@ def _interpret(arguments: Sequence[str], verbs: Collection[str]) -> _Meaning:
         if noun and verb:
             break
     if "restore" in VERB_SYNONYMS.get(verb, ()) and any(is_about(DESTINATION, each) for each in arguments):
-        return _Meaning(noun, "clone")  # never advise overwriting the original
+        return _Meaning(noun, "clone", words=words)  # never advise overwriting the original
     names = [each for each in arguments if not is_option(each) and "=" not in each]
     if noun in ("", "volume", "snapshot") and any("@" in each for each in names) and verb not in REPLACEMENTS:
-        return _Meaning("snapshot", verb)
+        return _Meaning("snapshot", verb, words=words)
     if not noun and verb and any(each.startswith("iqn.") for each in names):
-        return _Meaning("host", verb)
+        return _Meaning("host", verb, words=words)
     if not noun and has_unknown_subject and verb not in REPLACEMENTS:
         return _Meaning("", "")  # the verb alone would select a command for some other kind of object
-    return _Meaning(noun, verb or ("list" if typed_noun.endswith("s") else ""), typed_noun)
+    return _Meaning(noun, verb or ("list" if typed_noun.endswith("s") else ""), typed_noun, words)
 
 
 def _split_compound(word: str) -> list[str]:
@@ -126,7 +146,7 @@ def _find_noun(word: str) -> str:
 
 def _suggest(meaning: _Meaning, commands: Sequence[Command]) -> list[str]:
     """Return the commands for ``meaning``, without the leading ``pairvol``."""
-    noun, verb, typed_noun = meaning
+    noun, verb, typed_noun, _ = meaning
     names = [command.name for command in commands]
     verbs = (verb, *VERB_SYNONYMS.get(verb, ()))
     typed = [f"{word} {each}" for word in (typed_noun, typed_noun.removesuffix("s")) for each in verbs]

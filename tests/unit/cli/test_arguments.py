@@ -42,7 +42,7 @@ from target.cli.table import NOUNS, WORDS, load_commands
         ("vd set-size db 0 2G", "(usage: pairvol volume grow NAME [SIZE]; see pairvol volume grow --help)"),
         ("rollback tank/db@a", "as two arguments: db a (usage: pairvol snapshot restore NAME SNAPSHOT; "),
         ("create -V 1G tank/db", "give the name alone, such as db"),
-        ("create db --every 1h", "for backup add: put --every after the command (usage: pairvol backup add "),
+        ("create db --every 1h", "put --every after the command; backup add applies only if 'db' is NAME"),
         ("lun create db", "; use pairvol host add IQN --volume NAME"),
         ("sessions detail", "; use pairvol host list ("),
         ("error-reports list", "; use pairvol events ("),

@@ -4,7 +4,7 @@ import argparse
 
 import pytest
 
-from storage_model.errors import UserError
+from storage_model.errors import UserError, suggest_name
 from target.cli.arguments import parse_arguments
 from target.cli.command import Command
 from target.cli.table import load_commands
@@ -154,6 +154,21 @@ def test_similar_word_with_another_meaning_is_not_advised(line: str) -> None:
 )
 def test_command_for_other_data_is_not_advised(line: str, wrong: str) -> None:
     assert wrong not in explain(*line.split())
+
+
+@pytest.mark.parametrize("line", ["resource delete paris logs", "host delete h db", "snapshot rollback paris db a"])
+def test_destructive_command_is_not_advised_if_it_would_drop_a_word(line: str) -> None:
+    error = explain(*line.split())
+    assert "may destroy more than you mean" in error and "use pairvol" not in error
+
+
+def test_command_for_a_guessed_noun_states_how_it_reads_the_name() -> None:
+    assert "host set applies only if 'discovery_auth' is IQN" in explain("set", "discovery_auth", "userid=alice")
+
+
+@pytest.mark.parametrize("name", ["db", "database"])
+def test_suffix_of_a_name_is_not_dropped(name: str) -> None:
+    assert "find the option for ':ro'" in suggest_name(f"{name}:ro", [name, "logs"])
 
 
 def test_omitted_first_argument_is_explained_too() -> None:
