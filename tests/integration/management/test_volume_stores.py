@@ -63,9 +63,11 @@ async def test_each_kind_of_local_store_is_served_after_a_restart(arrays: PairOf
         await add(a, "thick", file=str(a.state / "thick.img"), write_protected=True)
     with pytest.raises(UserError, match=r"volume cd at .* cannot be replicated: it is write-protected"):
         await manage(a.state, "volume set", name="cd", mode="active/passive")
-    for option in ("--memory", "--encrypted", "--emulate=tgt"):
+    for option in ("--memory", "--emulate=tgt"):
         refused = await local_cli(a.state, "volume", "add", "test", "1M", option)
         assert refused.status == 2 and "of pairvol serve --volume" in refused.error, refused
+    refused = await local_cli(a.state, "volume", "add", "test", "1M", "--encrypted")
+    assert refused.status == 2 and "on an encrypted device such as LUKS" in refused.error, refused
 
 
 @pytest.mark.slow
