@@ -32,12 +32,13 @@ _SHARED_SERVICES = {"ceph", "linux", "systemd"}
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--system", action="store_true", help="run the slow tests and those that need programs or root")
+    parser.addoption("--fork-server", action="store_true", help="with --system, start pairvol as the default suite does")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     _reset_signals()
     _configure_hypothesis(100 if config.getoption("system") else SAMPLE_PERCENT)
-    if not config.getoption("system"):  # the system suite starts the programs as a user does
+    if config.getoption("fork_server") or not config.getoption("system"):
         server = ForkServer()
         processes.spawn = server.spawn
         config.add_cleanup(server.close)
