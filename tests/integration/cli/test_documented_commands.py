@@ -1,7 +1,10 @@
 """The commands in the documentation run, in the order of each page, and print the output that the page shows.
 
 Ports and directories are replaced by unused ones. Arrays and shims run in the background until the page starts other
-servers. Output is compared line by line, ignoring numbers and spacing; a line ``…`` stands for omitted output.
+servers. Output is compared line by line, ignoring numbers and spacing; ``…`` stands for omitted output.
+
+A command that ends with ``&`` is a job of the reader's shell. It runs until ``kill %?TEXT`` names it. ``WITNESS_TOKEN``
+and ``JOIN_TOKEN`` stand for the tokens that earlier commands have printed.
 
 The prompts ``berlin$`` and ``paris$`` stand for two sites from ``init`` and ``join``. Any other name is that of a host.
 """
@@ -46,15 +49,19 @@ _SYSTEM_PAGES = (
     "target/docs/pacemaker.md",
     "target/docs/recovery.md",
     "target/docs/installation.md",
-    "target/docs/tutorial.md",
+    "target/docs/tutorial-machines.md",
     "target/docs/running-two-sites.md",
     "target/docs/snapshots.md",
     "target/docs/witness.md",
 )
 """Pages whose commands need root, several machines or a Ceph cluster. The guides have tests of their own."""
+_PAGES_WITH_WITNESS = ("target/docs/active-active.md",)
+"""Pages whose sites ``berlin`` and ``paris`` have a witness."""
 _INSTALL_COMMAND = "pip install ."
 """Not run, because the package is already importable; ``test_wheel.py`` tests the installation."""
 _SERVER = re.compile(r"pairvol (serve|shim) ")
+_KILL = re.compile(r"kill (-KILL )?((?:%\?\w+ ?)+)")
+_TOKENS = {"WITNESS_TOKEN": re.compile(r"\bpw1\w{40,}"), "JOIN_TOKEN": re.compile(r"\bpv1\w{40,}")}
 _PROMPT = re.compile(r"^(\w*)\$ ", re.MULTILINE)
 _SITES = ("berlin", "paris")
 _ADDED_HOST = re.compile(r"host \S+:(\w+)")
@@ -86,6 +93,17 @@ def module_of(launcher: str) -> str:
     return match[1]
 
 
+async def read_witness_greeting(witness: ChildProcess) -> str:
+    """Return the output of ``pairvol witness serve``, which ends with an ``init`` command instead of ``ready``."""
+    output = ""
+    async with asyncio.timeout(READY_SECONDS):
+        while "pairvol init" not in output:
+            line = await witness.read_line()
+            assert line, f"the witness has exited after printing\n{output}"
+            output += line.decode()
+    return output
+
+
 @dataclass
 class Reader:
     """A simulated reader who runs the commands of one page in ``directory``."""
@@ -93,10 +111,12 @@ class Reader:
     directory: Path
     require_tool: Callable[[str], str]
     cleanup: AsyncExitStack
+    has_witness: bool = False
     sites: ManagedSites | None = None
     host_instructions: dict[str, str] = field(default_factory=dict)
     ports: dict[str, str] = field(default_factory=dict)
     servers: dict[str, ChildProcess] = field(default_factory=dict)
+    tokens: dict[str, str] = field(default_factory=dict)
     stopped: set[str] = field(default_factory=set)
     start_count: int = 0
 
@@ -119,7 +139,7 @@ class Reader:
             await self.servers.pop(command).end()
             self.stopped.add(command)
         if block.language == "console":
-            parts = _PROMPT.split(block.text)
+            parts = _PROMPT.split(block.text.replace("\\\n", " "))
             for machine, part in zip(parts[1::2], parts[2::2], strict=True):
                 command, _, shown = part.partition("\n")
                 if machine in _SITES:
@@ -127,16 +147,31 @@ class Reader:
                 elif machine:
                     self.compare(shown, await self.start_shim(machine, command))
                 elif command != _INSTALL_COMMAND:
-                    self.compare(shown, await self.run(command))
+                    self.compare(shown, await self.type_command(command))
         elif block.language == "python":
             await self.run_python(self.here(block.text))
         else:
             await self.run(block.text)
 
+    async def type_command(self, command: str) -> str:
+        """Run the command of a ``$`` prompt, note the tokens that it prints, and return its output."""
+        for name, token in self.tokens.items():
+            command = command.replace(name, token)
+        if kill := _KILL.fullmatch(command):
+            for text in re.findall(r"\w+", kill[2]):
+                (job,) = (job for job in self.servers if text in job)
+                server = self.servers.pop(job)
+                await (server.kill() if kill[1] else server.end())
+            return ""
+        output = await (self.serve(command.removesuffix(" &")) if command.endswith(" &") else self.run(command))
+        self.tokens |= {name: found[0] for name, pattern in _TOKENS.items() if (found := pattern.search(output))}
+        return output
+
     async def run_at_site(self, site: str, command: str) -> str:
         """Run a ``pairvol`` command that must succeed, and return its output. The first call sets up both sites."""
         if self.sites is None:
-            self.sites = await self.cleanup.enter_async_context(ManagedSites(self.directory, has_witness=False))
+            sites = ManagedSites(self.directory, has_witness=self.has_witness)
+            self.sites = await self.cleanup.enter_async_context(sites)
         result = await self.sites.cli(site, *shlex.split(self.here(command).removeprefix("pairvol ")))
         assert result.status == 0, f"{command}\n{result.output}{result.error}"
         if added := _ADDED_HOST.match(result.output):
@@ -163,7 +198,9 @@ class Reader:
     def compare(self, shown: str, output: str) -> None:
         lines = {masked(line) for line in output.splitlines()}
         for line in shown.splitlines():
-            assert line == "…" or masked(self.here(line)) in lines, f"the page shows {line!r}, and there is\n{output}"
+            pattern = ".*".join(map(re.escape, masked(self.here(line)).split("…")))
+            is_printed = any(re.fullmatch(pattern, each) for each in lines)
+            assert line == "…" or is_printed, f"the page shows {line!r}, and there is\n{output}"
 
     async def run(self, text: str) -> str:
         """Run shell commands and return their output. Servers replace earlier ones, unless this is a restart."""
@@ -198,6 +235,8 @@ class Reader:
         server = await ChildProcess.start(f"server-{self.start_count}", words, self.directory)
         self.servers[command] = server
         self.start_count += 1
+        if command.startswith("pairvol witness serve"):
+            return await read_witness_greeting(server)
         return "\n".join([*await server.until_ready(READY_SECONDS), "ready\n"])
 
     async def finish(self, *words: str) -> str:
@@ -243,32 +282,11 @@ async def test_commands_of_a_page_succeed(
     monkeypatch.setenv("PATH", os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]))
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     async with reader(tmp_path, require_tool) as one:
+        one.has_witness = name in _PAGES_WITH_WITNESS
         for block in commands_of(page(name)):
             if not block.not_run:
                 print(f"{name}:{block.line}")  # pytest shows the last one when it fails
                 await one.follow(block)
-
-
-@pytest.mark.slow
-async def test_both_sites_run_on_one_machine(
-    tmp_path: Path, require_tool: Callable[[str], str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("PATH", os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]))
-    monkeypatch.setenv("PYTHONPATH", str(ROOT))
-    blocks = [block for block in page("target/docs/running-two-sites.md").blocks if block.language == "sh"]
-    *setup, status = (line for block in blocks for line in block.text.splitlines())
-    token = ""
-    async with reader(tmp_path, require_tool) as one:
-        for line in setup:
-            run = one.serve if _SERVER.match(line) else one.shell
-            output = await run(line.replace("JOIN_TOKEN", token))
-            if printed := re.search(r"pairvol join .* (\w+)$", output, re.MULTILINE):
-                token = printed[1]
-
-        async def is_connected() -> bool:
-            return "berlin and paris are connected" in await one.shell(status)
-
-        await wait_until(is_connected, within=READY_SECONDS, retry_on=(AssertionError,))
 
 
 def test_only_listed_blocks_are_excluded() -> None:

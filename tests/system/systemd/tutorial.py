@@ -1,4 +1,4 @@
-"""The tutorial, as printed, on three fresh machines, while a host writes numbered records with QEMU's initiator.
+"""Part 2 of the tutorial, as printed, on three fresh machines, while QEMU's initiator writes numbered records.
 
 It takes too long for the system suite, which does not collect this file. Run it by name:
 ``sudo scripts/test --system -s tests/system/systemd/tutorial.py``.
@@ -24,7 +24,7 @@ from tests.support.loop_device import AttachLoop
 from tests.support.pages import masked, page
 from tests.system.systemd.machine import SOURCE, USER, Machine, fresh_machine
 
-TUTORIAL = page("target/docs/tutorial.md")
+TUTORIAL = page("target/docs/tutorial-machines.md")
 ADDRESSES = dict(re.findall(r"^\| `(\w+)` \| ([\d.]+) \|", TUTORIAL.text, re.MULTILINE))
 MAX_SETUP_COMMANDS = 9
 RECOVERY_SECONDS = 90
