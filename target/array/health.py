@@ -183,7 +183,7 @@ def list_snapshot_facts(snapshots: ArraySnapshots, exports: SnapshotExports) -> 
     """Yield one entry for each snapshot that is not deleted, oldest first. A transfer reports its own problems."""
     existing = (
         each
-        for each in snapshots.list_records()
+        for each in snapshots.table.list_records()
         if not each.state.is_deleted and each.kind is not SnapshotKind.TRANSFER
     )
     for _, group in groupby(existing, lambda record: record.number):
@@ -382,7 +382,7 @@ class HealthMonitor:
         config = served.config
         offline = served.offline
         peer = self._remote.peer
-        records = served.snapshots.list_records()
+        records = served.snapshots.table.list_records()
         with_snapshots = {each.volume for each in records if each.is_usable and not each.kind.is_temporary}
         volumes = [
             self._observe_volume(volume, unit, offline.volumes.get(volume), now, volume.name in with_snapshots)

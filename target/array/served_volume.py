@@ -262,7 +262,7 @@ class ServedVolume:
     def _is_old_data_known(self) -> bool:
         """Return True if the volume has snapshots, or a host has not logged out since it used the volume."""
         attachments = self._context.server.attachments
-        records = self._context.snapshots.list_records(volume=self.name)
+        records = self._context.snapshots.table.list_records(volume=self.name)
         return bool(records or attachments.list_users(self.unit) or attachments.list_lost_users(self.unit))
 
     def _make_identity(self) -> UnitIdentity:
@@ -310,7 +310,9 @@ class ServedVolume:
                 missing,
             )
         unit.reservation.apply(reservations.load())
-        restore = snapshots.find_unfinished_restore(config.name) or storage.point_restores.by_volume.get(config.name)
+        restore = snapshots.table.find_unfinished_restore(config.name) or storage.point_restores.by_volume.get(
+            config.name
+        )
         unit.is_restoring = restore is not None  # before its pair can resync
         return unit
 
@@ -560,7 +562,7 @@ class ServedVolume:
                 self.filter, self.side_files = await _open_filter(
                     context, config, backend, "the backing store of the volume was replaced"
                 )
-                numbers = [record.number for record in context.snapshots.list_records(volume=config.name)]
+                numbers = [record.number for record in context.snapshots.table.list_records(volume=config.name)]
                 context.tasks.add(asyncio.create_task(_discard_filter(old_filter, old_files, numbers)))
                 old_pair.abandon()
                 self.config = config
@@ -595,11 +597,11 @@ class ServedVolume:
             return
         if self.content is not None:
             await self.content.save_final(samples)
-        has_snapshots = bool(context.snapshots.list_records(volume=self.name))
+        has_snapshots = bool(context.snapshots.table.list_records(volume=self.name))
         # A start or reload that fails can close a replica before it has attached the pair.
         is_replica = self._was_replica if self.control is None else self.control.replica.role is not PairRole.SMPL
         if not backend.is_persistent:
-            await context.snapshots.forget(self.name)
+            await context.snapshots.table.forget(self.name)
         elif has_snapshots or (backend.regular_file is not None and (is_replica or not is_removed)):
             await context.storage.closed_volumes.record(self.name, backend.volume_id, backend.regular_file)
             if not is_removed:
@@ -635,7 +637,7 @@ async def open_store(
     identity = StoreIdentity(storage, config, array, stored)
     if config.file is not None:
         path = base_directory(array) / config.file
-        records = context.snapshots.list_records(volume=config.name)
+        records = context.snapshots.table.list_records(volume=config.name)
         has_snapshots = any(each.is_usable and not each.kind.is_temporary for each in records)
 
         def examine() -> tuple[str | None, int | None]:
@@ -659,7 +661,7 @@ async def open_store(
             await identity.separate_wwid(found_id)
         elif was_served and found_id is None and backend.path is not None:  # the operator has created an empty file
             await storage.served_files.confirm(config, backend.volume_id)
-        is_known = was_served or (not is_new and bool(context.snapshots.list_records(volume=config.name)))
+        is_known = was_served or (not is_new and bool(context.snapshots.table.list_records(volume=config.name)))
         is_backed = config.source_point is not None and config.source_point.is_backing
         if backend.content is not None and is_known and not is_backed:
             async with asyncio.timeout(OPEN_TIMEOUT_SECONDS):
@@ -688,7 +690,9 @@ async def _open_side_files(
         snapshots = context.snapshots
         records: list[SnapshotRecord] = []
         if config.rbd is None and (was_served or context.storage.served_files.has_served(backend.volume_id)):
-            records = snapshots.list_records(volume=_find_former_name(context, config.name, backend) or config.name)
+            records = snapshots.table.list_records(
+                volume=_find_former_name(context, config.name, backend) or config.name
+            )
         scan = partial(files.scan, records, is_writable=not config.write_protected)
         await access_store(files.directory, scan, CHANGE_TIMEOUT_SECONDS, discard=lambda _: files.close_unclaimed())
     return files
@@ -698,7 +702,7 @@ def _find_former_name(context: VolumeContext, name: str, backend: Backend) -> st
     """Return the name that the snapshots of a renamed volume still have."""
     snapshots = context.snapshots
     old_name = context.storage.closed_volumes.get_name(backend.volume_id)
-    return None if old_name in (name, *snapshots.volumes) or snapshots.list_records(volume=name) else old_name
+    return None if old_name in (name, *snapshots.volumes) or snapshots.table.list_records(volume=name) else old_name
 
 
 async def close_unused_store(storage: Storage, backend: Backend) -> None:
@@ -791,9 +795,9 @@ async def _open_filter(
     store = backend.store
     snapshots = context.snapshots
     if not backend.is_persistent:
-        await snapshots.forget(name)  # the data of its snapshots ended with the previous process
+        await snapshots.table.forget(name)  # the data of its snapshots ended with the previous process
     if old_name := _find_former_name(context, name, backend):
-        await snapshots.rename(old_name, name)
+        await snapshots.table.rename(old_name, name)
     await context.storage.point_restores.follow(backend.volume_id, name)
     files = backend.side_files
     native = None

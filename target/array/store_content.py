@@ -55,7 +55,7 @@ def contradicts_snapshots(backend: Backend, volume: SnapshotVolume, snapshots: A
 
 def _list_valid(snapshots: ArraySnapshots, name: str) -> list[int]:
     """Return the numbers of the valid snapshots of the volume ``name`` that outlast a restart, oldest first."""
-    records = snapshots.list_records(volume=name)
+    records = snapshots.table.list_records(volume=name)
     return [each.number for each in records if each.state is SnapshotState.VALID and not each.kind.is_temporary]
 
 

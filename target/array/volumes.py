@@ -613,7 +613,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         reason = "the state directory was rolled back to a backup"
         closed_volumes = self._context.storage.closed_volumes
         offline = {volume.name: volume for volume in self.offline.volumes}
-        for name in dict.fromkeys(record.volume for record in self.snapshots.list_records()):
+        for name in dict.fromkeys(record.volume for record in self.snapshots.table.list_records()):
             if (volume := self.get(name)) is not None:
                 is_unpaired = volume.control is None or volume.control.replica.role is PairRole.SMPL
                 if volume.backend.is_persistent and is_unpaired:
@@ -622,11 +622,11 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             closed = closed_volumes.find_record(name)
             may_be_rbd = offline[name].rbd is not None if name in offline else closed is not None
             if not (may_be_rbd or (closed is not None and closed.stat)):  # Ceph's snapshots do not depend on the state
-                await self.snapshots.abandon(self.snapshots.list_records(volume=name), reason)
+                await self.snapshots.table.abandon(self.snapshots.table.list_records(volume=name), reason)
 
     def list_side_files(self) -> dict[str, SideFileDirectory]:
         """Return the directories with the side files of the snapshots that are not lost, by volume name."""
-        names = {record.volume for record in self.snapshots.list_records() if not record.problem}
+        names = {record.volume for record in self.snapshots.table.list_records() if not record.problem}
         return {name: each.side_files for name, each in self.items() if each.side_files and name in names}
 
     async def revoke_exports(self, rules: Sequence[AccessRule], old_rules: Sequence[AccessRule] = ()) -> None:
@@ -636,7 +636,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         """
         removed = {normalise_name(rule.initiator) for rule in old_rules}
         removed -= {normalise_name(rule.initiator) for rule in rules}
-        hosts = {record.export.host for record in self.snapshots.list_records() if record.export is not None}
+        hosts = {record.export.host for record in self.snapshots.table.list_records() if record.export is not None}
         admitted = {host for host in hosts - removed if not rules or any(rule.matches_name(host) for rule in rules)}
         if revoked := hosts - admitted:
             self._context.tasks.add(task := asyncio.create_task(self.exports.revoke(revoked)))
@@ -650,7 +650,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         self._unexports.add(task := asyncio.create_task(self.exports.unexport(record)))
         if (await asyncio.wait([task], timeout=UNEXPORT_WAIT_SECONDS))[0]:
             task.result()
-        elif any(each.export for each in self.snapshots.list_records(number=record.number)):
+        elif any(each.export for each in self.snapshots.table.list_records(number=record.number)):
             raise UserError(
                 "the state directory does not respond; the export ends when it does", fix="see pairvol health"
             )
@@ -683,7 +683,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
 
         A snapshot without its side file is invalid, so the write need not wait for the event loop or the catalog.
         """
-        records = self.snapshots.list_records()
+        records = self.snapshots.table.list_records()
         restoring = {each.volume for each in records if each.state is SnapshotState.RESTORING}
         for image in records:
             volume = self.get(image.volume)

@@ -70,7 +70,7 @@ async def temporary_snapshot(
             f"the transfer has lost its snapshot: {error}", fix="check the free space, and see the log"
         ) from None
     finally:
-        snapshots.discard(snapshots.list_records(number=number))
+        snapshots.discard(snapshots.table.list_records(number=number))
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,7 +137,7 @@ class Upload:
             self.copier.total_bytes = REGION_BYTES * sum(len(each.regions) for each in plans)
             for plan in plans:
                 await self._send(plan, number, begun.id)
-            self.snapshots.require_state(number, SnapshotState.VALID)
+            self.snapshots.table.require_state(number, SnapshotState.VALID)
         point = await self.vault.call(COMMIT, PointRequest(self.name, begun.id))
         for plan in plans:
             plan.tracker.on_committed(plan.point)

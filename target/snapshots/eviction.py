@@ -59,12 +59,12 @@ class Eviction:
             used_bytes[each.volume] += self._snapshots.get_used_bytes(each)
         if used_bytes.total() >= missing_bytes:
             return [each for each in candidates if used_bytes[each.volume]]
-        own = [each for each in self._snapshots.list_records(volume=volume) if each.is_usable]
+        own = [each for each in self._snapshots.table.list_records(volume=volume) if each.is_usable]
         lasting = [each for each in own if not each.kind.is_temporary]
         return lasting if all(each in candidates for each in lasting) else []
 
     def _list_candidates(self, volume: str) -> Iterator[SnapshotRecord]:
-        for snapshots in self._snapshots.list_snapshots(SnapshotKind.SCHEDULED).values():
+        for snapshots in self._snapshots.table.list_snapshots(SnapshotKind.SCHEDULED).values():
             for records in filter(_is_unused, snapshots):
                 valid = (each for each in records if each.state is SnapshotState.VALID)
                 yield from (each for each in valid if self._shares_space(volume, each.volume))

@@ -45,7 +45,7 @@ class UserSnapshots:
             self._random.choice(self._sites.arrays).run_in_array(self._run_command)
 
     async def _run_command(self, array: Array) -> None:
-        records = array.snapshots.list_records(volume=DATA)
+        records = array.snapshots.table.list_records(volume=DATA)
         names = [each.name for each in records if each.kind is SnapshotKind.USER]
         with suppress(UserError, VolumeError):
             if len(names) > self._random.randrange(_MAX_SNAPSHOTS):

@@ -45,4 +45,4 @@ async def read_snapshot(array: Array, number: int, volume: str = "v", length_byt
 
 def list_states(array: Array) -> list[str]:
     """Return the state of each snapshot record, followed by its problem if it has one."""
-    return [f"{each.state.value} {each.problem}".strip() for each in array.snapshots.list_records()]
+    return [f"{each.state.value} {each.problem}".strip() for each in array.snapshots.table.list_records()]

@@ -110,11 +110,11 @@ class Bench:
 
     @property
     def states(self) -> list[str]:
-        return [each.state.value for each in self.snapshots.list_records()]
+        return [each.state.value for each in self.snapshots.table.list_records()]
 
     @property
     def problem(self) -> str:
-        return self.snapshots.list_records()[0].problem
+        return self.snapshots.table.list_records()[0].problem
 
     async def settle(self) -> None:
         while tasks := asyncio.all_tasks() - {asyncio.current_task()}:

@@ -34,6 +34,7 @@ from target.faults.injector import FaultInjector, Timer
 from target.faults.write_cache import WriteCache, add_write_cache
 from target.iscsi.transport import PortalConnection
 from target.scsi.unit.logical_unit import LogicalUnit
+from target.snapshots.rollback import SnapshotRollback
 
 log = logging.getLogger("pairvol.faults")
 
@@ -406,7 +407,7 @@ class Testbed:
             self._check_snapshot(number)
             self._begin_outage("simulated restart", loses_cache=False)
             await self._wait_state_lost()  # the write caches are empty now, so no power cut can undo the restore
-            await self.array.snapshots.restore(number)
+            await SnapshotRollback(self.array.snapshots).run(number)
             self._power_on()
 
     async def delete_snapshot(self, number: int) -> None:
@@ -414,7 +415,7 @@ class Testbed:
             await self.array.snapshots.delete(number)
 
     def _check_snapshot(self, number: int) -> None:
-        if not (records := self.array.snapshots.list_records(number=number)):
+        if not (records := self.array.snapshots.table.list_records(number=number)):
             raise UserError(f"no snapshot {number}: it was deleted, or never taken", fix="take a new one")
         if problem := next((each.problem for each in records if each.problem), ""):
             raise UserError(f"snapshot {number} is invalid: {problem}", fix="take a new one")

@@ -15,7 +15,7 @@ def find_volumes(array: Array, name: str) -> list[str]:
     The volumes may be offline. A name that is no longer configured selects the volumes of its snapshots.
     """
     config = array.config
-    records = array.snapshots.list_records()
+    records = array.snapshots.table.list_records()
     found = [each.volume for each in sorted(array.volumes.groups.select(name), key=lambda each: each.lun)]
     if found := found or list(dict.fromkeys(each.volume for each in records if name in (each.scope, each.volume))):
         return found
@@ -34,7 +34,7 @@ def find_snapshot(array: Array, name: str, snapshot: str, *, may_be_deleted: boo
     """
     volumes = find_volumes(array, name)
     site = array.config.site_name
-    known = [each for each in array.snapshots.list_records() if each.volume in volumes or each.scope == name]
+    known = [each for each in array.snapshots.table.list_records() if each.volume in volumes or each.scope == name]
     records = [each for each in known if each.name == snapshot]
     records = [each for each in records if not each.state.is_deleted] or (records if may_be_deleted else [])
     records = [each for each in records if each.scope == name] or records
@@ -49,7 +49,7 @@ def find_snapshot(array: Array, name: str, snapshot: str, *, may_be_deleted: boo
     if len({each.number for each in records}) > 1:
         scopes = ", ".join(sorted({each.scope for each in records}))
         raise UserError(f"several snapshots are called {snapshot}", fix=f"instead of {name}, give one of {scopes}")
-    if len(array.snapshots.list_records(number=records[0].number)) > len(records):
+    if len(array.snapshots.table.list_records(number=records[0].number)) > len(records):
         scope = records[0].scope
         raise UserError(f"snapshot {snapshot} covers all of {scope}", fix=f"give {scope} instead of {name}")
     return records
@@ -95,7 +95,7 @@ async def take_snapshot(
     """Take a durable snapshot of ``volumes``, and return its records. Raises UserError or VolumeError."""
     number = await array.snapshots.create(volumes, scope, snapshot, kind, partial(check_consistent, array, volumes))
     await array.volumes.stamp(volumes)  # an earlier copy of a file would falsify the snapshot
-    return array.snapshots.list_records(number=number)
+    return array.snapshots.table.list_records(number=number)
 
 
 def check_deletion(array: Array, name: str, snapshot: str) -> list[SnapshotRecord]:

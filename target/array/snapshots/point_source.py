@@ -115,7 +115,7 @@ class PointSource(UnfinishedPoint, RestoreSource):
         order = self._order
         names = order.snapshot_volumes
         snapshots = self._volumes.snapshots
-        if names and not any(each.name == order.snapshot for each in snapshots.list_records(volume=names[0])):
+        if names and not any(each.name == order.snapshot for each in snapshots.table.list_records(volume=names[0])):
             scope = order.record.scope.partition("@")[0]  # without the vault's name for the source
             await snapshots.create(names, scope, order.snapshot, SnapshotKind.USER)
             await self._volumes.stamp(names)

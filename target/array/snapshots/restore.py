@@ -343,7 +343,7 @@ class Restores:
     async def _is_unchanged(self, restore: Restore) -> bool:
         """Return True if a failed restore has changed no volume, and a restart would not continue it."""
         try:
-            await self._snapshots.undo_failed_saves()
+            await self._snapshots.table.undo_failed_saves()
         except VolumeError:
             return False
         return not any(find_unfinished(self._volumes, each) for each in restore.volumes)

@@ -14,6 +14,7 @@ from typing import TypeAlias
 from storage_model.errors import UserError
 from storage_model.snapshot import PointRestore, SnapshotRecord, SnapshotState
 from target.array.volumes import ServedVolumes
+from target.snapshots.rollback import SnapshotRollback
 
 log = logging.getLogger("pairvol.snapshot")
 
@@ -98,6 +99,7 @@ class SnapshotSource(RestoreSource):
         self.records = records
         self._number = first.number
         self._snapshots = volumes.snapshots
+        self._rollback = SnapshotRollback(volumes.snapshots)
         self._point_restores = volumes.point_restores
 
     @property
@@ -125,15 +127,15 @@ class SnapshotSource(RestoreSource):
                 )
 
     async def begin(self, mark_changes: Callable[[ListChanges], Awaitable[None]], wwids: Mapping[str, str]) -> None:
-        await self._snapshots.begin_restore(self._number, lambda: mark_changes(self._list_changes), wwids)
+        await self._rollback.begin(self._number, lambda: mark_changes(self._list_changes), wwids)
 
     async def is_half_restored(self) -> bool:
         """Return True if the volumes show that the restore has begun and has not finished."""
-        return await self._snapshots.is_half_restored(self._number)
+        return await self._rollback.is_half_restored(self._number)
 
     async def has_old_data(self) -> bool:
         """Return True if the volumes, which are not half restored, show that the restore has not begun."""
-        return await self._snapshots.has_old_data(self._number)
+        return await self._rollback.has_old_data(self._number)
 
     async def write_back(self, progress: RestoreProgress) -> None:
         def on_progress(length_bytes: int) -> None:
@@ -143,7 +145,7 @@ class SnapshotSource(RestoreSource):
 
         changes = [await self._list_changes(volume) for volume in self.volumes]
         progress.total_bytes = sum(length for ranges in changes for _, length in ranges)
-        await self._snapshots.write_back(self._number, on_progress)
+        await self._rollback.write_back(self._number, on_progress)
         await self._point_restores.delete(self.volumes)  # only now, because this restore could have been refused
 
     def report_failure(self, cause: UserError) -> UserError:
@@ -155,11 +157,11 @@ class SnapshotSource(RestoreSource):
         return failure
 
     def list_wwids(self) -> Mapping[str, str]:
-        records = self._snapshots.list_records(number=self._number)
+        records = self._snapshots.table.list_records(number=self._number)
         return {each.volume: each.restore.wwid for each in records if each.restore and each.restore.wwid}
 
     async def end(self) -> None:
-        await self._snapshots.end_restore(self._number)
+        await self._rollback.end(self._number)
 
     async def _list_changes(self, volume: str) -> list[tuple[int, int]]:
         return await self._snapshots.get_snapshots(volume).list_changes(self._number)
@@ -197,8 +199,10 @@ class UnfinishedPoint(RestoreSubject):
 def list_unfinished(volumes: ServedVolumes) -> list[RestoreSubject]:
     """Return the stored restores, whose volumes may be half restored. They need not be running."""
     snapshots = volumes.snapshots
-    numbers = dict.fromkeys(each.number for each in snapshots.list_records() if each.restore is not None)
-    found: list[RestoreSubject] = [SnapshotSource(volumes, snapshots.list_records(number=each)) for each in numbers]
+    numbers = dict.fromkeys(each.number for each in snapshots.table.list_records() if each.restore is not None)
+    found: list[RestoreSubject] = [
+        SnapshotSource(volumes, snapshots.table.list_records(number=each)) for each in numbers
+    ]
     stored = volumes.point_restores.by_volume
     for record in {each.id: each for each in stored.values()}.values():
         names = [name for name, each in stored.items() if each.id == record.id]

@@ -285,7 +285,7 @@ class _SnapshotJob(_Job[SnapshotSchedule]):
             members = list_members(array, self.name)
             for volume in members:
                 await volume.check_responds()
-            label = array.snapshots.name_after_time(SCHEDULED_PREFIX, time.time(), self.name)
+            label = array.snapshots.table.name_after_time(SCHEDULED_PREFIX, time.time(), self.name)
             await take_snapshot(array, [each.name for each in members], self.name, label, SnapshotKind.SCHEDULED)
             await self._expire(peer_times)
 
@@ -309,7 +309,7 @@ class _SnapshotJob(_Job[SnapshotSchedule]):
         A snapshot in use is held. So are all while a conflict concerns the schedule, or after the schedule has changed.
         """
         snapshots = self._array.snapshots
-        listed = snapshots.list_snapshots(SnapshotKind.SCHEDULED).get(self.name, [])
+        listed = snapshots.table.list_snapshots(SnapshotKind.SCHEDULED).get(self.name, [])
         own = [(each[0].created_at, each[0].number) for each in listed if all(part.is_usable for part in each)]
         valid = list(heapq.merge(own, [(each, 0) for each in sorted(peer_times)]))
         kept = {valid[index][1] for index in self.schedule.keep.select([each for each, _ in valid])}

@@ -234,6 +234,6 @@ async def read_usage(context: Context, request: UsageRequest) -> dict[str, Repli
                 wwid=volume.unit.identity.linux_wwid,
                 stale_hosts=tuple(context.array.server.attachments.list_stale_hosts(volume.unit)),
                 has_suspect_snapshots=control.replica.has_proved_different
-                and bool(context.array.snapshots.list_records(volume=volume.name)),
+                and bool(context.array.snapshots.table.list_records(volume=volume.name)),
             )
     return usage

@@ -201,7 +201,7 @@ def _list_notes(context: Context, order: _Order, source: PointSource) -> list[st
         notes.append(
             f"{context.site} has taken over; keep hosts away from {peer}, and see pairvol health if it returns"
         )
-    records = [each for each in context.array.snapshots.list_records() if each.volume in restore.snapshot_volumes]
+    records = [each for each in context.array.snapshots.table.list_records() if each.volume in restore.snapshot_volumes]
     if kept := [each for each in records if each.name == restore.snapshot]:
         problem = next((each.problem for each in kept if each.problem), "")
         content = f"is invalid ({problem})" if problem else "has the overwritten data"
@@ -341,7 +341,7 @@ async def _plan_snapshots(
     array = context.array
     volumes = [array.volumes[name] for name in sizes if name in array.volumes and name not in repair.stores]
     growth = {each.name: count_growth(each, sizes[each.name]) for each in volumes}
-    records = [each for each in array.snapshots.list_records() if each.volume in growth]
+    records = [each for each in array.snapshots.table.list_records() if each.volume in growth]
     records = [each for each in records if each.is_usable and not each.kind.is_temporary]
     copies = {each.volume: sizes[each.volume].copied_bytes for each in records}
 
@@ -377,7 +377,7 @@ def _is_expendable(record: SnapshotRecord) -> bool:
 
 
 def _choose_snapshot_name(array: Array) -> str:
-    taken = {each.name for each in array.snapshots.list_records()}
+    taken = {each.name for each in array.snapshots.table.list_records()}
     names = (f"{SNAPSHOT_NAME}.{number}" if number > 1 else SNAPSHOT_NAME for number in count(1))
     return next(each for each in names if each not in taken)
 

@@ -186,7 +186,7 @@ async def _plan_new_store(
         raise UserError(f"volume {name} still has {store.location} open", fix="give another --file")
     if (owner := site_volume.list_locations().get(store.location, name)) != name:
         raise UserError(f"{store.location} is the file of volume {owner}", fix="choose another file")
-    losses = list(list_snapshot_losses(array.snapshots.list_records(volume=name), context.site))
+    losses = list(list_snapshot_losses(array.snapshots.table.list_records(volume=name), context.site))
     if store.file is not None:
         content = await check_new_file(context, volume, Path(store.file), size_bytes)
         if content is Content.DATA and request.file is None:
@@ -219,7 +219,7 @@ async def bring_online(context: Context, names: Sequence[str], stores: Mapping[s
             async with hosts_held(array, volume):
                 await switch_store(context, volume, stores[name], size_bytes, volume_id, guard)
         elif cause is not None and isinstance(cause.error, SnapshotsUnavailable):
-            await array.snapshots.abandon(cause.error.records, f"abandoned, because {cause.error.problem}")
+            await array.snapshots.table.abandon(cause.error.records, f"abandoned, because {cause.error.problem}")
             await context.reloader.reapply()
     for name in names:
         if (cause := _find_cause(array, name)) is not None:

@@ -97,7 +97,7 @@ async def _export(context: Context, request: ExportRequest) -> ExportResult:
             f"{host} also sees the live {', '.join(live)}, with the same file system and LVM UUIDs; on that host, do"
             " not mount by UUID or label, and do not activate volume groups"
         )
-    luns = _describe_luns(context, array.snapshots.list_records(number=first.number))
+    luns = _describe_luns(context, array.snapshots.table.list_records(number=first.number))
     return ExportResult(context.site, first.scope, first.name, luns, host, is_writable, "; ".join(warnings) or None)
 
 
@@ -127,7 +127,7 @@ def _choose_exports(
             )
             raise SnapshotExported(problem, first.scope, first.name, request.site)
         return {each.volume: each.export for each in records if each.export is not None}
-    array.snapshots.require_state(first.number, SnapshotState.VALID)
+    array.snapshots.table.require_state(first.number, SnapshotState.VALID)
     luns = array.volumes.exports.choose_luns(len(records), host, {each.lun for each in context.reloader.lun_history})
     exports = {}
     for record, lun in zip(records, luns, strict=True):

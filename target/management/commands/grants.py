@@ -157,7 +157,7 @@ def _list_vault_tokens(context: Context) -> Iterator[Grant]:
 def _list_exports(context: Context) -> Iterator[Grant]:
     config = context.array.config
     site = f" --site {config.site or config.serial}" if config.remote_copy is not None else ""
-    for record in context.array.snapshots.list_records():
+    for record in context.array.snapshots.table.list_records():
         if (export := record.export) is not None:
             name = f"{record.scope} {record.name}"
             access = "writable" if export.is_writable else "read-only"

@@ -130,7 +130,7 @@ async def list_losses(context: Context, request: _HostRequest) -> Plan:
     ]
     texts += [
         f"{name} loses the export of snapshot {record.name} of {record.scope} at {context.site}"
-        for record in context.array.snapshots.list_records()
+        for record in context.array.snapshots.table.list_records()
         if request.host is None and record.export is not None and record.export.host == name
     ]
     return Plan() + Plan(losses=tuple(Loss(LossKind.HOST_DISK, text) for text in texts))

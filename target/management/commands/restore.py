@@ -41,6 +41,7 @@ from target.replication.control.control import PairControl
 from target.replication.data_path.status_report import build_pair_status
 from target.replication.replica.replica import Replica
 from target.scsi.unit.logical_unit import LogicalUnit
+from target.snapshots.rollback import SnapshotRollback
 from target.volumes.store_access import StoreUnresponsive
 
 log = logging.getLogger("pairvol.management")
@@ -110,7 +111,9 @@ async def restore_snapshot(context: Context, request: RestoreRequest) -> Restore
             outcome.restored_bytes = await run_restore(context, source, keeps_wwids=request.keep_wwid)
     if added := [each for each in find_volumes(array, request.name) if each not in source.volumes]:
         outcome.notes.append(f"the snapshot does not include {', '.join(added)}, which kept the present data")
-    return outcome.describe(describe_snapshot(array, array.snapshots.list_records(number=records[0].number) or records))
+    return outcome.describe(
+        describe_snapshot(array, array.snapshots.table.list_records(number=records[0].number) or records)
+    )
 
 
 class RestoreOutcome:
@@ -178,7 +181,7 @@ async def _plan_restore(context: Context, source: SnapshotSource, *, keeps_wwids
         return Plan((f"continue the restore of {source.label}",))
     pairs.check_usable()
     await check_disks_respond(array, source.volumes)
-    sizes = {each.volume: await array.snapshots.measure_restore(each) for each in source.records}
+    sizes = {each.volume: await SnapshotRollback(array.snapshots).measure(each) for each in source.records}
     plan = await plan_rollback(context, source.label, sizes, pairs, keeps_wwids=keeps_wwids)
     needs = {name: count_growth(array.volumes[name], size) + size.copied_bytes for name, size in sizes.items()}
     if lost := describe_lost_regions(source.records):
@@ -262,7 +265,7 @@ async def _find_peer_effects(context: Context, request: _PairsRequest) -> _PeerE
     needs = {}
     for pair in array.config.pairs:
         if (size := request.sizes.get(pair.name)) is not None:
-            kinds = {each.kind for each in array.snapshots.list_records(volume=pair.volume) if not each.problem}
+            kinds = {each.kind for each in array.snapshots.table.list_records(volume=pair.volume) if not each.problem}
             copied_bytes = size.overwritten_bytes if any(not kind.is_temporary for kind in kinds) else 0
             needs[pair.volume] = count_growth(array.volumes.require(pair.volume), size) + copied_bytes
     space: tuple[SpaceNeed, ...] = ()

@@ -286,7 +286,9 @@ async def _list(context: Context, request: SnapshotListRequest) -> SnapshotList:
     array = context.array
     name = request.name
     wanted = None if name is None else set(find_volumes(array, name))
-    by_number = (list(records) for _, records in groupby(array.snapshots.list_records(), lambda each: each.number))
+    by_number = (
+        list(records) for _, records in groupby(array.snapshots.table.list_records(), lambda each: each.number)
+    )
     found = [
         records
         for records in by_number

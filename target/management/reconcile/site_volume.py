@@ -102,7 +102,7 @@ class SiteVolume:
 
     @property
     def has_snapshots(self) -> bool:
-        records = self._array.snapshots.list_records(volume=self.name)
+        records = self._array.snapshots.table.list_records(volume=self.name)
         return any(not each.kind.is_temporary and each.state is SnapshotState.VALID for each in records)
 
     @property
@@ -256,7 +256,7 @@ class SiteVolume:
         config = self._array.config
         if self.name in self._array.volumes and self.name in self._array.volumes.point_restores.by_volume:
             raise UserError(f"volume {self.name} is being restored at {config.site_name}", fix="see pairvol health")
-        for each in self._array.snapshots.list_records(volume=self.name):
+        for each in self._array.snapshots.table.list_records(volume=self.name):
             if not each.kind.is_temporary and each.state is SnapshotState.RESTORING:
                 raise UserError(f"volume {self.name} is being restored at {config.site_name}", fix="see pairvol health")
             if not each.kind.is_temporary and each.state is SnapshotState.VALID and not may_lose:
@@ -309,7 +309,7 @@ class SiteVolume:
     async def _forget_recovery_state(self) -> None:
         """Delete the volume's snapshots and restore. This precedes its removal, after which nothing would resume it."""
         await self._erase_snapshots()
-        await self._array.snapshots.forget(self.name)
+        await self._array.snapshots.table.forget(self.name)
         await self._array.volumes.point_restores.delete([self.name])
 
     async def remove(self, *, should_erase: bool) -> None:

@@ -206,7 +206,7 @@ class ResyncImages:
 
     def start(self, replica: Replica) -> None:
         """Resume the restore that a restart has interrupted, and delete the snapshots that no record names."""
-        self._snapshots.on_invalidated[replica.identity.volume_name] = self._start_sweep
+        self._snapshots.table.on_invalidated[replica.identity.volume_name] = self._start_sweep
         if replica.record.image or self._list_snapshots(replica):
             self._start_sweep()
         self._restore.start([replica])
@@ -214,7 +214,7 @@ class ResyncImages:
     def describe(self, replica: Replica) -> ImageStatus | None:
         """Return the status of the replica's image, or None if it neither has one nor has lost one."""
         record = replica.record
-        snapshot = self._snapshots.find_record(record.image, replica.identity.volume_name)
+        snapshot = self._snapshots.table.find_record(record.image, replica.identity.volume_name)
         if snapshot is None or snapshot.state is not SnapshotState.VALID:
             problem = self._find_problem(record.image) or record.image_problem
             state = ImageState.LOST if record.is_restoring else ImageState.DROPPED
@@ -266,7 +266,7 @@ class ResyncImages:
         """Return the reason why the image ``number`` cannot be restored as a whole, or ""."""
         holders = self.list_holders(number)
         for replica in holders:
-            snapshot = self._snapshots.find_record(number, replica.identity.volume_name)
+            snapshot = self._snapshots.table.find_record(number, replica.identity.volume_name)
             if snapshot is None:
                 problem = "its snapshot was deleted"
             elif snapshot.lost:  # a takeover must not serve zeros for that region in silence
@@ -282,7 +282,7 @@ class ResyncImages:
         return any(is_partly_overwritten(each.record, each.identity.serial) for each in self.list_holders(number))
 
     def _list_snapshots(self, replica: Replica) -> list[SnapshotRecord]:
-        records = self._snapshots.list_records(volume=replica.identity.volume_name)
+        records = self._snapshots.table.list_records(volume=replica.identity.volume_name)
         states = SnapshotState.VALID, SnapshotState.INVALID
         return [each for each in records if each.kind is SnapshotKind.RESYNC and each.state in states]
 
@@ -454,7 +454,7 @@ class ResyncImages:
             return False
         known = {each.identity.volume_name for each in self._replicas.values()}
         return all(
-            each.volume in known or each.state.is_deleted for each in self._snapshots.list_records(number=number)
+            each.volume in known or each.state.is_deleted for each in self._snapshots.table.list_records(number=number)
         )
 
     def _start_sweep(self) -> None:

@@ -36,6 +36,7 @@ from target.model.management.volumes import VOLUME_ADD, VolumeAddRequest
 from target.snapshots import write_back
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.file_store import SideFileDirectory
+from target.snapshots.rollback import SnapshotRollback
 from target.testing.site import Site
 from target.testing.sites import ActiveActivePair, ArrayPair
 from target.volumes.store_access import StoreUnresponsive
@@ -380,15 +381,15 @@ async def test_lu_stays_not_ready_while_the_state_restoring_may_be_on_disk(
 
         monkeypatch.setattr(array.metadata, "save_snapshots", save_badly)
         with pytest.raises(UserError, match="flush failed; the volumes stay not ready"):
-            await start_restore(array, array.snapshots.list_records(number=number)).wait()
+            await start_restore(array, array.snapshots.table.list_records(number=number)).wait()
         assert array.metadata.load_snapshots()[0].state is SnapshotState.RESTORING and array.units[0].is_restoring
-        await start_restore(array, array.snapshots.list_records(number=number)).wait()
+        await start_restore(array, array.snapshots.table.list_records(number=number)).wait()
         assert not array.units[0].is_restoring and await array.units[0].volume.read(0, len(OLD)) == OLD
 
 
 async def test_half_restored_volume_is_busy_before_a_reload_starts_its_pair(tmp_path: Path) -> None:
     async with running(tmp_path, FILE + OTHER) as array:
-        await array.snapshots.begin_restore(await snapshot_and_overwrite(array))
+        await SnapshotRollback(array.snapshots).begin(await snapshot_and_overwrite(array))
     async with running(tmp_path, OTHER) as array:
         config = make_config(tmp_path, FILE + OTHER)
         async with array.volumes.staging(config, config.volumes[:1], {}, array.volumes.offline):
@@ -400,7 +401,7 @@ async def test_encrypted_volume_is_restored_with_its_holes(tmp_path: Path) -> No
         number = await snapshot_and_overwrite(array)
         volume = array.units[0].volume
         await volume.write(REGION_BYTES, OLD)
-        await start_restore(array, array.snapshots.list_records(number=number)).wait()
+        await start_restore(array, array.snapshots.table.list_records(number=number)).wait()
         assert await volume.read(0, 2 * REGION_BYTES) == OLD.ljust(2 * REGION_BYTES, b"\0")
 
 
@@ -527,7 +528,7 @@ async def test_unfinished_restore_continues_after_a_crash_but_not_from_a_backup_
     pause.is_held = False
     async with running(tmp_path) as array:
         old = array.units[0].identity
-        records = array.snapshots.list_records(number=await snapshot_and_overwrite(array))
+        records = array.snapshots.table.list_records(number=await snapshot_and_overwrite(array))
         with pytest.raises(UserError, match="disk full"):
             await start_restore(array, records).wait()
         shutil.copytree(tmp_path / "state", tmp_path / "backup", ignore=shutil.ignore_patterns("*.sock"))
@@ -557,7 +558,7 @@ async def test_snapshot_is_invalid_after_a_backup_has_replaced_a_file_that_a_cra
         assert "v" not in array.volumes
     path.write_bytes(backup)
     async with running(tmp_path, FILE + OTHER) as array:
-        assert [each.state for each in array.snapshots.list_records()] == [SnapshotState.INVALID]
+        assert [each.state for each in array.snapshots.table.list_records()] == [SnapshotState.INVALID]
 
 
 @pytest.mark.parametrize("was_stopped", [False, True], ids=["running", "stopped"])
@@ -570,7 +571,7 @@ def test_rollback_invalidates_the_snapshots_unless_the_backup_was_of_a_stopped_a
         b.thread.run(b._stop())
     b.restart()
     b.thread.run(b.pairs[1].replica.save_state_rollback())
-    (record,) = (each for each in b.array.snapshots.list_records() if each.name == "one")
+    (record,) = (each for each in b.array.snapshots.table.list_records() if each.name == "one")
     assert record.state is (SnapshotState.VALID if was_stopped else SnapshotState.INVALID)
 
 

@@ -222,7 +222,7 @@ async def test_export_ends_although_the_disk_of_its_overlay_hangs(
         monkeypatch.setattr(array.snapshots.get_snapshots("v").overlays, "delete", lambda number: responds.wait())
         monkeypatch.setattr("target.array.volumes.UNEXPORT_WAIT_SECONDS", 0.1)
         monkeypatch.setattr(array.metadata, "save_snapshots", AsyncMock())  # a slow save would exceed that time
-        await asyncio.wait_for(array.volumes.unexport(array.snapshots.list_records()[0]), 60)
+        await asyncio.wait_for(array.volumes.unexport(array.snapshots.table.list_records()[0]), 60)
         assert 1 not in array.server.logical_units
         responds.set()
 

@@ -26,6 +26,7 @@ from target.harness.waiting import wait_until
 from target.scsi.unit.background_operation import BackgroundOperation
 from target.scsi.unit.task import ScsiTask
 from target.snapshots.file_store import SideFileDirectory
+from target.snapshots.rollback import SnapshotRollback
 from target.volumes.file_volume import FileVolume
 from target.volumes.volume_identity import advance_stamp, read_stamp
 from tests.support.array_reload import reload_array
@@ -182,7 +183,7 @@ async def test_power_loss_between_the_stamp_and_its_record_is_no_change(tmp_path
 
 async def test_renamed_volume_keeps_its_snapshots(tmp_path: Path, number: int) -> None:
     async with running(tmp_path, FILE.replace('"v"', '"w"')) as array:
-        assert [(each.volume, each.scope) for each in array.snapshots.list_records()] == [("w", "w")]
+        assert [(each.volume, each.scope) for each in array.snapshots.table.list_records()] == [("w", "w")]
         assert await read_snapshot(array, number, "w") == OLD
 
 
@@ -288,7 +289,7 @@ async def test_no_plaintext_of_an_encrypted_volume_reaches_a_side_file(tmp_path:
         assert (
             await read_snapshot(array, number) in side_file.read_bytes() and b"old!old!" not in side_file.read_bytes()
         )
-        await array.snapshots.restore(number)
+        await SnapshotRollback(array.snapshots).run(number)
         assert await array.units[0].volume.read(0, len(OLD)) == OLD
 
 
@@ -326,7 +327,7 @@ async def test_no_snapshot_is_created_or_restored_during_a_sanitize(tmp_path: Pa
         number = await snapshot_and_overwrite(array)
         array.units[0].erase_snapshots = asyncio.Future  # never ends
         await start_sanitize(array)
-        for attempt in (array.snapshots.create(["v"], "v", "another"), array.snapshots.restore(number)):
+        for attempt in (array.snapshots.create(["v"], "v", "another"), SnapshotRollback(array.snapshots).run(number)):
             with pytest.raises(UserError, match="volume v: a SANITIZE is in progress"):
                 await attempt
 

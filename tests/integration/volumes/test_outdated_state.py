@@ -11,6 +11,7 @@ import pytest
 from storage_model.errors import UserError
 from storage_model.volume import MediumFailure
 from target.array.array import Array
+from target.snapshots.rollback import SnapshotRollback
 from target.state.metadata_store import METADATA_FILE
 from target.volumes import volume_identity
 from tests.support.snapshot_array import FILE, OTHER, running, snapshot_and_overwrite
@@ -35,7 +36,7 @@ def put_back_state(directory: Path) -> None:
 
 
 async def restore(array: Array) -> None:
-    await array.restores.start(array.restores.open_snapshot(array.snapshots.list_records())).wait()
+    await array.restores.start(array.restores.open_snapshot(array.snapshots.table.list_records())).wait()
 
 
 @pytest.mark.parametrize("is_complete", [True, False], ids=["restored", "half restored"])
@@ -48,7 +49,7 @@ async def test_restored_data_gets_a_new_wwid_and_rejects_the_forgotten_host(tmp_
             await restore(array)
         else:
             failure = MediumFailure("EIO")
-            with patch.object(array.snapshots, "write_back", side_effect=failure), pytest.raises(UserError):
+            with patch.object(SnapshotRollback, "write_back", side_effect=failure), pytest.raises(UserError):
                 await restore(array)
     put_back_state(tmp_path)
     async with running(tmp_path, WITH_HOST) as array:

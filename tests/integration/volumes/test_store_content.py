@@ -23,6 +23,7 @@ from target.harness.processes import running as running_site
 from target.harness.waiting import wait_until
 from target.model.health.report import Kind, Level
 from target.model.health.verification import Outcome
+from target.snapshots.rollback import SnapshotRollback
 from target.volumes.file_volume import FileVolume
 from tests.support.backups import find_volume, read_all, scribble
 from tests.support.snapshot_array import NEW, OLD, SIZE_BYTES, list_states, running
@@ -119,7 +120,7 @@ async def test_crash_after_a_change_of_all_samples_raises_no_alarm(tmp_path: Pat
         elif change == "unmap":
             await volume.unmap(0, SIZE_BYTES)
         else:
-            await array.snapshots.restore(number)
+            await SnapshotRollback(array.snapshots).run(number)
         await array.crash()
     async with running(tmp_path) as array:
         assert (describe_offline(array), list_states(array)) == ("", ["valid"])

@@ -30,6 +30,7 @@ from target.management.commands import backup_in_place, restored_volumes
 from target.management.commands.damaged_volumes import take_over
 from target.management.execution import space
 from target.management.setup.commands import SiteOptions, init_vault
+from target.snapshots.rollback import SnapshotRollback
 from target.volumes.file_system import PageCache
 from target.volumes.file_volume import FileVolume
 from tests.simulation.event_loop import Process
@@ -862,13 +863,13 @@ async def state_directory_from_the_start_of_a_snapshot_restore_does_not_bring_th
     await _fill(world, "solo", _BAD)
     old_wwid = berlin.array.volumes["solo"].wwid
     backup: Image = {}
-    write_back = berlin.array.snapshots.write_back
+    write_back = SnapshotRollback.write_back
 
-    async def back_up_and_write(number: int, on_progress: Callable[[int], None]) -> None:
+    async def back_up_and_write(rollback: SnapshotRollback, number: int, on_progress: Callable[[int], None]) -> None:
         backup.update(read_image(berlin.disk.root))
-        await write_back(number, on_progress)
+        await write_back(rollback, number, on_progress)
 
-    with patch.object(berlin.array.snapshots, "write_back", back_up_and_write):
+    with patch.object(SnapshotRollback, "write_back", back_up_and_write):
         await world.must("snapshot restore solo good --force")
     await berlin.stop()
     volume = {name: each for name, each in read_image(berlin.disk.root).items() if name.startswith("solo.")}

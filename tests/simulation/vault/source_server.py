@@ -15,6 +15,7 @@ from target.backup.copier import Copier
 from target.backup.transfer import Upload, download
 from target.model.backup.protocol import LIST, ListRequest, RecoveryPoint, VolumeShape
 from target.snapshots.change_tracker import ChangeTracker, SavedTracker
+from target.snapshots.rollback import SnapshotRollback
 from tests.simulation.sites import Environment
 from tests.simulation.vault.machines import BLOCK_BYTES, GROUP, Disk, Server, State, summarize
 from tests.simulation.vault.vault_server import VaultServer
@@ -57,7 +58,7 @@ class SourceServer(Server):
             self._history.append(self._read_state())
 
     def _is_half_restored(self, volume: str) -> bool:
-        return self.snapshots.find_unfinished_restore(volume) is not None
+        return self.snapshots.table.find_unfinished_restore(volume) is not None
 
     async def restart_cleanly(self) -> None:
         """End the process at any step of a transfer, and save its trackers as the close of a volume does."""
@@ -135,7 +136,7 @@ class SourceServer(Server):
 
     def _is_creating_snapshot(self) -> bool:
         """Ignore old records, which a catalog error has left in that state."""
-        recent = (each for each in self.snapshots.list_records() if each.created_at > self._loop.now() - 1)
+        recent = (each for each in self.snapshots.table.list_records() if each.created_at > self._loop.now() - 1)
         return any(each.state is SnapshotState.CREATING for each in recent)
 
     # Backups
@@ -172,7 +173,7 @@ class SourceServer(Server):
     # The operator
 
     async def _operate(self) -> None:
-        existing = self.snapshots.list_snapshots(SnapshotKind.USER).get(GROUP, [])
+        existing = self.snapshots.table.list_snapshots(SnapshotKind.USER).get(GROUP, [])
         draw = self.random.random()
         if draw < 0.03:
             await self._sanitize()
@@ -209,13 +210,13 @@ class SourceServer(Server):
         self._is_restoring = True
         await _poll_while(lambda: self._writes > 0)
         with suppress(UserError, VolumeError):
-            await self.snapshots.begin_restore(record.number)
+            await SnapshotRollback(self.snapshots).begin(record.number)
         await self._finish_restore()
 
     async def _finish_restore(self) -> None:
-        while record := self.snapshots.find_unfinished_restore("db"):
+        while record := self.snapshots.table.find_unfinished_restore("db"):
             try:
-                await self.snapshots.restore(record.number)
+                await SnapshotRollback(self.snapshots).run(record.number)
             except VolumeError:
                 await asyncio.sleep(0.05)
                 continue
@@ -231,10 +232,12 @@ class SourceServer(Server):
         for name, state in list(self._expected.items()):
             found = None
             with suppress(VolumeError):
-                found = await self.read_snapshot([each for each in self.snapshots.list_records() if each.name == name])
+                found = await self.read_snapshot(
+                    [each for each in self.snapshots.table.list_records() if each.name == name]
+                )
             self.require(found == state, f"snapshot {name} has changed, or is lost")
 
     async def check_end(self) -> None:
         await self.check_snapshots()
-        kinds = [each.kind for each in self.snapshots.list_records()]
+        kinds = [each.kind for each in self.snapshots.table.list_records()]
         self.require(SnapshotKind.TRANSFER not in kinds, "the snapshot of a transfer remains")

@@ -19,6 +19,7 @@ from target.ceph.record import GatewayMember
 from target.harness.waiting import wait_until
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.interfaces import SnapshotLost
+from target.snapshots.rollback import SnapshotRollback
 from tests.support.cli import cli
 from tests.support.disk_user import GOOD, SECONDS
 from tests.support.management import local_cli
@@ -66,13 +67,13 @@ async def test_changes_restore_and_space_are_right_and_a_removed_snapshot_is_nev
         extents = await rbd.block_status(number, 0, len(before))
         assert [each.offset_bytes for each in extents if each.is_mapped] == [at * OBJECT_BYTES for at in range(4)]
         await wait_until(lambda: rbd.get_used_bytes(number) == 3 * OBJECT_BYTES, within=SECONDS, what="the estimate")
-        await snapshots.restore(number)
+        await SnapshotRollback(snapshots).run(number)
         assert await volume.read(0, len(before)) == before
 
         await snapshots.detach("disk")  # so that only the read can notice the removal
         monkeypatch.setattr(rbd_snapshots, "_POLL_SECONDS", SECONDS)
         await snapshots.attach("disk", volume, files, native=rbd)
-        name = f"{gateways.image}@{format_rbd_name(snapshots.list_records()[0])}"
+        name = f"{gateways.image}@{format_rbd_name(snapshots.table.list_records()[0])}"
         removal = asyncio.create_task(asyncio.to_thread(gateways.ceph.run, "rbd", "snap", "rm", name))
         with suppress(SnapshotLost):
             async with asyncio.timeout(SECONDS):

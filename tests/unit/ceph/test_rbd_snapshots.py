@@ -19,6 +19,7 @@ from target.ceph.rbd_volume import RbdVolume
 from target.harness.waiting import wait_until
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.interfaces import SnapshotLost
+from target.snapshots.rollback import SnapshotRollback
 from target.volumes.memory_volume import MemoryVolume
 from target.volumes.network_volume import DoneCallback
 from tests.support.snapshot_storage import FakeCatalog, FakeSideFiles, Power
@@ -199,7 +200,7 @@ async def test_snapshot_removed_with_rbd_becomes_invalid(site: Site, noticed_by:
     else:
         with pytest.raises(SnapshotLost):
             await (site.rbd.read(lost, 0, 512) if noticed_by == "read" else site.rbd.list_changes(lost))
-    assert site.snapshots.list_records(number=lost)[0].state is SnapshotState.INVALID
+    assert site.snapshots.table.list_records(number=lost)[0].state is SnapshotState.INVALID
     assert await site.rbd.read(kept, 0, 512) == ZEROS
     await site.snapshots.delete(lost)
     assert site.states == [SnapshotState.VALID]
@@ -214,7 +215,7 @@ async def test_restore_of_a_grown_volume_keeps_its_size_and_zeroes_the_added_par
     for offset, data in ((0, X[1:] + b"y"), (SIZE_BYTES - 512, Y + Y)):
         await site.disk.write(offset, data)
     assert await site.rbd.list_changes(number) == [(0, 512), (SIZE_BYTES - 512, 512), (SIZE_BYTES, 512)]
-    await site.snapshots.restore(number)
+    await SnapshotRollback(site.snapshots).run(number)
     assert site.image.data == X + bytes(SIZE_BYTES)
 
 
@@ -231,7 +232,7 @@ async def test_shared_image_refuses_a_restore_and_changes_at_the_standby(site: S
     number = await site.create()
     (name,) = site.image.snapshots
     with pytest.raises(UserError, match=f"stop all its gateways, and run rbd snap rollback rbd/disk@{name}$"):
-        await site.snapshots.restore(number)
+        await SnapshotRollback(site.snapshots).run(number)
     site.backing.close_gate(InStandby)
     assert await site.rbd.read(number, 0, 512) == ZEROS
     with pytest.raises(UserError, match=r"not its active gateway; .* rbd snap create rbd/disk@two$"):

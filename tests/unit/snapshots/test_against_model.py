@@ -9,6 +9,7 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.snapshot import SnapshotKind, SnapshotState
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.interfaces import SnapshotLost
+from target.snapshots.rollback import SnapshotRollback
 from target.volumes.memory_volume import MemoryVolume
 from tests.support.fake_disk import FakeDisk
 from tests.support.snapshot_storage import FakeCatalog, FakeSideFiles, Power
@@ -42,7 +43,7 @@ class World:
             await self.restore(name, number)
 
     def list_snapshots(self, state: SnapshotState = SnapshotState.VALID) -> dict[str, int]:
-        lasting = (each for each in self.snapshots.list_records() if each.kind is SnapshotKind.USER)
+        lasting = (each for each in self.snapshots.table.list_records() if each.kind is SnapshotKind.USER)
         return {each.name: each.number for each in lasting if each.state is state}
 
     def read_disks(self) -> dict[str, bytes]:
@@ -67,7 +68,7 @@ class World:
                 await asyncio.sleep(0)
 
     async def restore(self, name: str, number: int) -> None:
-        await self.snapshots.restore(number)
+        await SnapshotRollback(self.snapshots).run(number)
         for volume, data in self.read_disks().items():
             assert data == self.expected[name][volume].ljust(len(data), b"\0")
 
@@ -88,7 +89,7 @@ class World:
             self.release(*self.random.choice(list(self.transfers.items())))
         else:
             number = self.transfers.pop(self.random.choice(list(self.transfers)))
-            self.snapshots.discard(self.snapshots.list_records(number=number))
+            self.snapshots.discard(self.snapshots.table.list_records(number=number))
 
     def release(self, name: str, number: int) -> None:
         for volume, data in self.expected[name].items():
@@ -171,6 +172,6 @@ async def test_snapshots_keep_their_contents(seed: int, transfer_share: float) -
         await world.run_until_power_loss(before)
     await world.start()
     await world.check()
-    for number in {each.number for each in world.snapshots.list_records()}:
+    for number in {each.number for each in world.snapshots.table.list_records()}:
         await world.snapshots.delete(number)
     assert not world.catalog.records and not any(store.files for store in world.stores.values())

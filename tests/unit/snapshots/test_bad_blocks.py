@@ -6,6 +6,7 @@ from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.volume import MediumFailure
 from target.snapshots.interfaces import RegionLost
+from target.snapshots.rollback import SnapshotRollback
 from tests.support.snapshot_storage import SIZE_BYTES, Bench, block, make_bench
 from tests.support.vault_bench import VaultBench
 
@@ -25,7 +26,7 @@ async def bench() -> Bench:
 
 async def test_overwritten_bad_block_costs_only_its_region_also_after_a_merge_and_a_restart(bench: Bench) -> None:
     lost = ((REGION_BYTES, 2 * REGION_BYTES),)
-    assert [each.lost for each in bench.snapshots.list_records()] == [lost, lost, ()]
+    assert [each.lost for each in bench.snapshots.table.list_records()] == [lost, lost, ()]
     await bench.snapshots.delete(2)
     await bench.start()
     with pytest.raises(RegionLost):
@@ -35,7 +36,7 @@ async def test_overwritten_bad_block_costs_only_its_region_also_after_a_merge_an
 
 
 async def test_restore_returns_all_but_the_lost_region(bench: Bench) -> None:
-    await bench.snapshots.restore(1)
+    await SnapshotRollback(bench.snapshots).run(1)
     assert bench.disk.contents() == block(1).ljust(SIZE_BYTES, b"\0")
 
 

@@ -20,7 +20,7 @@ class SmallDisk(Bench):
 
     async def start_with(self, capacity: int) -> None:
         async def check_space(length_bytes: int, *, is_overlay: bool = False) -> None:
-            used_bytes = sum(map(self.snapshots.get_used_bytes, self.snapshots.list_records()))
+            used_bytes = sum(map(self.snapshots.get_used_bytes, self.snapshots.table.list_records()))
             if used_bytes + length_bytes > (capacity + 1) * REGION_BYTES:  # one more, for the next snapshot
                 raise SpaceExhausted("the disk is full")
 
@@ -36,9 +36,9 @@ class SmallDisk(Bench):
     async def run_periods(self, *kinds: SnapshotKind) -> dict[int, set[bytes]]:
         """Take a snapshot of each kind, and rewrite the volume after each. Return the data of the valid snapshots."""
         for kind in kinds:
-            number = await self.snapshots.create(["v"], "v", self.snapshots.name_after_time("", 0, "v"), kind)
+            number = await self.snapshots.create(["v"], "v", self.snapshots.table.name_after_time("", 0, "v"), kind)
             await asyncio.gather(*(self.volume.write(each * REGION_BYTES, block(number)) for each in REGIONS))
-        numbers = [each.number for each in self.snapshots.list_records() if each.is_usable]
+        numbers = [each.number for each in self.snapshots.table.list_records() if each.is_usable]
         return {number: {await self.read(number, each * REGION_BYTES) for each in REGIONS} for number in numbers}
 
 
@@ -65,7 +65,7 @@ async def test_other_volume_keeps_snapshots_that_cannot_free_enough(idle_regions
     await bench.snapshots.create(["v"], "v", "new", SnapshotKind.SCHEDULED)
     with patch.object(bench.store, "check_space", side_effect=SpaceExhausted("full", missing_bytes=missing_bytes)):
         await bench.volume.write(0, block(1))
-    assert [each.number for each in bench.snapshots.list_records()] == [kept]
+    assert [each.number for each in bench.snapshots.table.list_records()] == [kept]
 
 
 async def test_without_scheduled_snapshots_only_the_oldest_becomes_invalid() -> None:

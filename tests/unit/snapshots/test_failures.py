@@ -8,6 +8,7 @@ from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.volume import InTransition, MediumFailure, SpaceExhausted, VolumeError
 from target.snapshots.interfaces import SnapshotLost
+from target.snapshots.rollback import SnapshotRollback
 from tests.support.fake_disk import FakeDisk, Operation
 from tests.support.snapshot_storage import Bench, FakeSideFiles, Power, block, flip_bit, make_bench
 
@@ -91,14 +92,14 @@ async def test_damaged_region_is_not_served_and_newer_snapshots_remain(bench: Be
 async def test_snapshot_survives_transient_read_error(bench: Bench) -> None:
     bench.store.files[1].fail("read", MediumFailure("timeout"), times=1)
     with pytest.raises(MediumFailure):
-        await bench.snapshots.restore(1)
+        await SnapshotRollback(bench.snapshots).run(1)
     assert bench.states == ["valid", "valid"] and await bench.read(1) == block(1)
 
 
 async def test_damaged_snapshot_is_not_restored(bench: Bench) -> None:
     await flip_bit(bench.store.files[1], DATA_AT)
     with pytest.raises(UserError, match="snapshot 1 of volume v is invalid: a side file is damaged"):
-        await bench.snapshots.restore(1)
+        await SnapshotRollback(bench.snapshots).run(1)
     await bench.check_volume_works()
 
 

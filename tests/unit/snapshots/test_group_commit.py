@@ -38,7 +38,7 @@ async def test_waiting_changes_share_a_transaction_and_a_cancelled_one_is_undone
         await snapshots.create([name], name, "1")
         await snapshots.detach(name)
     catalog.is_stepped = True
-    tasks = {name: asyncio.create_task(snapshots.forget(name)) for name in VOLUMES}
+    tasks = {name: asyncio.create_task(snapshots.table.forget(name)) for name in VOLUMES}
     (await catalog.transactions.get())[1].set()
     volumes, done = await catalog.transactions.get()
     assert volumes == set(VOLUMES[1:])
@@ -47,6 +47,6 @@ async def test_waiting_changes_share_a_transaction_and_a_cancelled_one_is_undone
         tasks.pop(cancelled).cancel()
     done.set()
     await asyncio.gather(*tasks.values())
-    await snapshots.undo_failed_saves()
-    assert catalog.load_snapshots() == snapshots.list_records()
-    assert [each.volume for each in snapshots.list_records()] == list(cancelled)
+    await snapshots.table.undo_failed_saves()
+    assert catalog.load_snapshots() == snapshots.table.list_records()
+    assert [each.volume for each in snapshots.table.list_records()] == list(cancelled)

@@ -12,6 +12,7 @@ from storage_model.snapshot import SnapshotRecord
 from storage_model.volume import InTransition, MediumFailure
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.memory_store import MemorySideFiles
+from target.snapshots.rollback import SnapshotRollback
 from target.volumes.memory_volume import MemoryVolume
 from tests.support.snapshot_storage import Bench, FakeCatalog, Power, block, flip_bit, make_bench
 
@@ -184,6 +185,6 @@ async def test_snapshot_taken_while_a_restore_is_prepared_does_not_get_its_marke
     async def prepare() -> None:
         await bench.create("3")
 
-    await bench.snapshots.begin_restore(1, prepare)
-    await bench.snapshots.restore(1)
+    await SnapshotRollback(bench.snapshots).begin(1, prepare)
+    await SnapshotRollback(bench.snapshots).run(1)
     assert await bench.volume.chain.read(3, 0, len(before)) == before

@@ -43,7 +43,7 @@ class Bench:
 
     def open_export(self) -> ExportedVolume:
         chain = self.live.chain
-        return ExportedVolume(self.snapshots.list_records()[0], 512, chain, chain.overlays.get(1))
+        return ExportedVolume(self.snapshots.table.list_records()[0], 512, chain, chain.overlays.get(1))
 
     async def lose_power(self) -> None:
         for file in (self.base, *self.store.files.values()):
@@ -124,7 +124,7 @@ async def test_invalidation_ends_the_export_and_deletes_the_overlay() -> None:
     volume = await bench.export()
     await volume.write(0, b"x" * 512)
     await bench.snapshots.invalidate("db", "sanitized")
-    assert (bench.store.files, bench.snapshots.list_records()[0].export) == ({}, None)
+    assert (bench.store.files, bench.snapshots.table.list_records()[0].export) == ({}, None)
     for offset in (0, REGION_BYTES):
         with pytest.raises(SnapshotLost):
             await volume.read(offset, 512)

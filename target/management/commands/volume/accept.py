@@ -142,7 +142,7 @@ async def _plan(context: Context, volume: VolumeConfig, doubt: UserError, has_sa
         raise UserError(f"--same-data: {path} is empty", fix="put the original back, or omit the option")
     if has_same_data and isinstance(doubt, ChangedStore):
         risk = Loss(LossKind.DATA, f"hosts and backups of volume {name} get its present data, although {doubt.problem}")
-        records = array.snapshots.list_records(volume=name) if doubt.is_certain else []
+        records = array.snapshots.table.list_records(volume=name) if doubt.is_certain else []
         return Plan((f"{action}, with its WWID",), (risk, *list_snapshot_losses(records, site)))
     if has_same_data and (path is None or await access_store(path, partial(is_block_device, path))):
         raise UserError("--same-data works only for a regular file", fix="omit the option")
@@ -163,7 +163,7 @@ async def _plan(context: Context, volume: VolumeConfig, doubt: UserError, has_sa
     else:
         losses = [Loss(LossKind.DATA, f"the next resync of pair {pair} overwrites {path or volume.remote_url}")]
         losses += list_replica_losses(array, pair, None)
-    return Plan((action,), (*losses, *list_snapshot_losses(array.snapshots.list_records(volume=name), site)))
+    return Plan((action,), (*losses, *list_snapshot_losses(array.snapshots.table.list_records(volume=name), site)))
 
 
 def _probe(volume: VolumeConfig, path: Path) -> tuple[str, int]:
@@ -197,7 +197,7 @@ def list_snapshot_losses(records: Sequence[SnapshotRecord], site: str) -> Iterat
 async def _resolve(array: Array, volume: VolumeConfig, doubt: UserError, *, has_same_data: bool) -> None:
     path = find_path(array.config, volume)
     if isinstance(doubt, SnapshotsUnavailable):
-        await array.snapshots.abandon(doubt.records, f"abandoned, because {doubt.problem}")
+        await array.snapshots.table.abandon(doubt.records, f"abandoned, because {doubt.problem}")
         return
     assert isinstance(doubt, ForeignStore)
     if not has_same_data:
@@ -208,7 +208,7 @@ async def _resolve(array: Array, volume: VolumeConfig, doubt: UserError, *, has_
         await array.metadata.save_pairs({pair: replace(array.metadata.load_pair(pair), is_suspect=False)})
     if isinstance(doubt, ChangedStore):
         if doubt.is_certain:
-            await array.snapshots.abandon(array.snapshots.list_records(volume=volume.name), doubt.problem)
+            await array.snapshots.table.abandon(array.snapshots.table.list_records(volume=volume.name), doubt.problem)
         await array.metadata.save_contents({doubt.volume_id: ContentRecord()})
         return
     assert path is not None
@@ -229,8 +229,8 @@ async def adopt_store(array: Array, volume: VolumeConfig, volume_id: str) -> Non
     if (pair := _find_pair(array, volume)) is not None:
         await metadata.save_pairs({pair: with_rolled_back(metadata.load_pair(pair), metadata.serial)})
         await renew_wwid(array, pair)
-    records = array.snapshots.list_records(volume=volume.name)
-    await array.snapshots.abandon(records, "the backing store of the volume was replaced")
+    records = array.snapshots.table.list_records(volume=volume.name)
+    await array.snapshots.table.abandon(records, "the backing store of the volume was replaced")
     served = array.storage.served_files.find(volume)
     has_other_data = served is not None and served.volume_id == volume_id
     if has_other_data or not array.storage.served_files.has_served(volume_id):  # or it may be a copy of another volume

@@ -109,7 +109,7 @@ def describe_volume(context: Context, volume: SiteVolume) -> VolumeSurvey:
     control = volume.control
     member = describe_member(own, pair)
     geometry = own.lun, unit.volume.size_bytes, own.block_length, own.physical_block_length, own.thin, own.quorum
-    records = array.snapshots.list_records(volume=own.name)
+    records = array.snapshots.table.list_records(volume=own.name)
     snapshots = [each for each in records if each.is_usable and not each.kind.is_temporary]
     settings = VolumeSettings(*geometry, member.mode, member.group)
     if pair is not None:
@@ -131,7 +131,9 @@ def describe_volume(context: Context, volume: SiteVolume) -> VolumeSurvey:
         used_by=tuple(volume.list_users()),
         is_named_by_lun=any(own.lun in (rule.luns or ()) for rule in config.access),
         has_snapshots=bool(snapshots),
-        group_snapshots=tuple(each.name for each in snapshots if array.snapshots.list_records(number=each.number)[1:]),
+        group_snapshots=tuple(
+            each.name for each in snapshots if array.snapshots.table.list_records(number=each.number)[1:]
+        ),
         pairing_obstacle=own.pairing_obstacle,
     )
 

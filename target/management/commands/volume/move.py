@@ -273,7 +273,7 @@ async def _prepare_move(context: Context, order: _Order) -> _Move:
             content = await check_new_file(context, volume, path, size_bytes)
             data_bytes = await context.peer.run(measure_data, VolumeRequest(name)) if volume.thin else size_bytes
             space += await list_store_needs(array, path, data_bytes)
-        losses += list_snapshot_losses(array.snapshots.list_records(volume=volume.name), site)
+        losses += list_snapshot_losses(array.snapshots.table.list_records(volume=volume.name), site)
     if control is not None and (restore := find_unfinished(array.volumes, volume.name)) is not None:
         losses += list_abort_losses(array, restore.volumes)
     if control is not None and not status.is_active_active:  # an active/active group moves to the peer as a whole

@@ -172,7 +172,7 @@ async def check_removal(context: Context, request: _RemovalRequest) -> tuple[Los
     volume.check_snapshots(may_lose=True)
     if request.erase:
         await _check_erasable(context, volume)
-    losses = list(list_snapshot_losses(context.array.snapshots.list_records(volume=volume.name), context.site))
+    losses = list(list_snapshot_losses(context.array.snapshots.table.list_records(volume=volume.name), context.site))
     config = volume.require()
     point = config.source_point
     is_backed = point is not None and point.is_backing and config.pending is None

@@ -191,7 +191,7 @@ async def _stop_replicating(
 async def plan_overwriting(context: Context, request: VolumeRequest) -> Plan:
     """Return the space in which the volume's snapshots preserve its data while a copy overwrites all of it."""
     volume = context.array.volumes.require(request.name)
-    records = context.array.snapshots.list_records(volume=request.name)
+    records = context.array.snapshots.table.list_records(volume=request.name)
     if not any(each.is_usable and not each.kind.is_temporary for each in records):
         return Plan()
     await volume.check_responds()

@@ -159,7 +159,7 @@ async def test_resync_to_a_differing_replica_invalidates_its_snapshots(
     await pair.a.do(PairVerb.RECOVER, good_side=source, is_repair=True)
     await pair.until(PairState.PAIR)
     await pair.quiet()
-    assert [each.state for each in pair.a.array.snapshots.list_records()] == [state]
+    assert [each.state for each in pair.a.array.snapshots.table.list_records()] == [state]
     assert not describe_inconsistency(pair.a.replica)
 
 
@@ -198,7 +198,7 @@ async def test_claim_that_overwrites_a_mismatch_keeps_it_in_a_snapshot(
         assert pair.b.stored(LBA) == ("" if kept else "right")
         snapshots = pair.b.array.snapshots
         chain = snapshots.get_snapshots(pair.b.identity.volume_name)
-        assert [await chain.read(each.number, LBA * BLOCK, BLOCK) for each in snapshots.list_records()] == kept
+        assert [await chain.read(each.number, LBA * BLOCK, BLOCK) for each in snapshots.table.list_records()] == kept
 
 
 @pytest.mark.parametrize("is_delivered", [False, True])
