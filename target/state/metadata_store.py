@@ -1,23 +1,20 @@
 """The array's persistent metadata in SQLite: pair records, generation numbers and persistent reservations. [IO]
 
-Asynchronous methods commit in a dedicated thread, because a commit waits for the disk. Each change is one transaction
-with ``synchronous=FULL``, so it survives a process crash or power loss once the call has returned.
+This module has the schema, and encodes the records; ``MetadataDatabase`` runs the statements. Each change is one
+transaction with ``synchronous=FULL``, so it survives a process crash or power loss once the call has returned.
 """
 
-import logging
 import os
 import secrets
 import sqlite3
-from collections import deque
-from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import closing, nullcontext, suppress
-from dataclasses import dataclass, replace
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import closing, suppress
+from dataclasses import replace
 from functools import cached_property, partial
 from hashlib import sha256
 from pathlib import Path
-from threading import Lock
 from types import TracebackType
-from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
+from typing import NamedTuple
 
 from storage_model.errors import UserError
 from storage_model.formats import decode_json, encode_json
@@ -29,24 +26,15 @@ from storage_model.release import Release
 from storage_model.reservations.persistent import PersistentReservation
 from storage_model.reservations.replicated import ReservationProposal, ReservationRecord, ReservationUpdate
 from storage_model.snapshot import PointRestore, SnapshotRecord
-from storage_model.volume import MediumFailure
 from target.configuration.pair_parameters import PairParameters, StoredPair
 from target.model.health.verification import Verification
 from target.replication.witness.signed_store import Signer
 from target.runtime.state_watchdog import StateWatchdog
-from target.runtime.worker_threads import WorkerThreads
 from target.scsi.unit.attachments import Attachment
 from target.scsi.unit.sanitize_state import MediumOperation
-from target.state.reserve import RESERVE_BYTES, fill_reserve, write_with_reserve
+from target.state.metadata_database import RECREATE_HINT, MetadataDatabase, SqlStatement
 from target.volumes.content_samples import ContentRecord
 from target.volumes.unflushed_writes import Range
-
-Statement = TypeVar("Statement")
-
-_MAX_WRITES = 64
-"""The limit for one commit, so that it fits into the space that is reserved for the write-ahead log."""
-
-log = logging.getLogger("pairvol.array")
 
 _APPLICATION_ID = 0x70766F6C
 """The PRAGMA application_id of the database, "pvol" in ASCII. The array never modifies a database with another ID."""
@@ -131,56 +119,6 @@ CREATE TABLE IF NOT EXISTS verification (name TEXT PRIMARY KEY, record TEXT NOT 
 CREATE TABLE IF NOT EXISTS scratch (id INTEGER PRIMARY KEY, data BLOB NOT NULL) STRICT;
 """
 
-RESERVED_BYTES = 1 << 20
-"""The space that is reserved in the database, and again in its write-ahead log. The records of 256 pairs need half."""
-_CHECKPOINT_PAGES = 64
-"""The size of the write-ahead log (256 KiB) at which SQLite starts to reuse it. The rest is for large transactions."""
-
-_RECREATE_HINT = "rebuild this array from its peer (run the resync command that pairvol status shows there)"
-_RECOVERY_HINT = (
-    "nothing was changed. Restore the state directory from a backup, or start with an empty one and " + _RECREATE_HINT
-)
-
-_Statement: TypeAlias = tuple[str, tuple[object, ...]]
-
-
-@dataclass(slots=True)
-class _Write(Generic[Statement]):
-    statements: Sequence[Statement]
-    is_done: bool = False
-    error: Exception | None = None
-
-
-class GroupCommit(Generic[Statement]):
-    """Merges queued writes, in order. ``commit`` executes statements in one durable transaction, and blocks."""
-
-    def __init__(self, commit: Callable[[Sequence[Statement]], None]) -> None:
-        self._commit = commit
-        self._queue: deque[_Write[Statement]] = deque()  # one entry per job that the worker thread has yet to run
-
-    def enqueue(self, statements: Sequence[Statement]) -> Callable[[], None]:
-        """Queue a write, and return the job that completes it. One thread must run all the jobs, in order.
-
-        The job blocks until the write is durable. If a commit fails, the jobs of all its writes raise the error.
-        """
-        write = _Write(statements)
-        self._queue.append(write)
-        return partial(self._complete, write)
-
-    def _complete(self, write: _Write[Statement]) -> None:
-        while not write.is_done:
-            writes = [self._queue.popleft() for _ in range(min(len(self._queue), _MAX_WRITES))]
-            error = None
-            try:
-                self._commit([statement for each in writes for statement in each.statements])
-            except Exception as raised:
-                error = raised
-            for each in writes:
-                each.is_done = True
-                each.error = error
-        if write.error is not None:
-            raise write.error
-
 
 class ServedFile(NamedTuple):
     """A backing store that the array has served. ``is_configured`` is True if the last configuration had it."""
@@ -237,7 +175,7 @@ def _read_format(database: sqlite3.Connection, path: Path | None) -> int:
     latest = get_state_format()
     if (application, number, tables) == (0, 0, 0):
         return latest
-    rebuild = f"start with an empty state directory, and {_RECREATE_HINT}"
+    rebuild = f"start with an empty state directory, and {RECREATE_HINT}"
     if application != _APPLICATION_ID:
         writer = "another program"
         fix = rebuild
@@ -264,68 +202,15 @@ class MetadataStore:
     def __init__(self, path: Path | None, serial: str, *, given: bool = True, copy_of: Path | None = None) -> None:
         self.watchdog = StateWatchdog()
         """The watchdog of the state directory. Writers of other files in that directory share it."""
-        self._thread = WorkerThreads(1, "metadata")
-        self._group_commit = GroupCommit(self._commit)
-        self._transaction_lock = Lock()
-        """Held for each transaction, because a reload uses the connection concurrently with the worker thread."""
         self._path = copy_of or path
         """The path for messages. For a temporary copy of a database, it is that of the original."""
-        self._directory = None if path is None else path.parent
         self._pair_parameters: dict[str, PairParameters] = {}
         self._wwids: dict[str, str] = {}
         self._has_recorded_startup = False
-        try:
-            if path is not None:
-                path.touch(mode=0o600)
-            self._database = sqlite3.connect(":memory:" if path is None else path, check_same_thread=False)
-        except (sqlite3.Error, OSError) as error:
-            raise self._unusable_error(error) from None
-        self._reader = self._database
-        """The connection for queries. With a write-ahead log, they need not wait for the sync of a transaction."""
-        try:
-            self._open(serial, path, given)
-        except BaseException:
-            self._database.close()
-            raise
+        self._database = MetadataDatabase(path, self._path, self.watchdog, partial(self._initialise, serial, given))
 
-    def _open(self, serial: str, path: Path | None, given: bool) -> None:
-        try:
-            self._initialise(serial, path, given)
-            if path is not None:
-                self._reader = sqlite3.connect(path, check_same_thread=False)
-        except sqlite3.Error as error:
-            raise self._unusable_error(error) from None
-
-    def _unusable_error(self, error: Exception) -> UserError:
-        """Build the error for an unusable database, with recovery advice only if the database is corrupt."""
-        damaged = isinstance(error, sqlite3.DatabaseError) and not isinstance(error, sqlite3.OperationalError)
-        fix = _RECOVERY_HINT if damaged else ""
-        return UserError(f"{self._path}: cannot be used as the array's metadata: {error}", fix=fix)
-
-    def _unreadable_error(self, what: str, error: Exception) -> UserError:
-        where = "" if self._path is None else f"{self._path}: "
-        return UserError(f"{where}{what} cannot be read: {error}", fix=_RECOVERY_HINT)
-
-    def _fetch_all(self, query: str, *values: object) -> list[Any]:
-        """Run a query and return all rows. Blocks, so use only at startup or reload. Raises UserError."""
-        try:
-            with self._transaction_lock if self._reader is self._database else nullcontext():
-                return self._reader.execute(query, values).fetchall()
-        except sqlite3.Error as error:
-            raise self._unusable_error(error) from None
-
-    def _write_blocking(self, statement: str, *values: object) -> None:
-        """Execute and durably commit a statement. Blocks, so use only at startup or reload. Raises UserError."""
-        try:
-            self._commit([(statement, values)])
-        except sqlite3.Error as error:
-            raise self._unusable_error(error) from None
-
-    def _fetch_one(self, query: str, *values: object) -> Any:
-        return next(iter(self._fetch_all(query, *values)), None)
-
-    def _initialise(self, serial: str, path: Path | None, given: bool) -> None:
-        database = self._database
+    def _initialise(self, serial: str, given: bool, database: sqlite3.Connection) -> None:
+        """Check and upgrade the database, and load the array's identity. Raises UserError or ``sqlite3.Error``."""
         # Check all pages before the first write, so that corruption does not surface later during operation.
         (found,) = database.execute("PRAGMA quick_check(1)").fetchone()
         if found != "ok":
@@ -349,27 +234,9 @@ class MetadataStore:
                     f"{self._path}: belongs to array {known[0]}, not to array {serial}",
                     fix="give each array its own state directory",
                 )
-        if path is not None:
-            fill_reserve(path.parent, RESERVE_BYTES // 2)  # first, because the log takes all space of a full disk
-            self._reserve_space()
         self.serial: str = known[0]
         self._secret: bytes = known[1]
         self._wwids.update(database.execute("SELECT volume_id, wwid FROM retained_wwid"))
-
-    def _reserve_space(self) -> None:
-        """Allocate space for later transactions, so that they succeed after a thin volume has filled the file system.
-
-        SQLite reuses the free pages of the database and the space of its log, and does not shrink the open files.
-        """
-        database = self._database
-        database.execute(f"PRAGMA wal_autocheckpoint = {_CHECKPOINT_PAGES}")
-        try:
-            with database:
-                database.execute("INSERT OR REPLACE INTO scratch VALUES (0, zeroblob(?))", (RESERVED_BYTES,))
-            with database:
-                database.execute("DELETE FROM scratch")
-        except sqlite3.OperationalError as error:
-            log.warning("%s: cannot reserve space: %s; free some space and restart the array", self._path, error)
 
     @cached_property
     def signer(self) -> Signer:
@@ -390,62 +257,66 @@ class MetadataStore:
 
     def load_peer_identity(self, serial: str) -> str | None:
         """Return the peer's identity from the last handshake, or None if there has been none."""
-        row = self._fetch_one("SELECT identity FROM peer WHERE serial = ?", serial)
+        row = self._database.fetch_one("SELECT identity FROM peer WHERE serial = ?", serial)
         return None if row is None else str(row[0])
 
     async def save_peer_identity(self, serial: str, identity: str) -> None:
         """Durably store the peer's identity and reset its generation number to 0. Raises MediumFailure."""
         statement = "INSERT OR REPLACE INTO peer (serial, identity) VALUES (?, ?)"
-        await self._execute("the peer's identity", statement, (serial, identity))
+        await self._database.execute("the peer's identity", statement, (serial, identity))
 
     async def delete_peer_identity(self) -> None:
         """Durably delete the peer's identity, generation number and release. Raises MediumFailure."""
-        await self._execute_all("the peer's identity", [("DELETE FROM peer", ()), ("DELETE FROM peer_release", ())])
+        await self._database.execute_all(
+            "the peer's identity", [("DELETE FROM peer", ()), ("DELETE FROM peer_release", ())]
+        )
 
     def load_peer_release(self, serial: str) -> Release | None:
         """Return the release that the peer last announced, or None if there is none. Raises UserError."""
-        row = self._fetch_one("SELECT record FROM peer_release WHERE serial = ?", serial)
+        row = self._database.fetch_one("SELECT record FROM peer_release WHERE serial = ?", serial)
         try:
             return None if row is None else Release.decode(row[0])
         except ValueError as error:
-            raise self._unreadable_error("the peer's version", error) from None
+            raise self._database.unreadable_error("the peer's version", error) from None
 
     async def save_peer_release(self, serial: str, release: Release) -> None:
         """Durably store the release that the peer has announced. Raises MediumFailure."""
         statement = "INSERT OR REPLACE INTO peer_release VALUES (?, ?)"
-        await self._execute("the peer's version", statement, (serial, release.encode()))
+        await self._database.execute("the peer's version", statement, (serial, release.encode()))
 
     def load_retired_peers(self) -> tuple[str, ...]:
         """Return the identities of the former peers that were replaced, oldest first."""
-        return tuple(str(row[0]) for row in self._fetch_all("SELECT identity FROM retired_peer ORDER BY rowid"))
+        return tuple(
+            str(row[0]) for row in self._database.fetch_all("SELECT identity FROM retired_peer ORDER BY rowid")
+        )
 
     async def save_retired_peers(self, identities: Collection[str]) -> None:
         """Durably replace the list of retired peers. Raises MediumFailure."""
-        rows: list[_Statement] = [("INSERT INTO retired_peer VALUES (?)", (identity,)) for identity in identities]
-        await self._execute_all("the list of retired peers", [("DELETE FROM retired_peer", ()), *rows])
+        rows: list[SqlStatement] = [("INSERT INTO retired_peer VALUES (?)", (identity,)) for identity in identities]
+        await self._database.execute_all("the list of retired peers", [("DELETE FROM retired_peer", ()), *rows])
 
     def load_generation(self, peer_serial: str) -> Generation:
         """Return this array's generation number and the highest one that the peer has reported (0 if none)."""
-        own = self._fetch_one("SELECT generation FROM array")
-        peer = self._fetch_one("SELECT generation FROM peer WHERE serial = ?", peer_serial)
+        own = self._database.fetch_one("SELECT generation FROM array")
+        peer = self._database.fetch_one("SELECT generation FROM peer WHERE serial = ?", peer_serial)
         return Generation(own[0], 0 if peer is None else peer[0])
 
     async def save_generation(self, peer_serial: str, generation: Generation) -> None:
         """Durably store the generation numbers of this array and the peer. Raises MediumFailure."""
-        own: _Statement = ("UPDATE array SET generation = ?", (generation.own,))
-        peer: _Statement = ("UPDATE peer SET generation = ? WHERE serial = ?", (generation.peer, peer_serial))
-        await self._execute_all("the generation numbers", (own, peer))
+        own: SqlStatement = ("UPDATE array SET generation = ?", (generation.own,))
+        peer: SqlStatement = ("UPDATE peer SET generation = ? WHERE serial = ?", (generation.peer, peer_serial))
+        await self._database.execute_all("the generation numbers", (own, peer))
 
     def has_lost_power(self, boot_id: str) -> bool:
         """Return True if the previous run did not shut down cleanly, and the kernel's ``boot_id`` has changed since.
 
         That means that the machine crashed or lost power.
         """
-        return self._fetch_one("SELECT boot FROM running WHERE boot != ?", boot_id) is not None
+        return self._database.fetch_one("SELECT boot FROM running WHERE boot != ?", boot_id) is not None
 
     def record_startup(self, boot_id: str) -> None:
         """Durably record that the array is running. This erases the evidence for :meth:`has_lost_power`."""
-        self._write_blocking("INSERT OR REPLACE INTO running (rowid, boot) VALUES (1, ?)", boot_id)
+        self._database.write_blocking("INSERT OR REPLACE INTO running (rowid, boot) VALUES (1, ?)", boot_id)
         self._has_recorded_startup = True
 
     def record_clean_shutdown(self) -> None:
@@ -454,54 +325,54 @@ class MetadataStore:
         Call this after all volumes have been flushed. A start that failed early leaves the previous run's record.
         """
         if self._has_recorded_startup:
-            self._write_blocking("DELETE FROM running")
+            self._database.write_blocking("DELETE FROM running")
 
     def load_witness_generation(self) -> int:
         """Return the highest generation number that this array may have written to the witness, or 0."""
-        row = self._fetch_one("SELECT max(generation) FROM witness_generation")
+        row = self._database.fetch_one("SELECT max(generation) FROM witness_generation")
         return row[0] or 0
 
     async def save_witness_generation(self, generation: int) -> None:
         """Durably store the highest generation number that this array writes to the witness. Raises MediumFailure."""
-        statements: tuple[_Statement, ...] = (
+        statements: tuple[SqlStatement, ...] = (
             ("DELETE FROM witness_generation", ()),
             ("INSERT INTO witness_generation VALUES (?)", (generation,)),
         )
-        await self._execute_all("the witness generation", statements)
+        await self._database.execute_all("the witness generation", statements)
 
     def load_witness_endpoints(self) -> frozenset[str] | None:
         """Return the URLs of the verified witness, or None if this array has never written to a witness."""
-        rows = self._fetch_all("SELECT urls FROM witness_endpoints")
+        rows = self._database.fetch_all("SELECT urls FROM witness_endpoints")
         return frozenset(rows[0][0].split()) if rows else None
 
     async def save_witness_endpoints(self, endpoints: frozenset[str]) -> None:
         """Durably store the URLs of the verified witness. Raises MediumFailure."""
-        statements: tuple[_Statement, ...] = (
+        statements: tuple[SqlStatement, ...] = (
             ("DELETE FROM witness_endpoints", ()),
             ("INSERT INTO witness_endpoints VALUES (?)", (" ".join(sorted(endpoints)),)),
         )
-        await self._execute_all("the witness endpoints", statements)
+        await self._database.execute_all("the witness endpoints", statements)
 
     def load_operations(self) -> dict[str, MediumOperation]:
         """Return the unfinished SANITIZE and FORMAT UNIT operations by volume ID. Raises UserError."""
-        rows = self._fetch_all("SELECT volume_id, record FROM operation")
+        rows = self._database.fetch_all("SELECT volume_id, record FROM operation")
         try:
             return {str(volume_id): MediumOperation.decode(record) for volume_id, record in rows}
         except ValueError as error:
-            raise self._unreadable_error("the state of a SANITIZE or FORMAT UNIT", error) from None
+            raise self._database.unreadable_error("the state of a SANITIZE or FORMAT UNIT", error) from None
 
     async def save_operation(self, volume_id: str, operation: MediumOperation | None) -> None:
         """Durably store a volume's unfinished operation, or delete it if None. Raises MediumFailure."""
         what = f"the SANITIZE or FORMAT UNIT state of volume {volume_id}"
         if operation is None:
-            await self._execute(what, "DELETE FROM operation WHERE volume_id = ?", (volume_id,))
+            await self._database.execute(what, "DELETE FROM operation WHERE volume_id = ?", (volume_id,))
         else:
             values = volume_id, operation.encode()
-            await self._execute(what, "INSERT OR REPLACE INTO operation VALUES (?, ?)", values)
+            await self._database.execute(what, "INSERT OR REPLACE INTO operation VALUES (?, ?)", values)
 
     def load_attachments(self) -> list[tuple[int, str, Attachment]]:
         """Return each attachment with its LUN and its host, oldest first. Raises UserError."""
-        rows = self._database.execute("SELECT lun, host, record FROM attachment ORDER BY rowid").fetchall()
+        rows = self._database.connection.execute("SELECT lun, host, record FROM attachment ORDER BY rowid").fetchall()
         try:
             return [(lun, host, decode_json(Attachment, record)) for lun, host, record in rows]
         except ValueError as error:
@@ -512,25 +383,25 @@ class MetadataStore:
 
     async def save_attachments(self, attachments: Mapping[tuple[int, str], Attachment | None]) -> None:
         """Durably store attachments, by LUN and host. None deletes one. Raises MediumFailure."""
-        statements: list[_Statement] = []
+        statements: list[SqlStatement] = []
         for (lun, host), attachment in attachments.items():
             if attachment is None:
                 statements.append(("DELETE FROM attachment WHERE lun = ? AND host = ?", (lun, host)))
             else:
                 values = (lun, host, encode_json(attachment).decode())
                 statements.append(("INSERT OR REPLACE INTO attachment VALUES (?, ?, ?)", values))
-        await self._execute_all("the LUN mappings of hosts", statements)
+        await self._database.execute_all("the LUN mappings of hosts", statements)
 
     def load_pair(self, name: str) -> PairRecord:
         """Return the record of a pair, or an empty record if the pair is unknown. Raises UserError."""
-        row = self._fetch_one("SELECT record FROM pair WHERE name = ?", name)
+        row = self._database.fetch_one("SELECT record FROM pair WHERE name = ?", name)
         return PairRecord() if row is None else self._decode_record(name, row[0])
 
     def _decode_record(self, name: str, record: str) -> PairRecord:
         try:
             return PairRecord.decode(record)
         except ValueError as error:
-            raise self._unreadable_error(f"the metadata of pair {name}", error) from None
+            raise self._database.unreadable_error(f"the metadata of pair {name}", error) from None
 
     def load_known_pairs(self, only: str | None = None) -> dict[str, StoredPair]:
         """Return all stored pairs that are not SMPL, by name, whether or not they are still configured.
@@ -539,7 +410,9 @@ class MetadataStore:
         """
         known = {}
         query = "SELECT name, record, parameters FROM pair WHERE parameters IS NOT NULL"
-        rows = self._fetch_all(query) if only is None else self._fetch_all(f"{query} AND name = ?", only)
+        rows = (
+            self._database.fetch_all(query) if only is None else self._database.fetch_all(f"{query} AND name = ?", only)
+        )
         for name, record, parameters in rows:
             try:
                 pair = self._decode_record(name, record)
@@ -549,7 +422,7 @@ class MetadataStore:
                 group = (pair.settings or original).group
                 known[str(name)] = StoredPair(pair.state, replace(original, size_bytes=size_bytes, group=group))
             except ValueError as error:
-                raise self._unreadable_error(f"the metadata of pair {name}", error) from None
+                raise self._database.unreadable_error(f"the metadata of pair {name}", error) from None
         return known
 
     def save_pair_parameters(self, name: str, parameters: PairParameters, rolled_back: tuple[str, ...]) -> None:
@@ -563,7 +436,7 @@ class MetadataStore:
             return
         values = replace(record, rolled_back=rolled_back).encode(), parameters.encode()
         statement = "UPDATE pair SET (record, parameters) = (?, ?) WHERE name = ? AND parameters IS NOT NULL"
-        self._write_blocking(f"{statement} AND (record, parameters) != (?, ?)", *values, name, *values)
+        self._database.write_blocking(f"{statement} AND (record, parameters) != (?, ?)", *values, name, *values)
 
     def wwid_for(self, volume_id: str) -> str:
         """Return the WWID that hosts see for the volume with this ID while it is unpaired.
@@ -578,7 +451,7 @@ class MetadataStore:
 
     async def save_wwid(self, volume_id: str, wwid: str) -> None:
         """Durably set the result of :meth:`wwid_for`. Raises MediumFailure."""
-        await self._execute("a WWID", "INSERT OR REPLACE INTO retained_wwid VALUES (?, ?)", (volume_id, wwid))
+        await self._database.execute("a WWID", "INSERT OR REPLACE INTO retained_wwid VALUES (?, ?)", (volume_id, wwid))
         self._wwids[volume_id] = wwid
 
     async def save_pairs(self, records: Mapping[str, PairRecord]) -> None:
@@ -589,7 +462,7 @@ class MetadataStore:
         statements = [
             statement for name, record in records.items() for statement in self._pair_statements(name, record)
         ]
-        await self._execute_all(f"the record of pair {', '.join(records)}", statements)
+        await self._database.execute_all(f"the record of pair {', '.join(records)}", statements)
         for name, record in records.items():
             self._wwids |= self._retained_wwids(name, record)
 
@@ -608,25 +481,25 @@ class MetadataStore:
 
     def load_pair_reservation(self, name: str) -> ReservationRecord:
         """Return the replicated reservation state of a pair, or an empty record if there is none."""
-        row = self._fetch_one("SELECT committed, prepared FROM pair_reservation WHERE name = ?", name)
+        row = self._database.fetch_one("SELECT committed, prepared FROM pair_reservation WHERE name = ?", name)
         if row is None:
             return ReservationRecord()
         try:
             prepared = ReservationProposal.decode(row[1]) if row[1] else None
             return ReservationRecord(ReservationUpdate.decode(row[0]), prepared)
         except ValueError as error:
-            raise self._unreadable_error(f"the persistent reservation of pair {name}", error) from None
+            raise self._database.unreadable_error(f"the persistent reservation of pair {name}", error) from None
 
     async def save_pair_reservation(self, name: str, record: ReservationRecord) -> None:
         """Durably store the replicated reservation state of a pair. On MediumFailure, it is unchanged."""
         prepared = record.prepared.encode() if record.prepared is not None else None
         row = (name, record.committed.encode(), prepared)
         what = f"the persistent reservation of pair {name}"
-        await self._execute(what, "INSERT OR REPLACE INTO pair_reservation VALUES (?, ?, ?)", row)
+        await self._database.execute(what, "INSERT OR REPLACE INTO pair_reservation VALUES (?, ?, ?)", row)
 
     def load_files(self) -> dict[str, ServedFile]:
         """Return every backing store that the array has ever served, by path or URL."""
-        rows = self._fetch_all("SELECT file, served, volume_id, size_bytes FROM volume_file")
+        rows = self._database.fetch_all("SELECT file, served, volume_id, size_bytes FROM volume_file")
         return {str(file): ServedFile(bool(served), volume_id, size) for file, served, volume_id, size in rows}
 
     async def save_files(self, served: Mapping[str, ServedFile]) -> None:
@@ -634,50 +507,52 @@ class MetadataStore:
         statement = "INSERT OR REPLACE INTO volume_file VALUES (?, ?, ?, ?)"
         if served:
             rows = [(statement, (file, *entry)) for file, entry in served.items()]
-            await self._execute_all("the list of volume files", rows)
+            await self._database.execute_all("the list of volume files", rows)
 
     async def delete_file(self, file: str) -> None:
         """Durably delete the entry of a backing store. Raises MediumFailure."""
-        await self._execute("the list of volume files", "DELETE FROM volume_file WHERE file = ?", (file,))
+        await self._database.execute("the list of volume files", "DELETE FROM volume_file WHERE file = ?", (file,))
 
     def load_snapshots(self) -> list[SnapshotRecord]:
         """Return the records of all snapshots (``SnapshotCatalog``). Raises UserError."""
         try:
-            return [SnapshotRecord.decode(record) for (record,) in self._fetch_all("SELECT record FROM snapshot")]
+            return [
+                SnapshotRecord.decode(record) for (record,) in self._database.fetch_all("SELECT record FROM snapshot")
+            ]
         except ValueError as error:
-            raise self._unreadable_error("the list of snapshots", error) from None
+            raise self._database.unreadable_error("the list of snapshots", error) from None
 
     async def save_snapshots(self, changed: Sequence[SnapshotRecord], removed: Sequence[SnapshotRecord]) -> None:
         """Durably store and delete records in one transaction (``SnapshotCatalog``). Raises MediumFailure."""
         store = "REPLACE INTO snapshot VALUES (?, ?, ?)"
         delete = "DELETE FROM snapshot WHERE (volume, number) = (?, ?)"
-        statements: list[_Statement] = [(store, (each.volume, each.number, each.encode())) for each in changed]
+        statements: list[SqlStatement] = [(store, (each.volume, each.number, each.encode())) for each in changed]
         statements += [(delete, (each.volume, each.number)) for each in removed]
-        await self._execute_all("the list of snapshots", statements)
+        await self._database.execute_all("the list of snapshots", statements)
 
     def load_point_restores(self) -> dict[str, PointRestore]:
         """Return the unfinished restores of recovery points, by volume name. Raises UserError."""
-        rows = self._fetch_all("SELECT volume, record FROM point_restore")
+        rows = self._database.fetch_all("SELECT volume, record FROM point_restore")
         try:
             return {str(volume): PointRestore.decode(record) for volume, record in rows}
         except ValueError as error:
-            raise self._unreadable_error("the state of a restore", error) from None
+            raise self._database.unreadable_error("the state of a restore", error) from None
 
     async def save_point_restores(self, changes: Mapping[str, PointRestore | None]) -> None:
         """Durably store the restores of volumes, and delete those that are None. Raises MediumFailure."""
-        statements: list[_Statement] = []
+        statements: list[SqlStatement] = []
         for volume, restore in changes.items():
             if restore is None:
                 statements.append(("DELETE FROM point_restore WHERE volume = ?", (volume,)))
             else:
                 statements.append(("REPLACE INTO point_restore VALUES (?, ?)", (volume, restore.encode())))
-        await self._execute_all("the state of a restore", statements)
+        await self._database.execute_all("the state of a restore", statements)
 
     def load_closed_volumes(self) -> dict[str, ClosedVolume]:
         """Return the records of the closed volumes, by volume ID."""
-        tracker_rows = self._fetch_all("SELECT volume_id, file_version, record FROM closed_tracker")
+        tracker_rows = self._database.fetch_all("SELECT volume_id, file_version, record FROM closed_tracker")
         trackers = {key: ClosedTracker(file_version, record) for key, file_version, record in tracker_rows}
-        rows = self._fetch_all("SELECT volume_id, name, size_bytes, mtime_ns FROM closed_volume")
+        rows = self._database.fetch_all("SELECT volume_id, name, size_bytes, mtime_ns FROM closed_volume")
         return {
             key: ClosedVolume(name, None if size is None else (size, mtime), trackers.get(key))
             for key, name, size, mtime in rows
@@ -685,12 +560,12 @@ class MetadataStore:
 
     def save_changed_volume(self, volume_id: str, name: str) -> ClosedVolume:
         """Store and return a record with a size that no file has. Blocks; raises UserError."""
-        self._write_blocking("REPLACE INTO closed_volume VALUES (?, ?, -1, 0)", volume_id, name)
+        self._database.write_blocking("REPLACE INTO closed_volume VALUES (?, ?, -1, 0)", volume_id, name)
         return ClosedVolume(name, (-1, 0))
 
     async def save_closed_volumes(self, changes: Mapping[str, ClosedVolume | None]) -> None:
         """Durably store the records of closed volumes, by volume ID. None deletes one. Raises MediumFailure."""
-        statements: list[_Statement] = [
+        statements: list[SqlStatement] = [
             ("DELETE FROM closed_volume WHERE volume_id = ?", (key,))
             if closed is None
             else ("REPLACE INTO closed_volume VALUES (?, ?, ?, ?)", (key, closed.name, *(closed.stat or (None, None))))
@@ -703,129 +578,110 @@ class MetadataStore:
             for key, closed in changes.items()
         ]
         if statements:
-            await self._execute_all("the mtime of a closed volume", statements)
+            await self._database.execute_all("the mtime of a closed volume", statements)
 
     def load_stamps(self) -> dict[str, int]:
         """Return the stamps of the volume files, by volume ID."""
-        return dict(self._fetch_all("SELECT volume_id, stamp FROM volume_stamp"))
+        return dict(self._database.fetch_all("SELECT volume_id, stamp FROM volume_stamp"))
 
     async def save_stamps(self, changes: Mapping[str, int | None]) -> None:
         """Durably store the stamps of volume files, by volume ID. None deletes one. Raises MediumFailure."""
-        statements: list[_Statement] = [
+        statements: list[SqlStatement] = [
             ("DELETE FROM volume_stamp WHERE volume_id = ?", (key,))
             if stamp is None
             else ("REPLACE INTO volume_stamp VALUES (?, ?)", (key, stamp))
             for key, stamp in changes.items()
         ]
         if statements:
-            await self._execute_all("the stamp of a volume file", statements)
+            await self._database.execute_all("the stamp of a volume file", statements)
 
     def load_data_generations(self) -> dict[str, int]:
         """Return the number of the latest data generation of each volume file, by volume ID."""
-        return dict(self._fetch_all("SELECT volume_id, number FROM data_generation"))
+        return dict(self._database.fetch_all("SELECT volume_id, number FROM data_generation"))
 
     async def save_data_generation(self, volume_id: str, number: int) -> None:
         """Durably store the number of a file's data generation. Raises MediumFailure."""
-        await self._execute("a data generation", "REPLACE INTO data_generation VALUES (?, ?)", (volume_id, number))
+        await self._database.execute(
+            "a data generation", "REPLACE INTO data_generation VALUES (?, ?)", (volume_id, number)
+        )
 
     def load_content(self, volume_id: str) -> ContentRecord:
         """Return the samples of a store, or an empty record. Raises UserError."""
-        row = self._fetch_one("SELECT record FROM content WHERE volume_id = ?", volume_id)
+        row = self._database.fetch_one("SELECT record FROM content WHERE volume_id = ?", volume_id)
         try:
             return ContentRecord() if row is None else ContentRecord.decode(row[0])
         except ValueError as error:
-            raise self._unreadable_error(f"the samples of volume {volume_id}", error) from None
+            raise self._database.unreadable_error(f"the samples of volume {volume_id}", error) from None
 
     async def save_contents(self, records: Mapping[str, ContentRecord]) -> None:
         """Durably store the samples of stores, by volume ID. An empty record deletes them. Raises MediumFailure."""
-        statements: list[_Statement] = [
+        statements: list[SqlStatement] = [
             ("REPLACE INTO content VALUES (?, ?)", (key, record.encode()))
             if record.samples
             else ("DELETE FROM content WHERE volume_id = ?", (key,))
             for key, record in records.items()
         ]
         if statements:
-            await self._execute_all("the samples of a volume", statements)
+            await self._database.execute_all("the samples of a volume", statements)
 
     def load_lost_writes(self) -> dict[str, list[Range]]:
         """Return the ranges that were lost to writeback errors, by volume ID. Raises UserError."""
-        rows = self._fetch_all("SELECT volume_id, ranges FROM lost_write")
+        rows = self._database.fetch_all("SELECT volume_id, ranges FROM lost_write")
         try:
             return {key: decode_json(list[Range], ranges) for key, ranges in rows}
         except ValueError as error:
-            raise self._unreadable_error("the list of lost writes", error) from None
+            raise self._database.unreadable_error("the list of lost writes", error) from None
 
     async def save_lost_writes(self, changes: Mapping[str, Sequence[Range]]) -> None:
         """Durably replace the lost ranges of stores, by volume ID. Raises MediumFailure."""
-        statements: list[_Statement] = [
+        statements: list[SqlStatement] = [
             ("REPLACE INTO lost_write VALUES (?, ?)", (key, encode_json(ranges).decode()))
             if ranges
             else ("DELETE FROM lost_write WHERE volume_id = ?", (key,))
             for key, ranges in changes.items()
         ]
-        await self._execute_all("the list of lost writes", statements)
+        await self._database.execute_all("the list of lost writes", statements)
 
     def load_verifications(self) -> dict[str, Verification]:
         """Return the state of verification by pair name. Raises UserError."""
-        rows = self._fetch_all("SELECT name, record FROM verification")
+        rows = self._database.fetch_all("SELECT name, record FROM verification")
         try:
             return {name: Verification.decode(record) for name, record in rows}
         except ValueError as error:
-            raise self._unreadable_error("the results of verifies", error) from None
+            raise self._database.unreadable_error("the results of verifies", error) from None
 
     async def save_verification(self, name: str, record: Verification | None) -> None:
         """Durably store the state of verification of a pair, or delete it if None. Raises MediumFailure."""
         what = f"the last verify of pair {name}"
         if record is None:
-            await self._execute(what, "DELETE FROM verification WHERE name = ?", (name,))
+            await self._database.execute(what, "DELETE FROM verification WHERE name = ?", (name,))
         else:
-            await self._execute(what, "REPLACE INTO verification VALUES (?, ?)", (name, record.encode()))
+            await self._database.execute(what, "REPLACE INTO verification VALUES (?, ?)", (name, record.encode()))
 
     def load_reservation(self, volume_id: str) -> PersistentReservation:
         """Return a volume's persistent reservation state, which is empty unless APTPL was set. Raises UserError."""
-        row = self._fetch_one("SELECT state FROM persistent_reservation WHERE volume_id = ?", volume_id)
+        row = self._database.fetch_one("SELECT state FROM persistent_reservation WHERE volume_id = ?", volume_id)
         try:
             return PersistentReservation() if row is None else PersistentReservation.decode(row[0])
         except ValueError as error:
-            raise self._unreadable_error(f"the persistent reservation of volume {volume_id}", error) from None
+            raise self._database.unreadable_error(f"the persistent reservation of volume {volume_id}", error) from None
 
     async def save_reservation(self, volume_id: str, reservation: PersistentReservation | None) -> None:
         """Durably store a volume's APTPL reservation state, or delete it if None. On MediumFailure, it is unchanged."""
         what = f"the persistent reservation of volume {volume_id}"
         if reservation is None:
-            await self._execute(what, "DELETE FROM persistent_reservation WHERE volume_id = ?", (volume_id,))
+            await self._database.execute(what, "DELETE FROM persistent_reservation WHERE volume_id = ?", (volume_id,))
             return
         row = (volume_id, replace(reservation, generation=0, aptpl=True).encode())  # as at power on (SPC-4 6.15.2)
-        await self._execute(what, "INSERT OR REPLACE INTO persistent_reservation VALUES (?, ?)", row)
+        await self._database.execute(what, "INSERT OR REPLACE INTO persistent_reservation VALUES (?, ?)", row)
 
     async def probe(self) -> None:
         """Commit a transaction that changes no state, to test the disk. Raises MediumFailure."""
-        await self._execute("a test record", "INSERT OR REPLACE INTO scratch VALUES (1, randomblob(16))", ())
+        await self._database.execute("a test record", "INSERT OR REPLACE INTO scratch VALUES (1, randomblob(16))", ())
 
-    async def _execute(self, what: str, statement: str, values: tuple[object, ...]) -> None:
-        await self._execute_all(what, [(statement, values)])
-
-    async def _execute_all(self, what: str, statements: Sequence[_Statement]) -> None:
-        """Commit SQL statements in one transaction. Raises MediumFailure; ``what`` names the data in its message."""
-        try:
-            await self.watchdog.run(lambda: self._thread.run(self._group_commit.enqueue(statements)))
-        except (sqlite3.Error, OSError) as error:
-            raise MediumFailure(f"{what} cannot be written to the metadata: {error}") from error
-
-    def _commit(self, statements: Sequence[_Statement]) -> None:
-        if self._directory is None:
-            self._run_transaction(statements)
-        else:
-            write_with_reserve(self._directory, partial(self._run_transaction, statements))
-
-    def _run_transaction(self, statements: Sequence[_Statement]) -> None:
-        with self._transaction_lock, self._database:
-            for statement, values in statements:
-                self._database.execute(statement, values)
-
-    def _pair_statements(self, name: str, record: PairRecord) -> list[_Statement]:
+    def _pair_statements(self, name: str, record: PairRecord) -> list[SqlStatement]:
         parameters = None if record.state is PairState.SMPL else self._pair_parameters[name].encode()
-        statements: list[_Statement] = [
+        statements: list[SqlStatement] = [
             ("INSERT OR REPLACE INTO pair VALUES (?, ?, ?)", (name, record.encode(), parameters))
         ]
         if record.state is PairState.SMPL:  # same transaction: a later pair of this name must not inherit them
@@ -836,8 +692,6 @@ class MetadataStore:
 
     def close(self) -> None:
         """Wait for transactions in flight, then close the database."""
-        self._thread.shut_down()
-        self._reader.close()
         self._database.close()
 
     def __enter__(self) -> "MetadataStore":

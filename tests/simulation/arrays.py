@@ -43,7 +43,7 @@ from target.replication.resync import copy_task
 from target.replication.witness.store import WitnessEndpoint
 from target.runtime import eager, host_load
 from target.scsi.unit.block_range_lock import BlockRange
-from target.state.metadata_store import GroupCommit
+from target.state.metadata_database import GroupCommit
 from tests.simulation.disks import BLOCK, Disk, SimulatedVolume
 from tests.simulation.event_loop import PROCESS, Process
 from tests.simulation.features import Features

@@ -15,7 +15,7 @@ from random import Random
 from typing import Any
 from unittest.mock import patch
 
-import target.state.metadata_store
+import target.state.metadata_database
 from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import PAGE_BYTES, DirtyBitmap
 from storage_model.pair.generation import Generation
@@ -76,7 +76,7 @@ class SimulatedStateDirectory:
             raise UserError("the state directory is not writable")
         with (
             patch.object(sqlite3, "connect", lambda *_, **__: self._database),
-            patch.object(target.state.metadata_store, "WorkerThreads", lambda *_: _MetadataThread(self)),
+            patch.object(target.state.metadata_database, "WorkerThreads", lambda *_: _MetadataThread(self)),
         ):
             self._store = MetadataStore(None, serial)
         return self._store

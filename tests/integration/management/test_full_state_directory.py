@@ -6,7 +6,8 @@ from pathlib import Path
 from scripts.harness.managed_sites import ManagedSites
 from storage_model.pair.states import PairState
 from target.harness.waiting import wait_until
-from target.state.metadata_store import RESERVED_BYTES, MetadataStore
+from target.state.metadata_database import RESERVED_BYTES
+from target.state.metadata_store import MetadataStore
 from target.state.reserve import RESERVE_BYTES, RESERVE_FILE, fill_reserve
 from tests.support.array_process import running_array
 from tests.support.backups import scribble

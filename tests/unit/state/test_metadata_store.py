@@ -24,8 +24,9 @@ from storage_model.reservations.replicated import (
 from storage_model.standards.scsi_sense import AscAscq
 from storage_model.volume import MediumFailure
 from target.configuration.pair_parameters import PairParameters
-from target.state import metadata_store
-from target.state.metadata_store import GroupCommit, MetadataStore, get_state_format
+from target.state import metadata_database, metadata_store
+from target.state.metadata_database import GroupCommit
+from target.state.metadata_store import MetadataStore, get_state_format
 
 OWNER = Owner("30095", ITNexus("iqn.2026-11.org.pairvol:host-ä", bytes.fromhex("00023d0000aa"), 2))
 EPOCH = PairEpoch(7, "30095", PairState.COPY, Side.S_VOL, FenceLevel.DATA, True, OWNER, True)
@@ -75,7 +76,7 @@ async def test_saved_record_is_durable_without_a_close(path: Path) -> None:
         with open_store(path) as other:  # as after kill -9: the first store was not closed
             assert other.load_pair("quorum0") == RECORDS[1]
         mode, synchronous = (
-            store._database.execute(f"PRAGMA {p}").fetchone()[0] for p in ("journal_mode", "synchronous")
+            store._database.connection.execute(f"PRAGMA {p}").fetchone()[0] for p in ("journal_mode", "synchronous")
         )
         assert (mode, synchronous) == ("wal", 2)  # FULL: a commit returns only when it is on stable storage
 
@@ -129,7 +130,7 @@ def test_file_that_is_not_a_database_is_rejected_and_left_unchanged(path: Path, 
 async def test_damaged_page_gives_a_one_line_error_and_is_not_overwritten(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(metadata_store, "RESERVED_BYTES", 0)  # reserved pages are unused
+    monkeypatch.setattr(metadata_database, "RESERVED_BYTES", 0)  # reserved pages are unused
     with MetadataStore(path, "30095") as store:
         for number in range(40):
             store.save_pair_parameters(f"data{number}", PARAMETERS, ())
@@ -175,8 +176,8 @@ _WRONG_FIELDS = '"state": 9', '"withdrawn": [{}]', '"mismatches": [[2, 1]]', '"l
 async def test_malformed_pair_record_is_a_user_error(path: Path, text: str) -> None:
     with open_store(path) as store:
         await store.save_pairs({"quorum0": RECORDS[2]})
-        store._database.execute("UPDATE pair SET record = ?", (text,))
-        store._database.commit()
+        store._database.connection.execute("UPDATE pair SET record = ?", (text,))
+        store._database.connection.commit()
         for load in (lambda: store.load_pair("quorum0"), store.load_known_pairs):
             with pytest.raises(UserError, match="quorum0 cannot be read"):
                 load()
@@ -209,10 +210,10 @@ def test_missing_record_fields_get_their_defaults() -> None:
 async def test_failed_save_raises_and_changes_nothing(path: Path) -> None:
     with open_store(path) as store:
         await store.save_pairs({"quorum0": RECORDS[1]})
-        store._database.execute("PRAGMA query_only = ON")
+        store._database.connection.execute("PRAGMA query_only = ON")
         with pytest.raises(MediumFailure, match="quorum0"):
             await store.save_pairs({"quorum0": RECORDS[2]})
-        store._database.execute("PRAGMA query_only = OFF")
+        store._database.connection.execute("PRAGMA query_only = OFF")
         assert store.load_pair("quorum0") == RECORDS[1]
         await store.save_pairs({"quorum0": RECORDS[2]})
         assert store.load_pair("quorum0") == RECORDS[2]
@@ -245,7 +246,7 @@ async def test_reservation_survives_a_restart(path: Path) -> None:
 async def test_failed_save_of_a_reservation_changes_nothing(path: Path) -> None:
     with open_store(path) as store:
         await store.save_reservation("data0", RESERVED)
-        store._database.execute("PRAGMA query_only = ON")
+        store._database.connection.execute("PRAGMA query_only = ON")
         for reservation in (None, replace(RESERVED, holder=OWNER.nexus)):
             with pytest.raises(MediumFailure, match="volume data0"):
                 await store.save_reservation("data0", reservation)
@@ -255,8 +256,8 @@ async def test_failed_save_of_a_reservation_changes_nothing(path: Path) -> None:
 async def test_malformed_reservation_is_a_user_error(path: Path) -> None:
     with open_store(path) as store:
         await store.save_reservation("data0", RESERVED)
-        store._database.execute("UPDATE persistent_reservation SET state = '{}'")
-        store._database.commit()
+        store._database.connection.execute("UPDATE persistent_reservation SET state = '{}'")
+        store._database.connection.commit()
         with pytest.raises(UserError, match="the persistent reservation of volume data0 cannot be read"):
             store.load_reservation("data0")
 
@@ -279,7 +280,7 @@ async def test_schema_upgrade_is_atomic_and_one_way(path: Path, monkeypatch: pyt
             with open_store(path) as store:
                 assert store.load_pair("quorum0") == RECORDS[1]
                 await store.save_peer_identity("30096", "beef")
-                assert store._fetch_one("SELECT hue FROM peer") == ("red",)
+                assert store._database.fetch_one("SELECT hue FROM peer") == ("red",)
     numbers = f"format {get_state_format() + 1}, not {get_state_format()}"
     with pytest.raises(UserError, match=rf"a later version .*\({numbers}\).* install {re.escape(VERSION)} again"):
         MetadataStore(path, "30095")
@@ -287,7 +288,7 @@ async def test_schema_upgrade_is_atomic_and_one_way(path: Path, monkeypatch: pyt
 
 def test_state_of_an_earlier_format_is_rejected_and_left_unchanged(path: Path) -> None:
     with MetadataStore(path, "30095") as store:
-        store._database.execute("PRAGMA user_version = 4")
+        store._database.connection.execute("PRAGMA user_version = 4")
     content = path.read_bytes()
     with pytest.raises(UserError, match=r"an earlier version of pairvol \(format 4, not \d+\).* run that version, or"):
         MetadataStore(path, "30095")
@@ -305,13 +306,13 @@ async def test_records_of_a_group_are_saved_atomically(path: Path) -> None:
     after = {"data": RECORDS[2], "log": RECORDS[2]}
     with open_store(path) as store:
         await store.save_pairs(before)
-        store._database.execute(
+        store._database.connection.execute(
             "CREATE TRIGGER full BEFORE INSERT ON pair WHEN NEW.name = 'log' BEGIN SELECT RAISE(FAIL, 'full'); END"
         )
         with pytest.raises(MediumFailure, match="data, log"):
             await store.save_pairs(after)
         assert {name: store.load_pair(name) for name in before} == before, "neither record is saved"
-        store._database.execute("DROP TRIGGER full")
+        store._database.connection.execute("DROP TRIGGER full")
         await store.save_pairs(after)
     with open_store(path) as store:
         assert {name: store.load_pair(name) for name in after} == after
@@ -346,7 +347,7 @@ async def test_deleting_a_pair_deletes_its_reservation_record(path: Path, groupe
 async def test_malformed_pair_reservation_is_a_user_error(path: Path, damage: str) -> None:
     with open_store(path) as store:
         await store.save_pair_reservation("quorum0", ReservationRecord())
-        with store._database as database:
+        with store._database.connection as database:
             database.execute(damage)
         with pytest.raises(UserError, match="persistent reservation of pair quorum0 cannot be read"):
             store.load_pair_reservation("quorum0")
@@ -358,11 +359,11 @@ async def test_volume_gets_a_new_wwid_if_the_peer_keeps_that_of_a_deleted_pair(p
     with open_store(path) as store:
         await store.save_pairs({"data0": PairRecord(replace(EPOCH, wwid=VOLUME_ID), PairState.PAIR)})
         assert store.wwid_for(VOLUME_ID) == VOLUME_ID
-        store._database.execute("PRAGMA query_only = ON")
+        store._database.connection.execute("PRAGMA query_only = ON")
         with pytest.raises(MediumFailure):
             await store.save_pairs({"data0": deleted})
         assert store.wwid_for(VOLUME_ID) == VOLUME_ID
-        store._database.execute("PRAGMA query_only = OFF")
+        store._database.connection.execute("PRAGMA query_only = OFF")
         for _ in range(2):
             await store.save_pairs({"data0": deleted})
             left = store.wwid_for(VOLUME_ID)
