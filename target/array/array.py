@@ -195,7 +195,7 @@ class Array:
         """Return the array's status report, limited to the LUs and sessions that ``nexus`` may see."""
         config = replace(self.config, volumes=(*self.config.volumes, *self.volumes.offline.volumes))
         evaluate = self._health.evaluate
-        get_used = self.volumes.get_used_bytes
+        get_used = self.volumes.usage.get_used_bytes
         return build_array_report(
             config, self._started_at, self.server, self.portal, evaluate, get_used, nexus, self.peer
         )
@@ -218,7 +218,7 @@ class Array:
             for volume in self.volumes.values():
                 self.storage.sanitize.resume(volume.unit)
             self.restores.resume()
-            await self.volumes.revoke_exports(self.portal.access.rules)
+            await self.volumes.snapshot_services.revoke_exports(self.portal.access.rules)
             await self._listen()
             self._health.start()
             self._verify_schedule.start()

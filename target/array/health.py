@@ -351,7 +351,7 @@ class HealthMonitor:
     async def _measure_space_forever(self) -> None:
         while True:
             self._file_systems = await self._measure_space()
-            await self._volumes.measure_usage()
+            await self._volumes.usage.measure()
             await asyncio.sleep(SPACE_CHECK_SECONDS * self._slowdown)
 
     async def _measure_space(self) -> tuple[FileSystemFacts, ...]:
@@ -361,9 +361,9 @@ class HealthMonitor:
             with suppress(OSError, StoreUnresponsive):
                 path = Path(self._volumes.config.state_dir)
                 state_dirs[(await access_store(path, path.stat)).st_dev] = path
-        stores = self._volumes.group_files_by_disk()
+        stores = self._volumes.usage.group_files_by_disk()
         side_files: dict[int, list[tuple[str, Path]]] = {}
-        for name, each in self._volumes.list_side_files().items():
+        for name, each in self._volumes.snapshot_services.list_side_files().items():
             if each.device is not None:
                 side_files.setdefault(each.device, []).append((name, each.directory))
         found: list[FileSystemFacts] = []

@@ -309,7 +309,7 @@ async def _reload_array(array: Array, config: ArrayConfig, *, should_retry_ceph:
         await volumes.remove(volumes[removed.name])
     volumes.set_offline(offline, array.peer)
     added = [volumes[each.name] for each in changes.added]
-    await volumes.flush_after_crash(added)
+    await volumes.stamps.flush_after_crash(added)
     for volume in added:
         volumes.add(volume)
     for retained in changes.retained:
@@ -318,7 +318,7 @@ async def _reload_array(array: Array, config: ArrayConfig, *, should_retry_ceph:
         if (served := volumes[pair.volume].pair) is not None:
             await served.configure(pair)
     _apply_settings(array, old, {each.lun for each in changes.retained})
-    await volumes.revoke_exports(array.portal.access.rules, old_rules)
+    await volumes.snapshot_services.revoke_exports(array.portal.access.rules, old_rules)
     await volumes.record_files()
     array.restores.resume()
 

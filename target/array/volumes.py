@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
@@ -18,11 +17,10 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from storage_model.errors import UserError
-from storage_model.nexus import normalise_name
 from storage_model.pair.states import PairRole
-from storage_model.snapshot import UNLIMITED_BYTES, SnapshotRecord, SnapshotState
 from storage_model.volume import VolumeError
 from target.array.backends import Backend, backing_size_bytes
+from target.array.disk_usage import DiskUsage
 from target.array.emulation import is_same_disk
 from target.array.offline_volumes import (
     DOUBTS,
@@ -40,8 +38,9 @@ from target.array.served_volume import (
     open_store,
     profile_log,
 )
-from target.array.snapshots.exports import SnapshotExports
+from target.array.snapshots.services import SnapshotServices
 from target.array.storage import Storage
+from target.array.store_stamps import StoreStamps
 from target.configuration.config import ArrayConfig
 from target.configuration.login import LoginConfig
 from target.configuration.pair_parameters import check_sizes, check_state_directory, find_conflicts
@@ -49,19 +48,13 @@ from target.configuration.pairs import PairConfig
 from target.configuration.reload import check_new_size
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
-from target.iscsi.access import AccessRule
 from target.model.management.groups import Groups
-from target.runtime.background_tasks import BackgroundTasks, RunningTasks, gather_all
+from target.runtime.background_tasks import BackgroundTasks, gather_all
 from target.runtime.pacer import Pacer
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit
-from target.snapshots.array_snapshots import ArraySnapshots
-from target.snapshots.eviction import Eviction
-from target.snapshots.file_store import SideFileDirectory
 from target.state.metadata_store import ServedFile
-from target.volumes.file_system import count_allocated_bytes
 from target.volumes.file_volume import FileVolume
-from target.volumes.memory_volume import MemoryVolume
 from target.volumes.path_errors import CephUnreachable
 from target.volumes.shutdown import close_volumes
 from target.volumes.store_access import StoreUnresponsive, access_store
@@ -74,11 +67,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("pairvol.array")
 
-START_FLUSH_TIMEOUT_SECONDS = 2.0  # how long a start waits for the flush after a crash, before it continues in parallel
-STAMP_INTERVAL_SECONDS = 60.0  # after a crash, a restored copy that is younger than this may pass for the file
 CLOSE_TIMEOUT_SECONDS = 5.0  # how long a reload waits for the disk of a volume that it removes
-REVOCATION_WAIT_SECONDS = 2.0  # how long it waits for the exports of a removed host to end
-UNEXPORT_WAIT_SECONDS = 10.0  # how long a command waits for the deletion of an export's overlay
 
 
 class ServedVolumes(Mapping[str, ServedVolume]):
@@ -105,33 +94,24 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         self.units: dict[int, LogicalUnit] = {}
         """The LU of each volume, by LUN. This includes pending volumes and the placeholders of offline ones."""
         self._served: dict[str, ServedVolume] = {}
-        self._used_bytes: dict[FileVolume, int] = {}
         self._visible_units = visible_units
-        self.snapshots = ArraySnapshots(
-            storage.metadata,
-            time.time,
-            asyncio.sleep,
-            on_changed=lambda: self.exports.update(),
-            is_sanitizing=self._is_sanitizing,
-            free_space=self._free_snapshot_space,
-            measure_room=self._measure_snapshot_room,
-            is_overwritten=lambda volume: volume in storage.point_restores.by_volume,
-        )
         self.point_restores = storage.point_restores
-        self.exports: SnapshotExports = SnapshotExports(self._served, self.units, self.snapshots, server, visible_units)
-        self.eviction = Eviction(self.snapshots, time.monotonic, self.exports.shares_space)
-        self._unexports = RunningTasks()  # at most one for each snapshot
-        self._stamping = BackgroundTasks("volume stamps")
+        self.usage = DiskUsage(self._served)
+        self.stamps = StoreStamps(self._served)
+        tasks = BackgroundTasks("volumes")
+        self.snapshot_services = SnapshotServices(self._served, self.units, visible_units, storage, server, tasks)
+        self.snapshots = self.snapshot_services.snapshots
+        self.exports = self.snapshot_services.exports
         self.copy_throttle = make_throttle(config.copy_rate)
         self.pacer = Pacer(server.host_load, time.monotonic, asyncio.sleep, config.copy_priority)
-        free_space = partial(self._drop_resync_images, asyncio.get_running_loop())
+        free_space = partial(self.snapshot_services.drop_resync_images, asyncio.get_running_loop())
         self._context = VolumeContext(
             storage,
             server,
             self.snapshots,
             self.copy_throttle,
             self.pacer,
-            BackgroundTasks("volumes"),
+            tasks,
             free_space,
             on_pair_changed,
         )
@@ -210,8 +190,8 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         self.set_offline(offline, peer)
         await self.record_files()
         await self.start_pairs(config.pairs, peer)
-        await self.flush_after_crash(self.values())
-        self._stamping.add(asyncio.create_task(self._stamp_written_stores()))
+        await self.stamps.flush_after_crash(self.values())
+        self.stamps.start()
 
     async def check(self) -> None:
         """Open and close the stores, and raise UserError unless :meth:`start` would serve all volumes and pairs."""
@@ -251,7 +231,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             except (StoreUnresponsive, OSError) as error:
                 errors.update(dict.fromkeys(files, UserError.of(error)))
 
-        await gather_all(map(measure, self.group_files_by_disk().values()))
+        await gather_all(map(measure, self.usage.group_files_by_disk().values()))
         sizes = {}
         for config in retained:
             name = config.name
@@ -261,41 +241,6 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             if name in errors and sizes[name] > store.size_bytes:
                 raise errors[name].within(f"volume {name} cannot grow")
         return sizes
-
-    def group_files_by_disk(self) -> dict[int, dict[str, FileVolume]]:
-        """Return the stores that are files or block devices, by ``FileVolume.disk_id`` and then by volume name."""
-        disks: dict[int, dict[str, FileVolume]] = {}
-        for name, volume in self.items():
-            if isinstance(volume.store, FileVolume):
-                disks.setdefault(volume.store.disk_id, {})[name] = volume.store
-        return disks
-
-    async def measure_usage(self) -> None:
-        """Measure the space of each volume file, for :meth:`get_used_bytes`. A hung disk delays this only once."""
-        used_bytes: dict[FileVolume, int] = {}
-        for stores in self.group_files_by_disk().values():
-            if files := [store for store in stores.values() if not store.is_device]:
-                with suppress(StoreUnresponsive):
-                    used_bytes |= await access_store(files[0].path, partial(_measure_files, files))
-        self._used_bytes = used_bytes
-
-    async def measure_new_volume(self, name: str) -> None:
-        """Measure the file of one volume, unless :meth:`get_used_bytes` already has a value."""
-        store = None if (volume := self.get(name)) is None else volume.store
-        if isinstance(store, FileVolume) and not store.is_device and store not in self._used_bytes:
-            with suppress(StoreUnresponsive):
-                measured = await access_store(store.path, partial(_measure_files, [store]))
-                self._used_bytes |= measured
-
-    def get_used_bytes(self, name: str) -> int | None:
-        """Return the space that a volume occupies without its snapshots, or None if that is unknown.
-
-        A block device, an NBD export and an RBD image cannot tell without a scan, and neither can a hung disk.
-        """
-        store = None if (volume := self.get(name)) is None else volume.store
-        if isinstance(store, FileVolume):
-            return self._used_bytes.get(store)
-        return store.used_bytes if isinstance(store, MemoryVolume) else None
 
     @asynccontextmanager
     async def staging(
@@ -447,33 +392,6 @@ class ServedVolumes(Mapping[str, ServedVolume]):
                 await control.start()
                 self._context.on_pair_changed(control.replica)
 
-    async def flush_after_crash(self, volumes: Iterable[ServedVolume]) -> None:
-        """Flush the writes that a crashed process has left in the page cache, and stamp the stores. Waits briefly."""
-        due = [each for each in volumes if each.has_inherited_writes or each.backend.content is not None]
-        if tasks := [self._start_stamp(each, should_flush=each.has_inherited_writes) for each in due]:
-            await asyncio.wait(tasks, timeout=START_FLUSH_TIMEOUT_SECONDS)
-
-    async def stamp(self, names: Iterable[str]) -> None:
-        """Renew the samples and stamps of volumes that have just been flushed. Waits briefly."""
-        if tasks := [self._start_stamp(self[name], should_flush=False) for name in names if name in self]:
-            await asyncio.wait(tasks, timeout=START_FLUSH_TIMEOUT_SECONDS)
-
-    def _start_stamp(self, volume: ServedVolume, *, should_flush: bool) -> asyncio.Task[None]:
-        async def run() -> None:
-            with suppress(VolumeError):  # the flush logs it, and that of a replica notifies the peer
-                await volume.flush_and_stamp(should_flush=should_flush)
-
-        self._stamping.add(task := asyncio.create_task(run()))
-        return task
-
-    async def _stamp_written_stores(self) -> None:
-        """Periodically renew the samples and stamps of the stores that were written, one at a time, until cancelled."""
-        while True:
-            await asyncio.sleep(STAMP_INTERVAL_SECONDS)
-            for volume in list(self.values()):
-                if volume.is_stamp_due and not volume.is_stalled and self.get(volume.name) is volume:
-                    await asyncio.wait([self._start_stamp(volume, should_flush=True)], timeout=STAMP_INTERVAL_SECONDS)
-
     def add(self, volume: ServedVolume) -> None:
         """Start serving a staged volume, and notify hosts of the new LUN."""
         self._show_to_hosts(volume)
@@ -560,7 +478,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             if volume.config is config:
                 self.config = array
         if volume.has_inherited_writes:  # the pair refuses its resync until they are flushed
-            await self.flush_after_crash([volume])
+            await self.stamps.flush_after_crash([volume])
 
     # Removal and shutdown
 
@@ -594,7 +512,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
 
     async def close(self, *, has_crashed: bool) -> bool:
         """Close all volumes at shutdown, after their pairs have stopped. Return True if no close has failed."""
-        self._stamping.cancel()
+        self.stamps.cancel()
         closed = await close_volumes(
             {name: partial(each.close, has_crashed=has_crashed) for name, each in self.items()}
         )
@@ -603,7 +521,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
                 volume.pair.close()
         return closed == self.keys()
 
-    # Services for the snapshots
+    # Rollback of the state directory
 
     async def on_state_rolled_back(self) -> None:
         """Invalidate the snapshots that a rollback of the state directory may have falsified. Raises MediumFailure.
@@ -623,91 +541,3 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             may_be_rbd = offline[name].rbd is not None if name in offline else closed is not None
             if not (may_be_rbd or (closed is not None and closed.stat)):  # Ceph's snapshots do not depend on the state
                 await self.snapshots.table.abandon(self.snapshots.table.list_records(volume=name), reason)
-
-    def list_side_files(self) -> dict[str, SideFileDirectory]:
-        """Return the directories with the side files of the snapshots that are not lost, by volume name."""
-        names = {record.volume for record in self.snapshots.table.list_records() if not record.problem}
-        return {name: each.side_files for name, each in self.items() if each.side_files and name in names}
-
-    async def revoke_exports(self, rules: Sequence[AccessRule], old_rules: Sequence[AccessRule] = ()) -> None:
-        """End the exports to the hosts that ``rules`` do not admit, or that only ``old_rules`` name.
-
-        Waits only briefly, because the disk of an overlay may be stalled.
-        """
-        removed = {normalise_name(rule.initiator) for rule in old_rules}
-        removed -= {normalise_name(rule.initiator) for rule in rules}
-        hosts = {record.export.host for record in self.snapshots.table.list_records() if record.export is not None}
-        admitted = {host for host in hosts - removed if not rules or any(rule.matches_name(host) for rule in rules)}
-        if revoked := hosts - admitted:
-            self._context.tasks.add(task := asyncio.create_task(self.exports.revoke(revoked)))
-            await asyncio.wait([task], timeout=REVOCATION_WAIT_SECONDS)
-
-    async def unexport(self, record: SnapshotRecord) -> None:
-        """End the export of a snapshot. Raises UserError or VolumeError.
-
-        If the disk of an overlay is stalled, its deletion continues in the background.
-        """
-        self._unexports.add(task := asyncio.create_task(self.exports.unexport(record)))
-        if (await asyncio.wait([task], timeout=UNEXPORT_WAIT_SECONDS))[0]:
-            task.result()
-        elif any(each.export for each in self.snapshots.table.list_records(number=record.number)):
-            raise UserError(
-                "the state directory does not respond; the export ends when it does", fix="see pairvol health"
-            )
-
-    def _is_sanitizing(self, name: str) -> bool:
-        running = self[name].unit.operation if name in self else None
-        return running is not None and running.operation.is_sanitize
-
-    async def _free_snapshot_space(self, volume: str, missing_bytes: int) -> bool:
-        """Free space for a copy to a side file of ``volume``. Return False if only invalidation is left."""
-        with suppress(VolumeError):
-            if await self.exports.discard_overlays(volume):
-                return True
-        return await self.eviction.free_space(volume, missing_bytes)
-
-    async def _measure_snapshot_room(self, name: str) -> int:
-        """Return the bytes that copies to side files can take, or UNLIMITED_BYTES if all data of the volume fits."""
-        volume = self.get(name)
-        if volume is None or volume.side_files is None or volume.config.rbd is not None:
-            return UNLIMITED_BYTES
-        room_bytes = await volume.side_files.measure_room() + self.eviction.count_evictable_bytes(name)
-        used_bytes = volume.size_bytes
-        if (path := volume.backend.regular_file) is not None:
-            with suppress(OSError, UserError):
-                used_bytes = (await access_store(path, path.stat)).st_blocks * 512
-        return UNLIMITED_BYTES if used_bytes <= room_bytes else max(0, room_bytes)
-
-    def _drop_resync_images(self, loop: asyncio.AbstractEventLoop, device: int) -> None:
-        """Free the space of the temporary snapshots on a full file system. Blocks, in the failed write's thread.
-
-        A snapshot without its side file is invalid, so the write need not wait for the event loop or the catalog.
-        """
-        records = self.snapshots.table.list_records()
-        restoring = {each.volume for each in records if each.state is SnapshotState.RESTORING}
-        for image in records:
-            volume = self.get(image.volume)
-            if volume is None or volume.side_files is None or volume.side_files.device != device:
-                continue
-            is_image = image.kind.is_temporary and image.state is SnapshotState.VALID
-            if is_image and volume.name not in restoring and not volume.filter.chain.is_pinned:
-                loop.call_soon_threadsafe(self._start_invalidation, volume.name, image.number)
-                with suppress(OSError):  # the write fails again
-                    volume.side_files.delete_now(image.number)
-
-    def _start_invalidation(self, name: str, number: int) -> None:
-        async def invalidate() -> None:
-            with suppress(UserError, VolumeError):  # the volume is closed, or the next write repeats this
-                reason = "no space for its side file: a write to a volume on that file system needed the space"
-                await self.snapshots.get_snapshots(name).invalidate(number, reason)
-
-        self._context.tasks.add(asyncio.create_task(invalidate()))
-
-
-def _measure_files(stores: Iterable[FileVolume]) -> dict[FileVolume, int]:
-    """Return the allocated bytes of each file that can be examined. Blocks."""
-    used_bytes = {}
-    for store in stores:
-        with suppress(OSError):
-            used_bytes[store] = count_allocated_bytes(os.stat(store.real_path))
-    return used_bytes

@@ -94,7 +94,7 @@ async def take_snapshot(
 ) -> list[SnapshotRecord]:
     """Take a durable snapshot of ``volumes``, and return its records. Raises UserError or VolumeError."""
     number = await array.snapshots.create(volumes, scope, snapshot, kind, partial(check_consistent, array, volumes))
-    await array.volumes.stamp(volumes)  # an earlier copy of a file would falsify the snapshot
+    await array.volumes.stamps.stamp(volumes)  # an earlier copy of a file would falsify the snapshot
     return array.snapshots.table.list_records(number=number)
 
 

@@ -118,7 +118,7 @@ class PointSource(UnfinishedPoint, RestoreSource):
         if names and not any(each.name == order.snapshot for each in snapshots.table.list_records(volume=names[0])):
             scope = order.record.scope.partition("@")[0]  # without the vault's name for the source
             await snapshots.create(names, scope, order.snapshot, SnapshotKind.USER)
-            await self._volumes.stamp(names)
+            await self._volumes.stamps.stamp(names)
 
     async def is_half_restored(self) -> bool:
         """Return True if the restore has begun, and a volume has its marker. Raises UserError or VolumeError."""

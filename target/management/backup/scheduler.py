@@ -270,7 +270,7 @@ class _SnapshotJob(_Job[SnapshotSchedule]):
         self._evicted_at = 0.0  # monotonic
 
     def tick(self, members: Sequence[ServedVolume]) -> None:
-        if evicted := self._array.volumes.eviction.evicted.pop(self.name, None):
+        if evicted := self._array.volumes.snapshot_services.eviction.evicted.pop(self.name, None):
             self._status = replace(self._status, evicted=evicted.name)
             self._evicted_at = time.monotonic()
         elif time.monotonic() > self._evicted_at + EVICTION_REPORT_SECONDS:

@@ -191,7 +191,7 @@ async def _unexport(context: Context, request: SnapshotRequest) -> UnexportResul
     """End the export of a snapshot, and discard the writes to it."""
     records = find_snapshot(context.array, request.name, request.snapshot)
     try:
-        await context.array.volumes.unexport(records[0])
+        await context.array.volumes.snapshot_services.unexport(records[0])
     except VolumeError as error:
         raise UserError(f"cannot unexport snapshot {records[0].name}: {error}", fix="repeat the command") from None
     return UnexportResult(context.site, records[0].scope, records[0].name, _describe_luns(context, records))

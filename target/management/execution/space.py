@@ -50,7 +50,9 @@ async def list_store_needs(array: Array, path: Path, size_bytes: int) -> tuple[S
         return ()
     device, _ = await access_store(path, partial(_measure, path))
     reserve_bytes = 0
-    if files := next((each for each in array.volumes.list_side_files().values() if each.device == device), None):
+    if files := next(
+        (each for each in array.volumes.snapshot_services.list_side_files().values() if each.device == device), None
+    ):
         _, reserve_bytes = await files.measure_reserve()
     return (SpaceNeed(array.config.site_name, str(path), needed_bytes + reserve_bytes, reserve_bytes),)
 

@@ -16,8 +16,7 @@ from storage_model.pair.states import PairState
 from storage_model.standards.scsi_sanitize import Overwrite
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
-from target.array import served_volume
-from target.array import volumes as volumes_module
+from target.array import served_volume, store_stamps
 from target.array.array import Array
 from target.configuration.config import ArrayConfig, parse_config
 from target.harness.processes import free_port
@@ -149,7 +148,7 @@ async def test_replica_is_busy_until_the_first_flush_after_a_crash_completes(
             release_flush.wait()
         flush_file(descriptor)
 
-    monkeypatch.setattr(volumes_module, "START_FLUSH_TIMEOUT_SECONDS", 0.01)
+    monkeypatch.setattr(store_stamps, "START_FLUSH_TIMEOUT_SECONDS", 0.01)
     monkeypatch.setattr(os, "fdatasync", flush)
     await array.start()
     try:

@@ -157,14 +157,14 @@ async def test_copy_that_replaces_the_open_file_is_not_stamped(tmp_path: Path) -
         await array.volumes["v"].filter.write(0, OLD)
         await create_snapshot(array, "v", "s")
         (tmp_path / "copy").replace(tmp_path / "v.img")
-        await array.volumes.stamp(["v"])
+        await array.volumes.stamps.stamp(["v"])
         await array.crash()
     async with running(tmp_path, FILE) as array:
         assert list_states(array) == [MODIFIED]
 
 
 async def test_written_file_is_stamped_periodically(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("target.array.volumes.STAMP_INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr("target.array.store_stamps.STAMP_INTERVAL_SECONDS", 0.01)
     async with running(tmp_path) as array:
         stamp = read_stamp(tmp_path / "v.img")
         await array.units[0].volume.write(0, NEW)

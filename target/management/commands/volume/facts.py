@@ -163,7 +163,7 @@ async def inspect_site(context: Context, request: VolumeRequest) -> SiteSurvey:
     config = context.reloader.config
     history = context.reloader.lun_history
     volume = open_volume(context, request.name)
-    await array.volumes.measure_new_volume(volume.name)  # volume add ends with this step at each site
+    await array.volumes.usage.measure_new_volume(volume.name)  # volume add ends with this step at each site
     is_known = volume.config is not None and volume.config.lun in array.units
     return SiteSurvey(
         context.site,
@@ -237,7 +237,7 @@ async def list_volumes(context: Context, request: Request) -> VolumeListResult:
     """Return the volumes of this array, in the order of their LUNs."""
     rows = []
     served = context.array.volumes
-    await served.measure_usage()
+    await served.usage.measure()
     for volume in sorted(context.reloader.config.volumes, key=lambda volume: volume.lun):
         if volume.lun in context.array.units:  # a reload may be removing it
             facts = describe_volume(context, open_volume(context, volume.name))
@@ -249,7 +249,7 @@ async def list_volumes(context: Context, request: Request) -> VolumeListResult:
                 is_offline=facts.is_offline,
                 pair_state=facts.pair_state,
                 reserved_by=facts.reserved_by,
-                used_bytes=served.get_used_bytes(volume.name),
+                used_bytes=served.usage.get_used_bytes(volume.name),
             )
             rows.append(row)
     return VolumeListResult(context.site, tuple(rows))

@@ -157,7 +157,7 @@ class _Flattening:
                 assert self._backed.is_complete
                 await open_volume(self._context, volume.name).set_source_point(None)
                 await volume.drop_backing()
-                await self._context.array.volumes.stamp([volume.name])
+                await self._context.array.volumes.stamps.stamp([volume.name])
                 log.info("volume %s: flattened; it no longer depends on %s", volume.name, self.point.describe())
 
 
