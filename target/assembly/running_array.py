@@ -104,8 +104,8 @@ def _open(source: ConfigSource, config: ArrayConfig) -> RunningArray:
 
 def _open_on_testbed(source: ConfigSource, config: ArrayConfig, testbed: Testbed) -> RunningArray:
     """Open an array with the testbed's faults. Restarts and reloads keep the volumes as the test has changed them."""
-    array = Array.open(testbed.amend(config), testbed.faults, testbed.checks)
-    reloader = Reloader(array, lambda sources: testbed.amend(source.build(sources)), source.read_file)
+    array = Array.open(testbed.volumes.amend(config), testbed.faults, testbed.checks)
+    reloader = Reloader(array, lambda sources: testbed.volumes.amend(source.build(sources)), source.read_file)
     testbed.attach(array, reloader)
     return RunningArray(array, reloader)
 

@@ -19,6 +19,7 @@ from storage_model.process.loop_thread import LoopThread
 from storage_model.volume import Buffer
 from target.array.array import Array
 from target.array.fault_control.control import Testbed
+from target.array.fault_control.lookup import find_unit
 from target.assembly.config_source import ConfigSource
 from target.assembly.running_array import running_array
 from target.checks.results import SessionRecord, Violation
@@ -179,7 +180,7 @@ class IscsiArray:
         return self._exit_stack.enter_context(device)
 
     def _clear_unit_attentions(self, device: Device) -> None:
-        self.thread.call(partial(self._testbed.clear_unit_attentions, device.initiator_name, device.isid))
+        self.thread.call(partial(self._testbed.portal.clear_unit_attentions, device.initiator_name, device.isid))
 
     def fault(self, text: str, **options: Option) -> InjectedFault:
         """Inject a fault given as text, such as ``"lose-reply,on=write"``, with further ``options``."""
@@ -254,15 +255,15 @@ class IscsiArray:
 
     def unit_attention(self, code: str, *, lun: int | None = None, host: str | None = None) -> None:
         """Queue a unit attention such as ``"2A/09"`` for the sessions that are logged in, by default for all."""
-        self.thread.call(partial(self._testbed.establish_unit_attention, str(code), lun, host))
+        self.thread.call(partial(self._testbed.portal.establish_unit_attention, str(code), lun, host))
 
     def resize(self, size: str | int, *, lun: int = 0) -> None:
         """Grow a volume to ``size``, such as ``"128M"``. Sessions get the unit attention 6/2A/09."""
-        self.thread.run(self._testbed.resize(lun, str(size)))
+        self.thread.run(self._testbed.volumes.resize(lun, str(size)))
 
     def volume(self, lun: int = 0) -> "VolumeData":
         """Return direct access to the data of the volume at ``lun``."""
-        wwid = self.thread.call(lambda: self._testbed.find_unit(lun).identity.linux_wwid)
+        wwid = self.thread.call(lambda: find_unit(self._testbed.array, lun).identity.linux_wwid)
         return VolumeData(self, lun, wwid)
 
     def add_volume(self, volume: str, *, lun: int | None = None) -> "VolumeData":
@@ -271,19 +272,19 @@ class IscsiArray:
         Sessions get the unit attention 6/3F/0E. A host that has used an earlier volume at that LUN can use this one.
         """
         text = str(volume) if lun is None else f"{volume},lun={lun}"
-        return self.volume(self.thread.run(self._testbed.add_volume(text)))
+        return self.volume(self.thread.run(self._testbed.volumes.add_volume(text)))
 
     def remove_volume(self, lun: int) -> None:
         """Remove the volume at ``lun``, even if hosts use it. Sessions get the unit attention 6/3F/0E at other LUNs."""
-        self.thread.run(self._testbed.remove_volume(lun))
+        self.thread.run(self._testbed.volumes.remove_volume(lun))
 
     def ping(self, timeout: float = 5.0, *, host: str | None = None) -> bool:
         """Send a NOP-In to each session, and close those that do not reply in time. Return True if all replied."""
-        return self.thread.run(self._testbed.ping(timeout, host))
+        return self.thread.run(self._testbed.portal.ping(timeout, host))
 
     def drop_sessions(self) -> None:
         """Reset all iSCSI connections. Initiators may log in again immediately."""
-        self.thread.run(self._testbed.drop_sessions())
+        self.thread.run(self._testbed.portal.drop_sessions())
 
     def power_cut(self, seed: int | None = None) -> None:
         """Cut the power until :meth:`restart`. The sessions, reservations and unflushed writes are lost.
@@ -340,12 +341,12 @@ class VolumeData:
     def read(self, lba: int = 0, blocks: int = 1) -> bytes:
         """Return logical blocks with every completed write, flushed or not. At a site, they are from its replica."""
         self._check_wwid()
-        return self.array.thread.run(self.array._testbed.read_blocks(self.lun, lba, blocks))
+        return self.array.thread.run(self.array._testbed.volumes.read_blocks(self.lun, lba, blocks))
 
     def write(self, lba: int, data: Buffer) -> None:
         """Write whole logical blocks, which survive a power cut. Not possible for a replicated volume."""
         self._check_wwid()
-        self.array.thread.run(self.array._testbed.write_blocks(self.lun, lba, _check_bytes(data)))
+        self.array.thread.run(self.array._testbed.volumes.write_blocks(self.lun, lba, _check_bytes(data)))
 
     def _check_wwid(self) -> None:
         current = self.array.volume(self.lun).wwid
@@ -365,7 +366,7 @@ class Port:
         self._thread = thread
         self._testbed = testbed
         self.number = number
-        self.address = thread.call(partial(testbed.get_address, number))
+        self.address = thread.call(partial(testbed.portal.get_address, number))
         """The ``host:port`` at which the port listens."""
 
     @property
@@ -389,11 +390,11 @@ class Port:
 
     def get_alua(self, *, lun: int | None = None) -> str:
         """Return the ALUA state for ``lun``, or else the one for the LUNs without states of their own."""
-        return self._thread.call(partial(self._testbed.get_alua, self.number, lun))
+        return self._thread.call(partial(self._testbed.portal.get_alua, self.number, lun))
 
     def set_alua(self, state: str, *, lun: int | None = None) -> None:
         """Set the ALUA state for ``lun``, or for all LUNs. Sessions get the unit attention 6/2A/06 there."""
-        self._thread.call(partial(self._testbed.set_alua, self.number, state, lun))
+        self._thread.call(partial(self._testbed.portal.set_alua, self.number, state, lun))
 
     def redirect(self, to: "Port | IscsiArray | str | None") -> None:
         """Redirect logins to a port, an array or a ``host:port``, and ask the sessions to log out. None ends that.
@@ -406,9 +407,9 @@ class Port:
             )
         to = to.ports[0] if isinstance(to, IscsiArray) else to
         if isinstance(to, Port):
-            to._thread.call(partial(to._testbed.accept_target_name, self._testbed.array.config.iqn))
+            to._thread.call(partial(to._testbed.portal.accept_target_name, self._testbed.array.config.iqn))
         address = to.address if isinstance(to, Port) else to or ""
-        self._thread.call(partial(self._testbed.redirect, self.number, address))
+        self._thread.call(partial(self._testbed.portal.redirect, self.number, address))
 
     def down(self) -> None:
         """Reset the connections to this port, and every new one until :meth:`up` is called."""

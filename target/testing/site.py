@@ -14,6 +14,7 @@ from storage_model.options.token import ShimToken
 from storage_model.protocol.pair_status import PairStatus
 from target.api.client import ApiClient
 from target.array.fault_control.control import Testbed
+from target.array.fault_control.lookup import find_unit
 from target.array.peer import Peer
 from target.assembly.config_source import ConfigSource
 from target.model.management.command import CommandSpec, RequestT, ResultT
@@ -87,7 +88,7 @@ class Site(IscsiArray):
     def status(self, lun: int = 0) -> PairStatus:
         """Return this array's status of the pair at ``lun``. Raises UserError if the array is not running."""
         self._check_running()
-        pair = self.thread.call(partial(self._testbed.find_unit, lun)).pair
+        pair = self.thread.call(partial(find_unit, self._testbed.array, lun)).pair
         if pair is None:
             raise UserError(f"LUN {lun} is not replicated", fix="give the LUN of a replicated volume")
         return self.thread.call(pair.status)

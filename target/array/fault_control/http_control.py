@@ -22,7 +22,9 @@ from storage_model.options.secret import Secret, has_token
 from storage_model.options.sizes import parse_size
 from storage_model.process.tcp import listen_http
 from storage_model.volume import VolumeError
-from target.array.fault_control.control import MAX_BLOCK_IO_BYTES, Testbed
+from target.array.fault_control.control import Testbed
+from target.array.fault_control.lookup import find_unit
+from target.array.fault_control.volume_control import MAX_BLOCK_IO_BYTES
 from target.checks.rules import parse_rules
 from target.configuration.device_profiles.files import SHIPPED
 from target.faults.history import RequestRecord
@@ -232,7 +234,7 @@ class ArrayResources:
     async def _establish_unit_attention(self, request: web.Request) -> web.Response:
         code = await read_text(request)
         host = request.query.get("host")
-        self._testbed.establish_unit_attention(code, self._find_lun(request), host)
+        self._testbed.portal.establish_unit_attention(code, self._find_lun(request), host)
         return web.Response(status=204)
 
     async def _add_volume(self, request: web.Request) -> web.Response:
@@ -241,7 +243,7 @@ class ArrayResources:
         for setting in settings:
             if setting not in _VOLUME_SETTINGS and setting.partition("=")[0] not in _VOLUME_SETTINGS:
                 raise UserError(f"{setting!r} is not possible over HTTP", fix=f"use {', '.join(_VOLUME_SETTINGS)}")
-        return _reply(self._describe_volume(await self._testbed.add_volume(text)), status=201)
+        return _reply(self._describe_volume(await self._testbed.volumes.add_volume(text)), status=201)
 
     async def _list_volumes(self, request: web.Request) -> web.Response:
         return _reply([self._describe_volume(lun) for lun in sorted(self._testbed.array.units)])
@@ -251,35 +253,35 @@ class ArrayResources:
 
     def _describe_volume(self, lun: int) -> JsonObject:
         urls = [url for url in self._testbed.array.urls if url.endswith(f"/{lun}")]
-        return {"lun": lun, "wwid": self._testbed.find_unit(lun).identity.linux_wwid, "urls": urls}
+        return {"lun": lun, "wwid": find_unit(self._testbed.array, lun).identity.linux_wwid, "urls": urls}
 
     async def _remove_volume(self, request: web.Request) -> web.Response:
-        await asyncio.shield(self._testbed.remove_volume(int(request.match_info["lun"])))
+        await asyncio.shield(self._testbed.volumes.remove_volume(int(request.match_info["lun"])))
         return web.Response(status=204)
 
     async def _get_alua_of_lun(self, request: web.Request) -> web.Response:
-        state = self._testbed.get_alua(int(request.match_info["port"]), int(request.match_info["lun"]))
+        state = self._testbed.portal.get_alua(int(request.match_info["port"]), int(request.match_info["lun"]))
         return _reply({"state": state})
 
     async def _set_alua_of_lun(self, request: web.Request) -> web.Response:
         state = await read_text(request)
-        self._testbed.set_alua(int(request.match_info["port"]), state, int(request.match_info["lun"]))
+        self._testbed.portal.set_alua(int(request.match_info["port"]), state, int(request.match_info["lun"]))
         return web.Response(status=204)
 
     async def _read_blocks(self, request: web.Request) -> web.Response:
         lun = int(request.match_info["lun"])
         lba = int(request.match_info["lba"])
         blocks = _parse_number(request.query.get("blocks", "1"), "blocks")
-        return web.Response(body=await self._testbed.read_blocks(lun, lba, blocks))
+        return web.Response(body=await self._testbed.volumes.read_blocks(lun, lba, blocks))
 
     async def _write_blocks(self, request: web.Request) -> web.Response:
         lun = int(request.match_info["lun"])
         lba = int(request.match_info["lba"])
-        await self._testbed.write_blocks(lun, lba, await request.read())
+        await self._testbed.volumes.write_blocks(lun, lba, await request.read())
         return web.Response(status=204)
 
     async def _resize(self, request: web.Request) -> web.Response:
-        await self._testbed.resize(int(request.match_info["lun"]), await read_text(request))
+        await self._testbed.volumes.resize(int(request.match_info["lun"]), await read_text(request))
         return web.Response(status=204)
 
     async def _change_port(self, request: web.Request) -> web.Response:
@@ -287,19 +289,19 @@ class ArrayResources:
         setting = request.match_info["setting"]
         value = await read_text(request)
         if setting == "alua":
-            self._testbed.set_alua(port, value)
+            self._testbed.portal.set_alua(port, value)
         elif setting == "redirect":
-            self._testbed.redirect(port, value)
+            self._testbed.portal.redirect(port, value)
         else:
             self._testbed.set_port_down(port, setting == "down")
         return web.Response(status=204)
 
     async def _ping(self, request: web.Request) -> web.Response:
         seconds = parse_seconds("timeout", (await read_text(request)).removeprefix("timeout=") or "5")
-        return _reply({"answered": await self._testbed.ping(seconds, request.query.get("host"))})
+        return _reply({"answered": await self._testbed.portal.ping(seconds, request.query.get("host"))})
 
     async def _drop_sessions(self, request: web.Request) -> web.Response:
-        await self._testbed.drop_sessions()
+        await self._testbed.portal.drop_sessions()
         return web.Response(status=204)
 
     async def _cut_power(self, request: web.Request) -> web.Response:
@@ -323,7 +325,9 @@ class ArrayResources:
         return web.Response(status=204)
 
     def _find_lun(self, request: web.Request) -> int | None:
-        return self._testbed.find_unit(int(request.match_info["lun"])).lun if "lun" in request.match_info else None
+        return (
+            find_unit(self._testbed.array, int(request.match_info["lun"])).lun if "lun" in request.match_info else None
+        )
 
     def _select_faults(self, request: web.Request) -> list[SetFault]:
         lun = self._find_lun(request)

@@ -87,7 +87,7 @@ def test_power_cut_during_a_restart_lasts(array: IscsiArray) -> None:
 def test_concurrent_resizes_do_not_shrink_the_volume(iscsi_array_factory: ArrayFactory, tmp_path: Path) -> None:
     array = iscsi_array_factory(f"1M,file={tmp_path}/disk")
     larger, smaller = array.thread.call(
-        lambda: [array.thread.submit(array._testbed.resize(0, n)) for n in ("4M", "2M")]
+        lambda: [array.thread.submit(array._testbed.volumes.resize(0, n)) for n in ("4M", "2M")]
     )
     larger.result()
     assert "can only grow" in str(smaller.exception())
