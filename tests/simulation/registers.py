@@ -346,10 +346,33 @@ class Registers:
         """Split, merge or reset the pair's registers for a newly committed epoch."""
         self._decisions[pair] += 1
         self._image_behind.discard(pair)
-        p_vol, s_vol = self._roles(before if before.state is not PairState.SMPL else value)
         old = dict(self._side)
         if value.superseded:  # earlier choices of a resync source do not apply to this takeover
             self._named = [entry for entry in self._named if entry[1] != pair]
+        self._assign_registers(pair, before, value)
+        if value.state in (PairState.COPY, PairState.PAIR):
+            self._alone -= {(pair, serial) for serial in self._serials}
+        fetches = value.state is PairState.COPY and value.source is Side.S_VOL
+        if not fetches or before.p_serial != value.p_serial:
+            self._kept.pop(pair, None)
+        if fetches:
+            self._kept.setdefault(pair, set())
+        if value.state is not PairState.PSUS or before.state is not PairState.PSUS:
+            for serial in self._serials:
+                self._acknowledged[pair, serial] = 0
+        for write in self._writes.values():  # these may be applied before or after the change
+            register = self._side[write.pair, write.serial]
+            if write.pair == pair and register is not old[write.pair, write.serial]:
+                write.moved = True
+                for lba in write.lbas:
+                    register.block(lba).allow(write.value)
+        if fetches:
+            _, source = self._roles(value)
+            self._image[pair] = self._side[pair, source].copy()  # the source is consistent from the start
+
+    def _assign_registers(self, pair: str, before: PairEpoch, value: PairEpoch) -> None:
+        """Give each replica the register that it has in the epoch ``value``. Mirrored replicas share one."""
+        p_vol, s_vol = self._roles(before if before.state is not PairState.SMPL else value)
         if value.state is PairState.SMPL:
             if pair not in self._split_brain_pairs:  # in a split brain, each replica keeps its data
                 self._side[pair, s_vol] = _Register(anything=True)
@@ -376,26 +399,6 @@ class Registers:
             self._side[pair, s_vol] = self._side[pair, p_vol].copy()
             if not self._mirrors(pair, p_vol):  # mirroring stopped after the vote; later writes are unmirrored
                 self._side[pair, s_vol].unite(self._image[pair])
-        if value.state in (PairState.COPY, PairState.PAIR):
-            self._alone -= {(pair, serial) for serial in self._serials}
-        fetches = value.state is PairState.COPY and value.source is Side.S_VOL
-        if not fetches or before.p_serial != value.p_serial:
-            self._kept.pop(pair, None)
-        if fetches:
-            self._kept.setdefault(pair, set())
-        if value.state is not PairState.PSUS or before.state is not PairState.PSUS:
-            for serial in self._serials:
-                self._acknowledged[pair, serial] = 0
-        for write in self._writes.values():  # these may be applied before or after the change
-            register = self._side[write.pair, write.serial]
-            if write.pair == pair and register is not old[write.pair, write.serial]:
-                write.moved = True
-                for lba in write.lbas:
-                    register.block(lba).allow(write.value)
-        if fetches:
-            self._image[pair] = self._side[
-                pair, self._roles(value)[1]
-            ].copy()  # the source is consistent from the start
 
     def _roles(self, value: PairEpoch) -> tuple[str, str]:
         return value.p_serial, next(serial for serial in self._serials if serial != value.p_serial)
