@@ -7,29 +7,25 @@ recovery point, so an interrupted one cannot damage it.
 import logging
 import re
 from asyncio import Lock
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from storage_model.errors import UserError
-from storage_model.options.sizes import format_bytes
-from storage_model.pair.digests import ZEROS
-from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.volume import SpaceExhausted, VolumeError
 from target.backup.archive import MAX_STORED_VOLUMES, Archive
 from target.backup.files import VaultFiles
-from target.backup.packs import NodeCache, hash_regions
-from target.backup.receiver import Receiver
+from target.backup.incoming_transfers import IncomingTransfers
+from target.backup.packs import NodeCache
 from target.backup.stored_point import StoredPoint
 from target.backup.stored_volume import StoredVolume
+from target.backup.vault_backup import VaultBackup, explain_missing, explain_shortage
 from target.model.backup import protocol
-from target.model.backup.lineage import check_continues
 from target.model.backup.policy import MAX_KEPT_POINTS, Policy, RestoreHold, Rules
 from target.model.backup.protocol import (
     BeginRequest,
-    Begun,
     Done,
     HoldRequest,
     Inventory,
@@ -40,7 +36,6 @@ from target.model.backup.protocol import (
     ReleaseRequest,
     ScanRequest,
     VerifyRequest,
-    WriteRequest,
 )
 from target.model.management.command import CommandSpec, RequestT, ResultT
 
@@ -49,71 +44,8 @@ log = logging.getLogger("pairvol.backup")
 MAX_BACKUPS = 1024
 MAX_POINTS = MAX_KEPT_POINTS + 1024
 """The limit for one backup. It leaves room for the points that are damaged or in use."""
-RIVAL_SECONDS = 30.0
-"""How long after its last request a transfer has precedence over one of another site with another history."""
 READ_LEASE_SECONDS = 300.0
 """How long a read keeps its recovery point from expiring, so that a restore can be planned."""
-_SHORTAGE_PAUSE_FACTOR = 10
-"""A transfer that did not fit is refused for this many times its duration, unless more space is free."""
-
-
-@dataclass(slots=True)
-class _Shortage:
-    """The transfer ``id`` has needed more than ``length_bytes``. That counts ``until`` that time."""
-
-    id: str
-    length_bytes: int
-    until: float
-
-
-@dataclass(slots=True)
-class _Backup:
-    """The backup of one group. Its ``transfer`` is started, used and ended only under the lock of its ``archive``."""
-
-    archive: Archive
-    transfer: Receiver | None = None
-    shortage: _Shortage | None = None
-    leased_at: dict[str, float] = field(default_factory=dict)
-    """The time of the last read of each point, by its ID."""
-    used_at: float = 0.0
-    """The time of the last request of its ``transfer``."""
-    _explained: tuple[object, list[RecoveryPoint]] = field(default_factory=lambda: (None, []))
-
-    def list_points(self, rules: Rules) -> list[RecoveryPoint]:
-        """Return its points, oldest first, each with the reason why it is kept."""
-        points = [each.describe() for each in self.archive.points]
-        policy = self.archive.effective_policy
-        if self._explained[0] != (points, policy, rules):  # health needs them each second
-            self._explained = (points, policy, rules), policy.explain(points, rules)
-        return list(self._explained[1])
-
-    def find_point(self, id: str) -> StoredPoint | None:
-        usable = (
-            each for each in reversed(self.archive.manifests) if not (each.is_checkpoint or each.is_being_deleted)
-        )
-        return next((each for each in usable if each.id == id), None)
-
-    def has_transfer(self, id: str) -> bool:
-        return self.transfer is not None and self.transfer.id == id
-
-    def drop_transfer(self) -> None:
-        """End the transfer, and give up the data that has arrived since its last checkpoint."""
-        self.transfer = None
-        self.archive.abandon_pack()
-
-    async def suspend_transfer(self) -> None:
-        """End the transfer, and keep its data for the next one if that is possible."""
-        with suppress(VolumeError):
-            if self.transfer is not None:
-                await self.transfer.checkpoint()
-        self.drop_transfer()
-
-    async def discard_transfer(self) -> None:
-        """End the transfer, and delete all data that has arrived since the newest point."""
-        self.drop_transfer()
-        await self.archive.load()
-        await self.archive.delete([each for each in self.archive.manifests if each.is_checkpoint])
-        await self.archive.remove_orphans()
 
 
 class Vault:
@@ -138,10 +70,10 @@ class Vault:
         self._files = files
         self.rules = rules
         self._clock = clock
-        self._new_id = new_id
+        self._transfers = IncomingTransfers(self, files, clock, new_id)
         self.list_pins = list_pins
         self._list_promoted = list_promoted
-        self._backups: dict[str, _Backup] = {}
+        self._backups: dict[str, VaultBackup] = {}
         self._cache = NodeCache()
         self._loading = Lock()
         self._is_loaded = False
@@ -149,12 +81,12 @@ class Vault:
         """The error for each backup whose directory could not be read, by its name."""
         self.handlers: dict[CommandSpec[Any, Any], Callable[[Any], Awaitable[Any]]] = {
             protocol.LIST: self._list,
-            protocol.BEGIN: self._begin,
+            protocol.BEGIN: self._transfers.begin,
             protocol.SCAN: self._scan,
             protocol.HASH: self._hash,
             protocol.READ: lambda request: self._open(request).read(request.regions),
-            protocol.WRITE: self._write,
-            protocol.COMMIT: self._commit,
+            protocol.WRITE: self._transfers.write,
+            protocol.COMMIT: self._transfers.commit,
             protocol.VERIFY: self._verify,
             protocol.LEASE: self._describe,
             protocol.HOLD: self._hold,
@@ -187,7 +119,7 @@ class Vault:
                 self.unreadable[name] = str(error)
             return
         if not archive.is_unused:
-            self._backups[name] = _Backup(archive)
+            self._backups[name] = VaultBackup(archive)
 
     def resume_deletions(self) -> None:
         """Start to free the data of the points whose deletion a restart has interrupted."""
@@ -203,9 +135,10 @@ class Vault:
 
     def list_points(self) -> dict[str, list[RecoveryPoint]]:
         """Return the recovery points of each backup that has any, oldest first."""
-        return {name: points for name in sorted(self._backups) if (points := self._list_points_of(name))}
+        return {name: points for name in sorted(self._backups) if (points := self.list_points_of(name))}
 
-    def _list_points_of(self, name: str) -> list[RecoveryPoint]:
+    def list_points_of(self, name: str) -> list[RecoveryPoint]:
+        """Return the recovery points of the backup ``name``, oldest first."""
         return self._backups[name].list_points(self.rules) if name in self._backups else []
 
     def has_data(self, name: str) -> bool:
@@ -222,13 +155,21 @@ class Vault:
     def get_inventory(self, name: str) -> Inventory:
         transfer = self._backups[name].transfer if name in self._backups else None
         sending_site = transfer.request.site if transfer else None
-        points = tuple(self._list_points_of(name))
+        points = tuple(self.list_points_of(name))
         promoted = self._list_promoted(name)
         return Inventory(self._site, self._clock(), points, self.find_interval(name), sending_site, promoted=promoted)
 
     def find_interval(self, name: str) -> int:
         """Return the seconds after which a successor to the newest point of ``name`` is expected, or 0."""
-        return self.get_policy(name).find_interval(self._list_points_of(name))
+        return self.get_policy(name).find_interval(self.list_points_of(name))
+
+    def list_transfers(self) -> dict[str, tuple[int, int]]:
+        """Return the interval in seconds and the received bytes of each backup with an uncommitted transfer."""
+        return {
+            name: (each.transfer.request.every_seconds, each.transfer.received_bytes)
+            for name, each in self._backups.items()
+            if each.transfer is not None
+        }
 
     def count_stored_volumes(self) -> dict[str, int]:
         """Return each backup's share of ``MAX_STORED_VOLUMES``, by name."""
@@ -242,16 +183,17 @@ class Vault:
         """Return the bytes that the backups ``names`` occupy."""
         return sum([await self._files.measure(name) for name in names])
 
-    def _require_backup(self, request: PointRequest) -> _Backup:
+    def require_backup(self, request: PointRequest) -> VaultBackup:
+        """Return the backup that ``request`` names. Raises UserError if there is none."""
         if (backup := self._backups.get(request.name)) is None:
-            raise _explain_missing(request)
+            raise explain_missing(request)
         return backup
 
     def _lease(self, request: PointRequest) -> StoredPoint:
-        backup = self._require_backup(request)
+        backup = self.require_backup(request)
         if (point := backup.find_point(request.id)) is None:
             is_short = backup.shortage is not None and backup.shortage.id == request.id
-            raise _explain_shortage() if is_short else _explain_missing(request)
+            raise explain_shortage() if is_short else explain_missing(request)
         backup.leased_at[point.id] = self._clock()
         return point
 
@@ -287,25 +229,25 @@ class Vault:
 
     def describe(self, name: str, id: str) -> RecoveryPoint:
         """Return the present state of a point of ``name``. Raises UserError if it no longer exists."""
-        for point in self._list_points_of(name):
+        for point in self.list_points_of(name):
             if point.id == id:
                 return point
-        raise _explain_missing(PointRequest(name, id))
+        raise explain_missing(PointRequest(name, id))
 
     def _open(self, request: RegionsRequest | ScanRequest | VerifyRequest) -> StoredVolume:
         if request.volume not in (point := self._lease(request)).roots:
-            raise _explain_missing(request)
+            raise explain_missing(request)
         return StoredVolume(self._backups[request.name].archive, point, request.volume)
 
     async def _scan(self, request: ScanRequest) -> list[tuple[int, int]]:
         regions = range(request.first, request.first + request.count)
-        if self._require_backup(request).has_transfer(request.id):
-            return await self._use_transfer(request, lambda transfer: transfer.scan(request.volume, regions))
+        if self.require_backup(request).has_transfer(request.id):
+            return await self._transfers.use(request, lambda transfer: transfer.scan(request.volume, regions))
         return await self._open(request).scan(regions)
 
     async def _hash(self, request: RegionsRequest) -> dict[int, bytes]:
-        if self._require_backup(request).has_transfer(request.id):
-            return await self._use_transfer(request, lambda transfer: transfer.hash(request.volume, request.regions))
+        if self.require_backup(request).has_transfer(request.id):
+            return await self._transfers.use(request, lambda transfer: transfer.hash(request.volume, request.regions))
         return await self._open(request).hash(request.regions)
 
     async def _verify(self, request: VerifyRequest) -> int:
@@ -336,19 +278,19 @@ class Vault:
 
     async def retire(self, name: str) -> None:
         """Durably expect no further recovery point of ``name``, until one arrives."""
-        for point in [each for each in self._list_points_of(name) if each.volumes][-1:]:
+        for point in [each for each in self.list_points_of(name) if each.volumes][-1:]:
             await self.change_policy(
                 name, partial(replace, retired_after=point.id, shortest_seconds=0, expected_seconds=0)
             )
 
     def find_last_scrub(self, name: str) -> float:
         """Return the Unix time of the last scrub of ``name``, or else that of its first point."""
-        began_at = self.get_policy(name).began_at or self._list_points_of(name)[0].created_at
+        began_at = self.get_policy(name).began_at or self.list_points_of(name)[0].created_at
         return self._backups[name].archive.scrubbed_at or began_at
 
     async def note_scrub(self, name: str) -> None:
         """Note that all points of ``name`` have just been verified."""
-        if self._list_points_of(name):
+        if self.list_points_of(name):
             archive = self._backups[name].archive
             archive.scrubbed_at = self._clock()
             await archive.run(archive.save_damage)
@@ -360,16 +302,17 @@ class Vault:
     async def expire(self, name: str) -> None:
         """Delete the points of ``name`` that neither the retention nor a hold keeps, unless they are in use."""
         if (backup := self._backups.get(name)) is not None:
-            await backup.archive.run(partial(self._expire, backup))
+            await backup.archive.run(partial(self.expire_locked, backup))
 
-    async def _expire(self, backup: _Backup) -> None:
+    async def expire_locked(self, backup: VaultBackup) -> None:
+        """Like :meth:`expire`, for a caller that holds the lock of the archive."""
         name = backup.archive.name
         if (policy := backup.archive.policy) is None:
             return
-        if (updated := policy.update(self._list_points_of(name))) != policy or not backup.archive.is_policy_saved:
+        if (updated := policy.update(self.list_points_of(name))) != policy or not backup.archive.is_policy_saved:
             with suppress(SpaceExhausted):  # the deletions free some
                 await backup.archive.save_policy(updated)
-        for point in self._list_points_of(name):
+        for point in self.list_points_of(name):
             if not (point.kept or point.id in self.list_pins() or self.is_leased(name, point.id)):
                 await self._delete_point(backup, point.id)
 
@@ -382,7 +325,7 @@ class Vault:
             await backup.archive.run(partial(self._delete, backup, ids))
             await backup.archive.collect()
 
-    async def _delete(self, backup: _Backup, ids: Collection[str]) -> None:
+    async def _delete(self, backup: VaultBackup, ids: Collection[str]) -> None:
         archive = backup.archive
         await archive.load()
         if all(each.id in ids for each in archive.points):
@@ -408,7 +351,7 @@ class Vault:
         ids = {each.id for backup in self._backups.values() for each in backup.archive.points if each.manifest}
         return next((volume for id, volume in pins.items() if id not in ids), None)
 
-    async def _delete_point(self, backup: _Backup, id: str) -> None:
+    async def _delete_point(self, backup: VaultBackup, id: str) -> None:
         archive = backup.archive
         if (point := backup.find_point(id)) is None:
             return
@@ -421,15 +364,7 @@ class Vault:
         await archive.delete([point])
         backup.leased_at.pop(id, None)
 
-    # Transfers
-
-    def list_transfers(self) -> dict[str, tuple[int, int]]:
-        """Return the interval in seconds and the received bytes of each backup with an uncommitted transfer."""
-        return {
-            name: (each.transfer.request.every_seconds, each.transfer.received_bytes)
-            for name, each in self._backups.items()
-            if each.transfer is not None
-        }
+    # Limits for ``IncomingTransfers``
 
     def _count_volumes(self) -> int:
         return sum(self.count_stored_volumes().values())
@@ -440,149 +375,17 @@ class Vault:
         if len(self._backups) >= MAX_BACKUPS:
             raise UserError(f"it has {MAX_BACKUPS} backups, which is the limit", fix="use another vault")
 
-    def _check_limits(self, backup: _Backup, request: BeginRequest) -> None:
+    def open_backup(self, name: str) -> VaultBackup:
+        """Return the backup ``name``, which is added if it is new. Raises UserError if there are too many."""
+        if (backup := self._backups.get(name)) is None:
+            self._check_backup_count()
+            backup = self._backups[name] = VaultBackup(Archive(self._files, name, self._cache))
+        return backup
+
+    def check_limits(self, backup: VaultBackup, request: BeginRequest) -> None:
         """Raise UserError if the vault could not load its manifests with those of this transfer."""
         fix = "keep fewer points with pairvol backup vault --keep, or use another vault"
         if len(backup.archive.points) >= MAX_POINTS:
             raise UserError(f"it has {MAX_POINTS} recovery points of {request.name}, which is the limit", fix=fix)
         if self._count_volumes() + len(request.volumes) > MAX_STORED_VOLUMES // 2:
             raise UserError(f"its points would have over {MAX_STORED_VOLUMES // 2} volumes together", fix=fix)
-
-    async def _begin(self, request: BeginRequest) -> Begun:
-        if (backup := self._backups.get(request.name)) is None:
-            self._check_backup_count()
-            backup = self._backups[request.name] = _Backup(Archive(self._files, request.name, self._cache))
-        try:
-            return await backup.archive.run(partial(self._start_transfer, backup, request))
-        except SpaceExhausted:
-            await backup.archive.collect()  # expired points may make room
-        try:
-            return await backup.archive.run(partial(self._start_transfer, backup, request))
-        except SpaceExhausted:
-            raise _explain_shortage() from None
-
-    async def _start_transfer(self, backup: _Backup, request: BeginRequest) -> Begun:
-        archive = backup.archive
-        self._check_precedence(backup, request)
-        await backup.suspend_transfer()
-        await archive.load()
-        check_continues(self._list_points_of(request.name), request.provenance)
-        self.unreadable.pop(request.name, None)
-        await archive.delete([each for each in archive.manifests if each.is_checkpoint and each.manifest is None])
-        await self._expire(backup)
-        await archive.remove_orphans()
-        self._check_limits(backup, request)
-        shortage = backup.shortage
-        is_short = shortage is not None and self._clock() < shortage.until
-        await self._files.check_space(shortage.length_bytes if shortage and is_short else REGION_BYTES)
-        transfer = Receiver(archive, request, self._new_id(), await archive.open_pack(), self._clock)
-        bases = {}
-        for volume in transfer.region_counts:
-            if (tracked := backup.find_point(request.tracked.get(volume, ""))) and volume in tracked.roots:
-                bases[volume] = await transfer.compare(volume, tracked)
-        backup.transfer = transfer
-        backup.shortage = None
-        backup.used_at = transfer.started_at
-        return Begun(transfer.id, bases)
-
-    def _check_precedence(self, backup: _Backup, request: BeginRequest) -> None:
-        """Raise UserError if the other site of a split brain is sending, or each would keep interrupting the other."""
-        if (
-            not backup.archive.points
-            or backup.transfer is None
-            or (rival := backup.transfer.request).site == request.site
-        ):
-            return
-        if rival.provenance.line != request.provenance.line and abs(self._clock() - backup.used_at) < RIVAL_SECONDS:
-            raise UserError(f"{rival.site} is sending other data of {request.name}", fix="see pairvol health there")
-
-    async def _use_transfer(self, request: PointRequest, work: Callable[[Receiver], Awaitable[ResultT]]) -> ResultT:
-        """Run ``work`` under the lock, if the transfer of ``request`` is still the current one."""
-        backup = self._require_backup(request)
-
-        async def run() -> ResultT:
-            transfer = self._require_transfer(backup, request)
-            backup.used_at = self._clock()
-            if isinstance(request, ScanRequest | RegionsRequest) and request.volume not in transfer.region_counts:
-                raise _explain_malformed()
-            try:
-                with _dropped_on_error(backup):
-                    return await work(transfer)
-            except SpaceExhausted:  # its data would also stop all other backups
-                until = self._clock() + _SHORTAGE_PAUSE_FACTOR * (self._clock() - transfer.started_at)
-                needed_bytes = transfer.received_bytes + protocol.BATCH_REGIONS * REGION_BYTES
-                backup.shortage = _Shortage(transfer.id, needed_bytes, until)
-                await backup.discard_transfer()
-                raise _explain_shortage() from None
-
-        return await backup.archive.run(run)
-
-    def _require_transfer(self, backup: _Backup, request: PointRequest) -> Receiver:
-        if backup.transfer is not None and backup.has_transfer(request.id):
-            return backup.transfer
-        raise _explain_shortage() if backup.shortage and backup.shortage.id == request.id else _explain_missing(request)
-
-    async def _write(self, request: WriteRequest) -> Done:
-        transfer = self._require_transfer(self._require_backup(request), request)
-        data = memoryview(request.data or b"")
-        is_outside = max(request.regions, default=0) >= transfer.region_counts.get(request.volume, 0)
-        if is_outside or (request.data is not None and len(data) != len(request.regions) * REGION_BYTES):
-            raise _explain_malformed()
-        pieces = [data[index * REGION_BYTES :][:REGION_BYTES] for index in range(len(request.regions))]
-        digests = await self._files.compute(partial(hash_regions, pieces)) if data else [ZEROS] * len(pieces)
-
-        async def write(transfer: Receiver) -> Done:
-            await self._files.check_space(request.needed_bytes)
-            if request.is_missing:
-                await transfer.mark_missing(request.volume, request.regions)
-                return Done()
-            await transfer.write(
-                request.volume, dict(zip(request.regions, zip(pieces, digests, strict=True), strict=True))
-            )
-            return Done()
-
-        return await self._use_transfer(request, write)
-
-    async def _commit(self, request: PointRequest) -> RecoveryPoint:
-        backup = self._require_backup(request)
-
-        async def commit(transfer: Receiver) -> RecoveryPoint:
-            backup.transfer = None
-            point = (await transfer.commit()).describe()
-            log.info("recovery point %s of %s: received %s", point.point, point.name, format_bytes(point.sent_bytes))
-            try:
-                await self._expire(backup)
-            except VolumeError as error:
-                log.error("vault: cannot delete the expired recovery points of %s: %s", point.name, error)
-            return self.describe(point.name, point.id)
-
-        return await self._use_transfer(request, commit)
-
-
-@contextmanager
-def _dropped_on_error(backup: _Backup) -> Iterator[None]:
-    """End the transfer if its files report an error, because its unsynced data may then be lost."""
-    try:
-        yield
-    except VolumeError:
-        backup.drop_transfer()
-        raise
-
-
-def _explain_missing(request: PointRequest) -> UserError:
-    return UserError(
-        f"the transfer or recovery point of {request.name} no longer exists, because the vault has restarted, the point"
-        " was deleted, or another site has begun a transfer",
-        fix="try again",
-    )
-
-
-def _explain_shortage() -> UserError:
-    return UserError(
-        "it has no space for the transfer, and its recovery points are intact",
-        fix="free space there, or keep fewer points with pairvol backup vault --keep",
-    )
-
-
-def _explain_malformed() -> UserError:
-    return UserError("a request is malformed", fix="use the same version of pairvol as the vault")

@@ -4,10 +4,11 @@ from dataclasses import replace
 from typing import Any
 
 from storage_model.pair.dirty_bitmap import DirtyBitmap
-from target.backup import receiver, vault
+from target.backup import receiver
 from target.backup.archive import Archive
 from target.backup.images import SalvagedSnapshotImage
 from target.backup.packs import Packs
+from target.backup.vault_backup import VaultBackup
 from target.model.backup.retention import Retention
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.chain import SnapshotChain
@@ -93,7 +94,7 @@ BACKUP_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "failed-transfer-clears-changes": ((ChangeTracker, "checkpoint", _earlier_changes_cleared),),
     "restart-loses-one-region": ((ChangeTracker, "save", _one_region_lost),),
     "overwritten-regions-ignored": ((receiver, "Base", _nothing_overwritten),),
-    "late-request-accepted": ((vault._Backup, "has_transfer", _any_transfer),),
+    "late-request-accepted": ((VaultBackup, "has_transfer", _any_transfer),),
     "point-not-flushed": ((Packs, "_sync", _not_synced),),
     "deletion-ignores-next-point": ((Archive, "_list_heirs", _without_heirs),),
     "deletion-ignores-previous-point": ((Archive, "_free_volume", _without_previous),),

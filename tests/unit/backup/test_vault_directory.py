@@ -370,7 +370,7 @@ async def test_missing_policy_expires_nothing(history: History) -> None:
 
 async def test_crash_after_the_first_manifest_leaves_a_policy() -> None:
     bench = await VaultBench().start()
-    with patch.object(bench.vault, "_expire"):
+    with patch.object(bench.vault, "expire_locked"):
         await bench.back_up()
     bench.files.cut_power()
     await bench.restart()
