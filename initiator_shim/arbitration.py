@@ -127,7 +127,7 @@ async def _claim(executor: CommandExecutor, nexus: ITNexus, lun: int, status: Pa
     """Ask the array to make ``nexus`` the owner of the quorum volume (steps 114 and 115 of Figure 5).
 
     The command is RESYNC if the local replica is the P-VOL, and SWAP RESYNC if it is the S-VOL. It can succeed for only
-    one host (Figure 4). Raises PairRefused or another SessionError.
+    one host (Figure 4). Raises PairCommandFailed or another SessionError.
     """
     verb = PairOut.RESYNC if status.role is PairRole.P_VOL else PairOut.SWAP_RESYNC
     claim = encode_claim(nexus)

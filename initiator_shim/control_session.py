@@ -56,6 +56,7 @@ class ControlSession:
         self._reconnect_task = asyncio.create_task(self._keep_open(), name=f"control session {self.target_name}")
 
     async def stop(self) -> None:
+        """Stop reconnecting, and log out."""
         if self._reconnect_task is not None:
             self._reconnect_task.cancel()
             await asyncio.wait([self._reconnect_task])
@@ -65,6 +66,11 @@ class ControlSession:
     async def execute(
         self, lun: int, cdb: bytes, data_out: Buffer = b"", data_in_length: int = 0, timeout: float = 30.0
     ) -> ScsiOutcome:
+        """Execute a command, and return its outcome whatever the status. ``data_in_length`` is in bytes.
+
+        ``timeout`` is in seconds, and includes the wait for a session. Raises SessionLost if there is none by then, and
+        otherwise the SessionError of the command.
+        """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         try:

@@ -51,6 +51,7 @@ class Reply:
 
     @property
     def is_good(self) -> bool:
+        """True if the status is GOOD."""
         return self.status is ScsiStatus.GOOD
 
     def __repr__(self) -> str:
@@ -193,14 +194,19 @@ class Device:
         """Send a CDB, given in hexadecimal or as bytes, and return the reply whatever its status.
 
         ``read`` is the number of bytes to receive, and ``write`` the data to send. After ``timeout`` seconds, the
-        command is aborted with ABORT TASK and CommandTimeout is raised. A lost connection raises SessionLost.
+        command is aborted with ABORT TASK and CommandTimeout is raised. A lost connection raises SessionLost. An
+        invalid argument raises UserError.
         """
         return self.submit(cdb, read=read, write=write, timeout=timeout).result()
 
     def submit(
         self, cdb: str | Buffer, *, read: int = 0, write: Buffer = b"", timeout: float | None = None
     ) -> Future[Reply]:
-        """Start a command like :meth:`send`, without waiting. Cancelling the future aborts the command."""
+        """Start a command like :meth:`send`, without waiting. Cancelling the future aborts the command.
+
+        Raises UserError for an invalid argument, and SessionLost if the device is closed. The future raises the other
+        errors.
+        """
         if isinstance(write, str | int):
             raise UserError(f"write= must be the data as bytes, such as bytes(512), not {type(write).__name__}")
         if not 0 <= read <= _MAX_TRANSFER_BYTES or (read and write):
@@ -212,7 +218,8 @@ class Device:
         """Execute a pyscsi command and fill in its ``datain`` and ``sense``.
 
         Raises CheckCondition, ReservationConflict or ScsiStatusError unless the status is GOOD. Versions of pyscsi
-        after 2.1 pass ``en_raw_sense`` and then also expect the sense data in ``cmd.raw_sense_data``.
+        after 2.1 pass ``en_raw_sense`` and then also expect the sense data in ``cmd.raw_sense_data``. Raises
+        CommandTimeout after the device's ``timeout``, and SessionLost for a lost connection.
         """
         data_out = bytes(cmd.dataout or b"")  # dataout is None for WRITE SAME with NDOB
         outcome = self._thread.run(self._execute(bytes(cmd.cdb), data_out, len(cmd.datain), self._timeout))
@@ -228,7 +235,10 @@ class Device:
             raise ScsiStatusError(outcome.status)
 
     def task_management(self, function: TaskFunction) -> TaskFunctionResponse:
-        """Send a task management function, and return its response. Raises CommandTimeout or SessionLost."""
+        """Send a task management function, and return its response.
+
+        Raises UserError for an unknown function, CommandTimeout after the device's ``timeout``, or SessionLost.
+        """
         if function not in list(TaskFunction):
             names = ", ".join(each.name for each in TaskFunction)
             raise UserError(f"task management function {function!r} must be a member of TaskFunction: {names}")
@@ -242,7 +252,10 @@ class Device:
             raise CommandRejected(f"LOGICAL UNIT RESET failed: {response.name.replace('_', ' ')}")
 
     def ping(self, timeout: float | None = None) -> None:
-        """Send a NOP-Out and wait for the reply. Raises CommandTimeout or SessionLost."""
+        """Send a NOP-Out and wait for the reply. Raises CommandTimeout or SessionLost.
+
+        ``timeout`` is in seconds, and by default that of the device.
+        """
         self._thread.run(self._session.ping(self._timeout if timeout is None else timeout))
 
     @property

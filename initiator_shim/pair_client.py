@@ -89,7 +89,10 @@ def _describe_status(status: int, sense: SenseData | None) -> str:
 
 
 async def report_pair_status(executor: CommandExecutor, lun: int, timeout: float) -> PairStatus:
-    """Send REPORT PAIR STATUS and return the decoded status. Raises PairRefused or another SessionError."""
+    """Send REPORT PAIR STATUS and return the decoded status.
+
+    ``timeout`` is in seconds. Raises PairCommandFailed or another SessionError.
+    """
     cdb = encode_report_status(STATUS_LENGTH_BYTES)
     outcome = await execute_with_ua_retry(executor, lun, cdb, b"", STATUS_LENGTH_BYTES, timeout)
     _raise_unless_good(outcome)
@@ -100,7 +103,10 @@ async def report_pair_status(executor: CommandExecutor, lun: int, timeout: float
 
 
 async def report_array(executor: CommandExecutor, lun: int, timeout: float, kind: type[_Report]) -> _Report:
-    """Send REPORT ARRAY and return the fields that ``kind`` declares. Raises PairRefused or another SessionError."""
+    """Send REPORT ARRAY and return the fields that ``kind`` declares.
+
+    ``timeout`` is in seconds. Raises PairCommandFailed or another SessionError.
+    """
     cdb = encode_pair_control_in(PairIn.REPORT_ARRAY, MAX_REPORT_BYTES)
     outcome = await execute_with_ua_retry(executor, lun, cdb, b"", MAX_REPORT_BYTES, timeout)
     _raise_unless_good(outcome)
@@ -111,7 +117,10 @@ async def report_array(executor: CommandExecutor, lun: int, timeout: float, kind
 
 
 async def report_pair_names(executor: CommandExecutor, lun: int, timeout: float) -> list[PairName]:
-    """Send REPORT PAIR NAMES and return the decoded list. Raises PairRefused or another SessionError."""
+    """Send REPORT PAIR NAMES and return the decoded list.
+
+    ``timeout`` is in seconds. Raises PairCommandFailed or another SessionError.
+    """
     cdb = encode_pair_control_in(PairIn.REPORT_PAIR_NAMES, MAX_REPORT_BYTES)
     outcome = await execute_with_ua_retry(executor, lun, cdb, b"", MAX_REPORT_BYTES, timeout)
     _raise_unless_good(outcome)
@@ -124,7 +133,10 @@ async def report_pair_names(executor: CommandExecutor, lun: int, timeout: float)
 async def send_pair_control(
     executor: CommandExecutor, lun: int, command: PairControlOut, parameter_list: bytes, timeout: float
 ) -> None:
-    """Send PAIR CONTROL OUT and wait for GOOD status. Raises PairRefused or another SessionError."""
+    """Send PAIR CONTROL OUT and wait for GOOD status.
+
+    ``timeout`` is in seconds. Raises PairCommandFailed or another SessionError.
+    """
     assert command.parameter_list_length == len(parameter_list)
     _raise_unless_good(await execute_with_ua_retry(executor, lun, command.encode(), parameter_list, 0, timeout))
 

@@ -66,7 +66,8 @@ class ShimPortal:
     """The listener for the host's initiator. ``controls`` holds a started control session for each array target.
 
     ``advertise`` is the address given to hosts; if it is None, the local address of each connection is used.
-    ``served_host`` is the initiator name of the shim's own host, or "" if the shim has no token.
+    ``served_host`` is the initiator name of the shim's own host, or "" if the shim has no token. ``deadline`` is the
+    time limit of one RESERVE, in seconds.
     """
 
     def __init__(

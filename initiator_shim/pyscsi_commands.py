@@ -101,7 +101,10 @@ class Release10(_OpcodeOnly10):
 
 
 class PersistentReserveIn(SCSICommand):
-    """PERSISTENT RESERVE IN (SPC-4 6.15). ``result`` holds ``pr_generation`` and the service action's fields."""
+    """PERSISTENT RESERVE IN (SPC-4 6.15). ``result`` holds ``pr_generation`` and the service action's fields.
+
+    ``alloclen`` is the allocation length in bytes.
+    """
 
     _cdb_bits = {  # noqa: RUF012 (pyscsi convention)
         "opcode": [0xFF, 0],
@@ -114,6 +117,7 @@ class PersistentReserveIn(SCSICommand):
         self.cdb = self.build_cdb(opcode=self.opcode.value, service_action=service_action, alloc_len=alloclen)
 
     def unmarshall(self, **_: Any) -> None:
+        """Decode ``datain`` into ``result``, after the command has been executed."""
         self.result = self.unmarshall_datain(self.datain, self.cdb[1] & 0x1F)
 
     @staticmethod
@@ -136,7 +140,10 @@ class PersistentReserveIn(SCSICommand):
 
 
 class PersistentReserveOut(SCSICommand):
-    """PERSISTENT RESERVE OUT with the basic parameter list (SPC-4 6.16)."""
+    """PERSISTENT RESERVE OUT with the basic parameter list (SPC-4 6.16).
+
+    The keys are unsigned 64-bit numbers, and others raise OverflowError. ``aptpl`` and ``all_tg_pt`` are 0 or 1.
+    """
 
     _cdb_bits = {  # noqa: RUF012 (pyscsi convention)
         "opcode": [0xFF, 0],
@@ -182,13 +189,17 @@ class _PairCommand(SCSICommand):
 
 
 class PairControlInCommand(_PairCommand):
-    """PAIR CONTROL IN, REPORT PAIR STATUS; ``result`` has the fields of ``PairStatus``."""
+    """PAIR CONTROL IN, REPORT PAIR STATUS; ``result`` has the fields of ``PairStatus``.
+
+    ``alloclen`` is the allocation length in bytes.
+    """
 
     def __init__(self, opcode: Any = PAIR_IN, alloclen: int = 4096) -> None:
         _PairCommand.__init__(self, opcode, encode_report_status(alloclen), b"", alloclen)
 
     @staticmethod
     def unmarshall_datain(data: Any) -> dict[str, Any]:
+        """Return the fields of ``PairStatus`` by name. Raises ValueError for malformed data."""
         status = PairStatus.decode(data)
         return {name: getattr(status, name) for name in PairStatus.__slots__}
 

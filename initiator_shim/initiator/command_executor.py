@@ -27,7 +27,8 @@ async def execute_with_ua_retry(
     """Execute a command, retrying on UNIT ATTENTION, at most MAX_UNIT_ATTENTIONS times in all.
 
     A retry is safe because such a command was not executed (SAM-5 5.14). The reset that a cluster sends before its
-    RESERVE raises a unit attention on every I_T nexus, including the shim's.
+    RESERVE raises a unit attention on every I_T nexus, including the shim's. ``timeout`` is in seconds. Raises
+    SessionError.
     """
     for _ in range(MAX_UNIT_ATTENTIONS):
         outcome = await executor.execute(lun, cdb, data_out, data_in_length, timeout)

@@ -14,7 +14,10 @@ _RELATIVE_TARGET_PORT = 4
 
 
 async def report_luns(executor: CommandExecutor, timeout: float = 5.0) -> list[int]:
-    """Send REPORT LUNS (SPC-4 6.33) and return the LUNs in ascending order. Raises SessionError on failure."""
+    """Send REPORT LUNS (SPC-4 6.33) and return the LUNs in ascending order. Raises SessionError on failure.
+
+    ``timeout`` is in seconds.
+    """
     cdb = bytes((OperationCode.REPORT_LUNS, 0, 0, 0, 0, 0)) + _REPORT_LUNS_BYTES.to_bytes(4) + bytes(2)
     outcome = await execute_with_ua_retry(executor, 0, cdb, b"", _REPORT_LUNS_BYTES, timeout)
     if outcome.status != ScsiStatus.GOOD or len(outcome.data_in) < 8:
@@ -24,7 +27,10 @@ async def report_luns(executor: CommandExecutor, timeout: float = 5.0) -> list[i
 
 
 async def read_relative_target_port(executor: CommandExecutor, lun: int, timeout: float = 5.0) -> int | None:
-    """Return the session's relative target port identifier from VPD page 83h (SPC-4 7.8.6.7), or None if absent."""
+    """Return the session's relative target port identifier from VPD page 83h (SPC-4 7.8.6.7), or None if absent.
+
+    ``timeout`` is in seconds. Raises SessionError.
+    """
     cdb = bytes((OperationCode.INQUIRY, 1, _DEVICE_IDENTIFICATION)) + _VPD_BYTES.to_bytes(2) + bytes(1)
     outcome = await execute_with_ua_retry(executor, lun, cdb, b"", _VPD_BYTES, timeout)
     page = outcome.data_in

@@ -30,7 +30,10 @@ class SgDevice:
     async def execute(
         self, lun: int, cdb: bytes, data_out: Buffer = b"", data_in_length: int = 0, timeout: float = 30.0
     ) -> ScsiOutcome:
-        """Execute a command, and block the event loop meanwhile. ``lun`` is unused."""
+        """Execute a command, and block the event loop meanwhile. ``lun`` is unused.
+
+        ``timeout`` is in seconds. Raises SessionError if the command ends without a SCSI status.
+        """
         assert not data_out
         data = ctypes.create_string_buffer(data_in_length)
         sense = ctypes.create_string_buffer(_SENSE_BYTES)

@@ -33,7 +33,10 @@ _TASK_SET_FULL_RETRY_SECONDS = 0.05
 
 
 class IscsiSession:
-    """An iSCSI session with one target, created by :meth:`connect`. Methods raise SessionError on failure."""
+    """An iSCSI session with one target, created by :meth:`connect`. Methods raise SessionError on failure.
+
+    Each ``timeout`` and ``keepalive`` is in seconds, and ``data_in_length`` in bytes.
+    """
 
     def __init__(self, machine: InitiatorSession) -> None:
         """Wrap a session state machine. Internal; use :meth:`connect`."""
@@ -281,7 +284,10 @@ async def discover(
     timeout: float = 5.0,
     chap: ChapCredentials | None = None,
 ) -> list[tuple[str, list[str]]]:
-    """Run SendTargets=All and return each target's name and ``host:port,tpgt`` addresses (RFC 7143 appendix C)."""
+    """Run SendTargets=All and return each target's name and ``host:port,tpgt`` addresses (RFC 7143 appendix C).
+
+    ``timeout`` is in seconds. Raises SessionError.
+    """
     parameters = LoginParameters(initiator_name, DEFAULT_ISID, chap=chap)
     session = await IscsiSession.open(host, port, parameters, timeout)
     try:

@@ -141,7 +141,10 @@ class IscsiArray:
         return [self.port(number) for number in self.array.server.port_groups.numbers]
 
     def port(self, number: "int | Port") -> "Port":
-        """Return a target port. The ports of :func:`start_array` are numbered from 1."""
+        """Return a target port. The ports of :func:`start_array` are numbered from 1.
+
+        Raises UserError if the array has no such port.
+        """
         if isinstance(number, Port) and number._testbed is not self._testbed:
             raise UserError(f"{number} belongs to another array")
         return Port(self.thread, self._testbed, number.number if isinstance(number, Port) else number)
@@ -193,7 +196,10 @@ class IscsiArray:
     def fail(
         self, lba: int | None = None, blocks: int | None = None, on: Option = None, **options: Option
     ) -> InjectedFault:
-        """Fail requests with ``sense`` or ``status``. By default, reads and writes fail with MEDIUM ERROR."""
+        """Fail requests with ``sense`` or ``status``. By default, reads and writes fail with MEDIUM ERROR.
+
+        ``lba`` and ``blocks`` select a range of logical blocks.
+        """
         return self.fault("fail", on=on, lba=lba, blocks=None if blocks == 1 else blocks, **options)
 
     def full(self, **options: Option) -> InjectedFault:
@@ -227,42 +233,61 @@ class IscsiArray:
 
     @property
     def requests(self) -> tuple[RequestRecord, ...]:
-        """The SCSI commands, logins, NOPs, Text Requests, task management and logouts; the last 100,000."""
+        """The SCSI commands, logins, NOPs, Text Requests, task management and logouts; the last 100,000.
+
+        Raises UserError with ``record=False``.
+        """
         return self.thread.call(lambda: tuple(self._testbed.history.records))
 
     @property
     def commands(self) -> tuple[RequestRecord, ...]:
-        """The SCSI commands among :attr:`requests`."""
+        """The SCSI commands among :attr:`requests`. Raises UserError with ``record=False``."""
         return tuple(each for each in self.requests if each.kind is RequestKind.COMMAND)
 
     def clear_commands(self) -> None:
-        """Empty :attr:`commands` and :attr:`requests`."""
+        """Empty :attr:`commands` and :attr:`requests`. Raises UserError with ``record=False``."""
         self.thread.call(lambda: self._testbed.history.records.clear())
 
     @property
     def violations(self) -> list[Violation]:
-        """The rules that initiators have broken, of both levels, oldest first. Repeats are counted, not listed."""
+        """The rules that initiators have broken, of both levels, oldest first. Repeats are counted, not listed.
+
+        Raises UserError with ``record=False``.
+        """
         return self.thread.call(self._testbed.check_results.list_violations)
 
     def tolerate(self, *rules: str) -> None:
-        """Omit past and future violations of the named rules, such as ``"unused-field"``, from :attr:`violations`."""
+        """Omit past and future violations of the named rules, such as ``"unused-field"``, from :attr:`violations`.
+
+        Raises UserError for an unknown rule, or with ``record=False``.
+        """
         self.thread.call(partial(self._testbed.check_results.tolerated.update, parse_rules(rules)))
 
     @property
     def sessions(self) -> list[SessionRecord]:
-        """The last 1,000 sessions in order of login, including discovery sessions and those that have ended."""
+        """The last 1,000 sessions in order of login, including discovery sessions and those that have ended.
+
+        Raises UserError with ``record=False``.
+        """
         return self.thread.call(lambda: list(self._testbed.check_results.sessions))
 
     def unit_attention(self, code: str, *, lun: int | None = None, host: str | None = None) -> None:
-        """Queue a unit attention such as ``"2A/09"`` for the sessions that are logged in, by default for all."""
+        """Queue a unit attention such as ``"2A/09"`` for the sessions that are logged in, by default for all.
+
+        Raises UserError if no such session exists.
+        """
         self.thread.call(partial(self._testbed.portal.establish_unit_attention, str(code), lun, host))
 
     def resize(self, size: str | int, *, lun: int = 0) -> None:
-        """Grow a volume to ``size``, such as ``"128M"``. Sessions get the unit attention 6/2A/09."""
+        """Grow a volume to ``size``, such as ``"128M"``. Sessions get the unit attention 6/2A/09.
+
+        A plain number is in bytes. Raises UserError unless the volume is unpaired, and ``size`` is larger and a
+        multiple of its block length.
+        """
         self.thread.run(self._testbed.volumes.resize(lun, str(size)))
 
     def volume(self, lun: int = 0) -> "VolumeData":
-        """Return direct access to the data of the volume at ``lun``."""
+        """Return direct access to the data of the volume at ``lun``. Raises UserError if there is none."""
         wwid = self.thread.call(lambda: find_unit(self._testbed.array, lun).identity.linux_wwid)
         return VolumeData(self, lun, wwid)
 
@@ -270,16 +295,23 @@ class IscsiArray:
         """Add a volume such as ``"1G,block=4096"`` at ``lun``, by default the lowest free one.
 
         Sessions get the unit attention 6/3F/0E. A host that has used an earlier volume at that LUN can use this one.
+        Raises UserError if the LUN is in use.
         """
         text = str(volume) if lun is None else f"{volume},lun={lun}"
         return self.volume(self.thread.run(self._testbed.volumes.add_volume(text)))
 
     def remove_volume(self, lun: int) -> None:
-        """Remove the volume at ``lun``, even if hosts use it. Sessions get the unit attention 6/3F/0E at other LUNs."""
+        """Remove the volume at ``lun``, even if hosts use it. Sessions get the unit attention 6/3F/0E at other LUNs.
+
+        Raises UserError if the volume is replicated, or is from ``pairvol volume add``.
+        """
         self.thread.run(self._testbed.volumes.remove_volume(lun))
 
     def ping(self, timeout: float = 5.0, *, host: str | None = None) -> bool:
-        """Send a NOP-In to each session, and close those that do not reply in time. Return True if all replied."""
+        """Send a NOP-In to each session, or to those of ``host``. Return True if all have replied.
+
+        A session that does not reply within ``timeout`` seconds is closed. Raises UserError if no such session exists.
+        """
         return self.thread.run(self._testbed.portal.ping(timeout, host))
 
     def drop_sessions(self) -> None:
@@ -289,20 +321,30 @@ class IscsiArray:
     def power_cut(self, seed: int | None = None) -> None:
         """Cut the power until :meth:`restart`. The sessions, reservations and unflushed writes are lost.
 
-        With a ``seed``, the newest unflushed write is lost, and a repeatable random half of the others survives.
+        With a ``seed``, the newest unflushed write is lost, and a repeatable random half of the others survives. Raises
+        UserError with ``record=False``, or if a volume is replicated.
         """
         self.thread.run(self._testbed.power_off(seed))
 
     def restart(self) -> None:
-        """End a power cut, or restart cleanly without losing writes. The URLs, faults and history stay the same."""
+        """End a power cut, or restart cleanly without losing writes. The URLs, faults and history stay the same.
+
+        Raises UserError if a volume is replicated.
+        """
         self.thread.run(self._testbed.restart())
 
     def snapshot(self) -> "Snapshot":
-        """Take a snapshot of all volumes at one instant. It has every completed write, whether flushed or not."""
+        """Take a snapshot of all volumes at one instant. It has every completed write, whether flushed or not.
+
+        Raises UserError if a volume is replicated or has too many snapshots, and VolumeError if a store fails.
+        """
         return Snapshot(self, self.thread.run(self._testbed.take_snapshot()))
 
     def restore(self, snapshot: "Snapshot") -> None:
-        """Like :meth:`restart`, but the volumes return with the data of ``snapshot``. All snapshots remain."""
+        """Like :meth:`restart`, but the volumes return with the data of ``snapshot``. All snapshots remain.
+
+        Raises UserError if the snapshot is deleted, invalid or of another array, and VolumeError if a store fails.
+        """
         if not isinstance(snapshot, Snapshot) or snapshot.array is not self:
             raise UserError(f"cannot restore {snapshot!r}", fix="give the result of snapshot() of the same array")
         self.thread.run(self._testbed.restore_snapshot(snapshot.number))
@@ -316,7 +358,7 @@ class Snapshot:
     number: int
 
     def delete(self) -> None:
-        """Free the snapshot. An array can have 64 at a time."""
+        """Free the snapshot. An array can have 64 at a time. Raises VolumeError if a store fails."""
         self.array.thread.run(self.array._testbed.delete_snapshot(self.number))
 
 
@@ -358,7 +400,10 @@ class VolumeData:
 
 
 class Port:
-    """A target port: one portal group with one address, which is also one ALUA target port group."""
+    """A target port: one portal group with one address, which is also one ALUA target port group.
+
+    Its methods raise UserError for an unknown LUN, ALUA state or address.
+    """
 
     __slots__ = ("_testbed", "_thread", "address", "number")  # so that a misspelled assignment fails
 

@@ -63,6 +63,7 @@ class Link:
         """Close the link's connections and reject new ones. Returns once the arrays report the link as down.
 
         With ``silent``, the traffic vanishes instead. The call returns at once, and the arrays have to time out.
+        Without it, TimeoutError is raised if the arrays do not report the loss.
         """
         self._thread.call(partial(self._proxy.cut, CutMode.SILENT if silent else CutMode.RESET))
         self.is_cut = True

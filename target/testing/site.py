@@ -77,7 +77,10 @@ class Site(IscsiArray):
             self.thread.run(self._crash())
 
     def restart(self) -> None:
-        """Kill the array if it is running, and start it from its files with the same URLs. Does not await the peer."""
+        """Kill the array if it is running, and start it from its files with the same URLs. Does not await the peer.
+
+        Raises UserError, VolumeError or OSError if the array cannot start.
+        """
         self.kill()
         self.thread.run(self._start())
 
@@ -86,7 +89,10 @@ class Site(IscsiArray):
         raise UserError(f"site {self.name}: power_cut() is not available for replicated volumes", fix="use kill()")
 
     def status(self, lun: int = 0) -> PairStatus:
-        """Return this array's status of the pair at ``lun``. Raises UserError if the array is not running."""
+        """Return this array's status of the pair at ``lun``.
+
+        Raises UserError if the array is not running, or if ``lun`` has no replicated volume.
+        """
         self._check_running()
         pair = self.thread.call(partial(find_unit, self._testbed.array, lun)).pair
         if pair is None:
@@ -143,7 +149,10 @@ class Site(IscsiArray):
         return self.thread.run(shim.enter_async_context(serve_shim(config)))
 
     def submit(self, command: CommandSpec[RequestT, ResultT], request: RequestT) -> Future[ResultT]:
-        """Start a management command on the admin socket, without the process that :meth:`pairvol` needs."""
+        """Start a management command on the admin socket, without the process that :meth:`pairvol` needs.
+
+        Raises UserError if the array is not running. The future raises the error of the command.
+        """
         self._check_running()
         assert self.state_dir is not None
         api = ApiClient.on_admin_socket(self.state_dir, _REQUEST_TIMEOUT_SECONDS)

@@ -76,7 +76,10 @@ class TwoSites(ABC):
         self._exit_stack.close()
 
     def wait_until(self, condition: Callable[[], _T], timeout: float = WAIT_SECONDS, *, what: str = "") -> _T:
-        """Poll until ``condition`` returns a true value, and return that. ``what`` names it in the TimeoutError."""
+        """Poll until ``condition`` returns a true value, and return that.
+
+        Raises TimeoutError after ``timeout`` seconds. ``what`` names the condition in its message.
+        """
         deadline = time.monotonic() + timeout
         while not (result := condition()):
             if time.monotonic() > deadline:
@@ -85,7 +88,10 @@ class TwoSites(ABC):
         return result
 
     def wait_until_mirrored(self, timeout: float = WAIT_SECONDS) -> None:
-        """Wait until the link is up, and each pair is in sync or is an armed quorum disk."""
+        """Wait until the link is up, and each pair is in sync or is an armed quorum disk.
+
+        Raises TimeoutError after ``timeout`` seconds.
+        """
         self.wait_until(lambda: self._holds_at_both(_is_mirrored), timeout, what="the pairs to be in sync")
 
     def _set_up_sites(self) -> None:
@@ -170,11 +176,11 @@ class ArrayPair(TwoSites):
 
     @property
     def owner_site(self) -> Site | None:
-        """The site at which the :attr:`owner` has won, or None."""
+        """The site at which the :attr:`owner` has won, or None. Raises UserError if no site runs."""
         return self.find_owner()[1]
 
     def find_owner(self) -> tuple[str, Site] | tuple[None, None]:
-        """Return :attr:`owner` and :attr:`owner_site` as of one instant."""
+        """Return :attr:`owner` and :attr:`owner_site` as of one instant. Raises UserError if no site runs."""
         statuses = [site.status() for site in (self.a, self.b) if site.is_running]
         if not statuses:
             raise UserError("both sites have been killed", fix="call restart() first")
@@ -184,7 +190,10 @@ class ArrayPair(TwoSites):
         return latest.owner.initiator_name, self.a if latest.owner_serial == self.a.array.config.serial else self.b
 
     def wait_until_armed(self, timeout: float = WAIT_SECONDS) -> None:
-        """Wait until the next RESERVE wins the quorum disk, as after a reset without a renewal by the owner."""
+        """Wait until the next RESERVE wins the quorum disk, as after a reset without a renewal by the owner.
+
+        Raises TimeoutError after ``timeout`` seconds.
+        """
 
         def is_armed() -> bool:
             return self._holds_at_both(_is_mirrored) and self.a.status().is_armed and self.b.status().is_armed
@@ -223,14 +232,18 @@ class ActiveActivePair(TwoSites):
     def wait_for_failover(self, timeout: float = WAIT_SECONDS) -> Site:
         """Wait until one site serves the volume alone, and return that site.
 
-        Call this before the lost site or link returns, because the resync ends that state.
+        Call this before the lost site or link returns, because the resync ends that state. Raises TimeoutError after
+        ``timeout`` seconds, and AssertionError for a split brain.
         """
         winner, *others = self.wait_until(self._list_standalone, timeout, what="a failover")
         assert not others, f"split brain: {self.describe()}"
         return winner
 
     def wait_until_protected(self, timeout: float = WAIT_SECONDS) -> None:
-        """Wait until the pair is in state PAIR with the witness as its arbiter, so that either site can be lost."""
+        """Wait until the pair is in state PAIR with the witness as its arbiter, so that either site can be lost.
+
+        Raises TimeoutError after ``timeout`` seconds.
+        """
         self.wait_until(lambda: self._holds_at_both(_is_protected), timeout, what="the pair to be protected")
 
     def _list_standalone(self) -> list[Site]:
@@ -262,6 +275,7 @@ class ActiveActivePair(TwoSites):
         return is_shared
 
     def describe(self) -> str:
+        """Return the state of both sites and of the witness in one line."""
         return super().describe() + ("" if self.witness.is_running else "; the witness is stopped")
 
 
