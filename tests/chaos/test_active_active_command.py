@@ -1,4 +1,4 @@
-"""Short end-to-end tests of ``scripts/active-active``, with real arrays and a real witness."""
+"""Short end-to-end tests of ``scripts/chaos active-active``, with real arrays and a real witness."""
 
 import re
 from collections.abc import Callable
@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.client_tools import run_script
 
-run_campaign = partial(run_script, "tests.chaos.active_active", seconds=120.0)
+run_campaign = partial(run_script, "tests.chaos", "active-active", seconds=120.0)
 FAULTS = ("array A killed", "array B frozen", "machine B paused", "link cut", "witness lost, then the link")
 
 

@@ -1,4 +1,4 @@
-"""End-to-end tests of ``scripts/torture``: every fault, mutant arrays, interruption and invalid arguments."""
+"""End-to-end tests of ``scripts/chaos active-passive``: every fault, mutants, interruption and invalid arguments."""
 
 import os
 import re
@@ -11,7 +11,7 @@ from tests.chaos.pairs.bad_array import VARIANTS
 from tests.chaos.pairs.faults import FAULTS
 from tests.support.client_tools import run_script
 
-run_campaign = partial(run_script, "tests.chaos.pairs", seconds=240.0)
+run_campaign = partial(run_script, "tests.chaos", "active-passive", seconds=240.0)
 
 
 def processes_of(directory: Path) -> list[str]:

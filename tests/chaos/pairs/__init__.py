@@ -1,7 +1,8 @@
 """Chaos test of active/passive pairs: inject faults into real arrays and shims under load, and verify each cycle.
 
-``scripts/torture`` runs it. Modules:
+``scripts/chaos active-passive`` runs it. Modules:
 
+    command.py            the options, and the exit status
     volumes.py            definitions of the pairs under test
     stage.py              the processes of both sites, and the link proxy between them
     faults.py             fault injection and removal

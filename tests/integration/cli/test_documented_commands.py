@@ -77,7 +77,7 @@ _TOOLS = {
     "iscsi-ls": "iscsi-ls",
     "mkfs.ext4": "mkfs.ext4",
     "openssl": "openssl",
-    "scripts/active-active": "etcd",
+    "scripts/chaos active-active": "etcd",
 }
 """The external program that a command needs, by a word of the command."""
 

@@ -1,4 +1,4 @@
-"""Command line of ``scripts/torture``, the chaos test of active/passive pairs."""
+"""Command line of ``scripts/chaos active-passive``, the chaos test of active/passive pairs."""
 
 import argparse
 import asyncio
@@ -18,6 +18,14 @@ from tests.chaos.pairs.campaign import Campaign
 from tests.chaos.pairs.faults import FAULTS
 from tests.chaos.pairs.stage import ARRAY
 
+SUMMARY = "active/passive pairs, with a quorum disk and shims"
+DESCRIPTION = (
+    "Chaos test of active/passive pairs, with two arrays and two shims as real processes. Initiators "
+    "write, hosts race with RESERVE, and an operator splits, resyncs and swaps. Each cycle injects one or two "
+    "faults, recovers, and verifies both replicas, quorum disk ownership, logs and file descriptors."
+)
+EPILOG = "exit status: 0 passed, 1 failed, 2 invalid arguments, 130 interrupted"
+
 _FAILED = 1
 _USAGE = 2
 _INTERRUPTED = 130
@@ -25,14 +33,7 @@ _SEEDS = 1 << 32
 _CYCLES_MAX = 1_000_000
 
 
-def _arguments() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
-        prog="scripts/torture",
-        description="Chaos test of active/passive pairs, with two arrays and two shims as real processes. Initiators "
-        "write, hosts race with RESERVE, and an operator splits, resyncs and swaps. Each cycle injects one or two "
-        "faults, recovers, and verifies both replicas, quorum disk ownership, logs and file descriptors.",
-        epilog="exit status: 0 passed, 1 failed, 2 invalid arguments, 130 interrupted",
-    )
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--cycles", type=int, default=24, metavar="N", help="number of cycles (default: %(default)s)")
     parser.add_argument("--seed", type=int, metavar="S", help="seed for faults and requests (default: random, printed)")
     parser.add_argument(
@@ -43,7 +44,6 @@ def _arguments() -> argparse.ArgumentParser:
     )
     parser.add_argument("--variant", metavar="NAME", help=f"run arrays with a deliberate bug: {', '.join(VARIANTS)}")
     parser.add_argument("--directory", metavar="DIR", type=Path, help="keep volumes and logs in DIR (must not exist)")
-    return parser
 
 
 def _check(options: argparse.Namespace) -> str:
@@ -62,7 +62,7 @@ def _check(options: argparse.Namespace) -> str:
 def _make_directory(requested: Path | None) -> Path:
     """Create the given directory, or a temporary one if None. Raises OSError."""
     if requested is None:
-        return Path(tempfile.mkdtemp(prefix="pairvol-torture-"))
+        return Path(tempfile.mkdtemp(prefix="pairvol-chaos-"))
     requested.mkdir(parents=True)
     return requested.resolve()
 
@@ -103,17 +103,16 @@ def _conduct(prepare: Callable[[], Campaign]) -> int:
     return status
 
 
-def main() -> int:
+def run(options: argparse.Namespace) -> int:
     """Run the chaos test and return the exit status (listed in --help)."""
-    options = _arguments().parse_args()
     problem = _check(options)
     if problem:
-        print(f"scripts/torture: {problem}", file=sys.stderr)
+        print(f"scripts/chaos: {problem}", file=sys.stderr)
         return _USAGE
     try:
         directory = _make_directory(options.directory)
     except OSError as error:
-        print(f"scripts/torture: --directory {options.directory}: {error.strerror}", file=sys.stderr)
+        print(f"scripts/chaos: --directory {options.directory}: {error.strerror}", file=sys.stderr)
         return _USAGE
     seed = random.SystemRandom().randrange(_SEEDS) if options.seed is None else options.seed
     logging.getLogger("asyncio").setLevel(logging.ERROR)  # asyncio warns about writes to reset connections
@@ -136,9 +135,8 @@ def main() -> int:
     elif status == _FAILED:
         arguments = [f"--cycles {options.cycles} --seed {seed}", *(f"--fault '{kind}'" for kind in options.fault or ())]
         arguments += [f"--variant {options.variant}"] if options.variant else []
-        print(f"again: scripts/torture {' '.join(arguments)}\nlogs and volumes are in {directory}", flush=True)
+        print(
+            f"again: scripts/chaos active-passive {' '.join(arguments)}\nlogs and volumes are in {directory}",
+            flush=True,
+        )
     return status
-
-
-if __name__ == "__main__":
-    sys.exit(main())

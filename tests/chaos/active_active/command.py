@@ -1,4 +1,4 @@
-"""Command line of ``scripts/active-active``, the chaos test of active/active pairs."""
+"""Command line of ``scripts/chaos active-active``, the chaos test of active/active pairs."""
 
 import argparse
 import asyncio
@@ -11,10 +11,17 @@ from pathlib import Path
 from scripts.harness.witness import ETCD_MISSING, EtcdProcess, WitnessKind, WitnessProcess, installed_etcd
 from tests.chaos.active_active.campaign import Campaign
 
+SUMMARY = "an active/active pair, with a witness"
+DESCRIPTION = (
+    "Chaos test of an active/active pair. Ten hosts send READ, WRITE and COMPARE AND WRITE to"
+    " the same 16 blocks while arrays, the link and the witness fail. The results must be linearizable."
+)
+EPILOG = "exit status: 0 passed, 1 failed, 2 invalid arguments"
+
 _SEEDS = 1 << 32
 
 
-async def _run(options: argparse.Namespace, directory: Path) -> int:
+async def _run_campaign(options: argparse.Namespace, directory: Path) -> int:
     witness = EtcdProcess(directory) if options.witness == WitnessKind.ETCD else WitnessProcess(directory)
     campaign = Campaign(
         directory, witness, random.Random(options.seed), partial(print, flush=True), leased=options.reads == "lease"
@@ -37,14 +44,7 @@ async def _run(options: argparse.Namespace, directory: Path) -> int:
     return int(bool(report.violations))
 
 
-def main() -> int:
-    """Run the chaos test and return the exit status (listed in --help)."""
-    parser = argparse.ArgumentParser(
-        prog="scripts/active-active",
-        description="Chaos test of an active/active pair. Ten hosts send READ, WRITE and COMPARE AND WRITE to"
-        " the same 16 blocks while arrays, the link and the witness fail. The results must be linearizable.",
-        epilog="exit status: 0 passed, 1 failed, 2 invalid arguments",
-    )
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--faults", type=int, metavar="N", help="number of faults (default: each kind once)")
     parser.add_argument("--fault", action="append", metavar="KIND", help="inject only this fault; may be repeated")
     parser.add_argument("--seconds", type=float, default=6.0, help="mean duration of a fault (default: %(default)s)")
@@ -61,16 +61,16 @@ def main() -> int:
         default=WitnessKind.ETCD,
         help="witness implementation (default: %(default)s)",
     )
-    options = parser.parse_args()
+
+
+def run(options: argparse.Namespace) -> int:
+    """Run the chaos test and return the exit status (listed in --help)."""
     if options.witness == WitnessKind.ETCD and installed_etcd() is None:
-        parser.exit(2, f"scripts/active-active: {ETCD_MISSING}\n")
+        print(f"scripts/chaos: {ETCD_MISSING}", file=sys.stderr)
+        return 2
     print(f"seed {options.seed}")
     if options.directory is not None:
         options.directory.mkdir(parents=True)
-        return asyncio.run(_run(options, options.directory))
+        return asyncio.run(_run_campaign(options, options.directory))
     with tempfile.TemporaryDirectory(prefix="pairvol-active-active-") as directory:
-        return asyncio.run(_run(options, Path(directory)))
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+        return asyncio.run(_run_campaign(options, Path(directory)))

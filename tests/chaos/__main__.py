@@ -1,0 +1,26 @@
+"""Command line of ``scripts/chaos``, which has one command for each kind of pair."""
+
+import argparse
+import sys
+
+from tests.chaos.active_active import command as active_active
+from tests.chaos.pairs import command as active_passive
+
+
+def main() -> int:
+    """Run the chaos test and return the exit status (listed in the --help of each command)."""
+    parser = argparse.ArgumentParser(
+        prog="scripts/chaos", description="Inject faults into real arrays under load, and check what the hosts see."
+    )
+    commands = parser.add_subparsers(required=True, metavar="MODE")
+    for name, module in ("active-passive", active_passive), ("active-active", active_active):
+        command = commands.add_parser(name, help=module.SUMMARY, description=module.DESCRIPTION, epilog=module.EPILOG)
+        module.add_arguments(command)
+        command.set_defaults(run=module.run)
+    options = parser.parse_args()
+    status: int = options.run(options)
+    return status
+
+
+if __name__ == "__main__":
+    sys.exit(main())
