@@ -32,7 +32,7 @@ _SHARED_SERVICES = {"ceph", "linux", "systemd"}
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--system", action="store_true", help="run the slow tests and those that need programs or root")
-    parser.addoption("--fork-server", action="store_true", help="with --system, start pairvol as the default suite does")
+    parser.addoption("--fork-server", action="store_true", help="with --system, start pairvol from the fork server")
 
 
 def pytest_configure(config: pytest.Config) -> None:
