@@ -4,6 +4,7 @@ import argparse
 import asyncio
 import contextlib
 import logging
+import math
 import os
 import random
 import signal
@@ -30,6 +31,7 @@ def _arguments() -> argparse.ArgumentParser:
         epilog="exit status: 0 no findings, 1 findings, 2 invalid arguments, 130 interrupted",
     )
     parser.add_argument("--minutes", type=float, default=1.0, help="duration (default: 1)")
+    parser.add_argument("--episodes", type=int, default=math.inf, metavar="N", help="end earlier, after N episodes")
     parser.add_argument("--seed", type=int, help="random seed (default: generated and printed)")
     parser.add_argument(
         "--connections", type=int, default=6, metavar="N", help="concurrent fuzzing initiators (default: 6)"
@@ -46,7 +48,7 @@ def _arguments() -> argparse.ArgumentParser:
 
 
 async def _run(options: argparse.Namespace, seed: int, directory: Path) -> int:
-    campaign = Campaign(seed, options.connections, directory, options.progress)
+    campaign = Campaign(seed, options.connections, directory, options.progress, options.episodes)
     interrupted = False
 
     def interrupt() -> None:

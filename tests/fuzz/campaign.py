@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 import random
 import time
 from collections import Counter, deque
@@ -25,7 +26,9 @@ _MEBIBYTE = 1 << 20
 class Campaign:
     """One fuzzing run. ``findings`` is empty if the array passed."""
 
-    def __init__(self, seed: int, workers: int, directory: Path, progress_seconds: float = 30.0) -> None:
+    def __init__(
+        self, seed: int, workers: int, directory: Path, progress_seconds: float = 30.0, max_episodes: float = math.inf
+    ) -> None:
         self.seed = seed
         self.findings: list[str] = []
         self.samples: list[int] = []
@@ -33,6 +36,7 @@ class Campaign:
         self._workers = workers
         self._directory = directory
         self._progress_seconds = progress_seconds
+        self._max_episodes = max_episodes
         self._recent: deque[str] = deque(maxlen=4 * workers)
         self._context: FuzzContext | None = None
         self._canary: Canary | None = None
@@ -88,9 +92,10 @@ class Campaign:
         names = [name for name, (_, weight) in EPISODES.items() for _ in range(weight)]
         choice = random.Random(f"{self.seed}:{worker}")
         number = 0
-        while True:
+        while self.episodes.total() < self._max_episodes:
             number += 1
             await self._episode(choice.choice(names), worker, number)
+        self.stop()
 
     async def _episode(self, kind: str, worker: int, number: int) -> None:
         assert self._context is not None

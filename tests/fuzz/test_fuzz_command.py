@@ -21,7 +21,9 @@ run_fuzz = partial(run_script, "tests.fuzz", seconds=60.0)
 
 @pytest.mark.slow
 async def test_short_campaign_has_no_findings() -> None:
-    status, output = await run_fuzz("--minutes", "0.1", "--seed", "1", "--connections", "3")
+    status, output = await run_fuzz(
+        "--minutes", "5", "--episodes", "100", "--seed", "1", "--connections", "3", seconds=360.0
+    )
     assert status == 0, output
     assert output.startswith("seed 1\n")
     assert re.search(r"^findings +none$", output, re.MULTILINE)
