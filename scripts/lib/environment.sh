@@ -15,13 +15,35 @@ PAIRVOL_CACHE="${XDG_CACHE_HOME:-${HOME:-$PAIRVOL_ROOT}/.cache}/pairvol"
 # Debian installs daemons such as mosquitto in sbin, which is not on an ordinary user's PATH.
 PATH="$PATH:/usr/local/sbin:/usr/sbin:/sbin"
 export PAIRVOL_ROOT PAIRVOL_VENV PATH
+# The exact version of each package that the scripts install. scripts/lock writes this file.
+PAIRVOL_CONSTRAINTS="$PAIRVOL_ROOT/scripts/lib/constraints.txt"
 
 # shellcheck source=scripts/lib/bootstrap.sh
 . "$PAIRVOL_ROOT/scripts/lib/bootstrap.sh"
 
 # Each installed extra has a stamp file with this fingerprint, so that later runs do not call pip.
 pairvol_fingerprint() {
-    { printf '%s\n' "$PAIRVOL_ROOT" && cat "$PAIRVOL_ROOT/pyproject.toml"; } | sha256sum | cut -d' ' -f1
+    { printf '%s\n' "$PAIRVOL_ROOT" && cat "$PAIRVOL_ROOT/pyproject.toml" "$PAIRVOL_CONSTRAINTS"; } |
+        sha256sum | cut -d' ' -f1
+}
+
+# pairvol_install_locked DIRECTORY ARGUMENT...: as pairvol_pip_install, with the versions in PAIRVOL_CONSTRAINTS.
+# pip's --constraint does not apply to the build backend. PIP_CONSTRAINT does before pip 26.2, and PIP_BUILD_CONSTRAINT
+# from 25.3 on. Their value is a URL, because pip would split a path at its spaces.
+pairvol_install_locked() {
+    local url to_url='import pathlib, sys; print(pathlib.Path(sys.argv[1]).resolve().as_uri())'
+    url="$("$1/bin/python" -I -c "$to_url" "$PAIRVOL_CONSTRAINTS")" || return 1
+    PIP_CONSTRAINT="$url" PIP_BUILD_CONSTRAINT="$url" pairvol_pip_install "$@"
+}
+
+# pairvol_provide_tool NAME: installs the locked version of a program into an environment of its own,
+# $PAIRVOL_CACHE/NAME. pyproject.toml must list the program in the dependency group "tools".
+pairvol_provide_tool() {
+    local environment="$PAIRVOL_CACHE/$1"
+    if cmp -s "$PAIRVOL_CONSTRAINTS" "$environment/constraints.txt" && [ -x "$environment/bin/python" ]; then return 0; fi
+    pairvol_say "installing $1 into $environment"
+    pairvol_create_venv "$environment" --clear && pairvol_install_locked "$environment" "$1" &&
+        cp "$PAIRVOL_CONSTRAINTS" "$environment/constraints.txt"
 }
 
 # Succeeds if the environment works and, if PYTHON is set, was created by that interpreter's installation.
@@ -56,7 +78,7 @@ pairvol_venv() {
         pairvol_venv_is_usable || pairvol_replace_venv || exit 1
         pairvol_say "installing pairvol${extras:+[$extras]} into $PAIRVOL_VENV (first run only; up to a minute)"
         # The build hook adds nothing to an editable install, but pip would install all dependencies again for it.
-        HATCH_BUILD_NO_HOOKS=true pairvol_pip_install "$PAIRVOL_VENV" --no-compile \
+        HATCH_BUILD_NO_HOOKS=true pairvol_install_locked "$PAIRVOL_VENV" --no-compile \
             --editable "$PAIRVOL_ROOT${extras:+[$extras]}" 9>&- || exit 1
         # Unlike pip, use all cores, and leave out the sources that are never loaded.
         "$PAIRVOL_PYTHON" -m compileall -qq -j 0 -x '/(mypyc?|pygments/lexers)/' "$PAIRVOL_VENV/lib" || true

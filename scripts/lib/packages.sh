@@ -1,5 +1,5 @@
 # The Debian packages that the system tests and benchmarks need. Source this file after environment.sh (bash).
-# Only `scripts/test --system --install` and .ci/run call pairvol_install_packages; every other script only checks.
+# Only the option --install and the CI scripts call pairvol_install_packages; every other script only checks.
 
 # Prints one line per package: a command or file pattern that shows it is installed, its name, and its purpose.
 pairvol_package_table() {
@@ -113,9 +113,4 @@ pairvol_install_packages() (
 )
 
 # Debian lacks schemathesis. It gets an environment of its own, because its pytest plugin would slow down every run.
-pairvol_provide_schemathesis() {
-    local environment="$PAIRVOL_CACHE/schemathesis"
-    [ ! -x "$environment/bin/schemathesis" ] || return 0
-    pairvol_say "installing schemathesis into $environment (first run only)"
-    pairvol_create_venv "$environment" --clear && pairvol_pip_install "$environment" 'schemathesis>=4.32,<5'
-}
+pairvol_provide_schemathesis() { pairvol_provide_tool schemathesis; }
