@@ -37,7 +37,7 @@ def repository_paths() -> tuple[str, ...]:
 
 
 def _is_clutter(folder: str) -> bool:
-    return folder == "__pycache__" or (folder.startswith(".") and folder != ".ci")
+    return folder == "__pycache__" or (folder.startswith(".") and folder not in (".ci", ".github"))
 
 
 @cache

@@ -68,7 +68,8 @@ def _run_commands(root: Path, user: str, commands: list[str]) -> bool:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="scripts/test-debian", description=__doc__)
+    epilog = "With --install as its first argument, the script installs debootstrap if it is missing."
+    parser = argparse.ArgumentParser(prog="scripts/test-debian", description=__doc__, epilog=epilog)
     parser.add_argument("--release", type=int, choices=SUITES, default=13, help="Debian's version (default: 13)")
     parser.add_argument("--as-root", action="store_true", help="run the commands as root, not as an ordinary user")
     parser.add_argument("commands", nargs="*", metavar="COMMAND", default=README_COMMANDS, help="other shell commands")
