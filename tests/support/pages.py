@@ -100,7 +100,7 @@ def masked(line: str) -> str:
 
 def pages() -> list[Page]:
     """Return all pages of the repository."""
-    nested = (path for directory in DIRECTORIES for path in (ROOT / directory).rglob("*.md"))
+    nested = (path for directory in (*DIRECTORIES, ".github") for path in (ROOT / directory).rglob("*.md"))
     return [Page(path) for path in (*sorted(ROOT.glob("*.md")), *sorted(nested))]
 
 
