@@ -1,7 +1,7 @@
 """Generators for the parts of the documentation that are derived from the code.
 
 A page marks such a part with ``<!-- generated: NAME -->`` and ``<!-- end -->``. ``test_pages.py`` fails if a part is
-out of date; ``python -m tests.support.generated_pages`` updates all of them, and the README's chart.
+out of date; ``python -m tests.support.generated_pages`` updates all of them, and the generated images.
 """
 
 import argparse
@@ -36,8 +36,11 @@ from target.management.services.web.metrics import render_metrics
 from target.model.health.report import ScheduleSummary
 from target.model.management.backup import ScheduleKind, ScheduleStatus
 from tests.support.pages import ROOT, pages
+from tests.support.state_diagram import Transition, draw_states
 
 UPDATE_COMMAND = "python -m tests.support.generated_pages"
+_STATE_DIAGRAM = "target/docs/pair-states.svg"
+DRAWINGS = (*CHARTS, _STATE_DIAGRAM)
 _GENERATED = re.compile(r"(<!-- generated: ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 _VERB_LABELS = {
     PairVerb.RECOVER: "resync --good",
@@ -74,15 +77,19 @@ def _table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return "".join(lines)
 
 
-def _state_diagram() -> str:
-    """Return a Mermaid diagram of the commands that change a pair's state. Roles are omitted."""
+def _list_transitions() -> list[Transition]:
+    """Return the commands and events that change a pair's state. Roles are omitted."""
     edges: dict[tuple[str, str], dict[str, None]] = defaultdict(dict)
     for ((_, before), verb), result in TRANSITIONS.items():
         if not isinstance(result, Refusal) and result[1] is not before:
             edges[before.name, result[1].name][_VERB_LABELS.get(verb, verb.describe(SiteNames()))] = None
-    lines = [f'    {before} -->|"{", ".join(labels)}"| {after}\n' for (before, after), labels in edges.items()]
-    lines += [f'    {before} -.->|"{label}"| {after}\n' for before, after, label in _AUTOMATIC_TRANSITIONS]
-    return f"```mermaid\nflowchart LR\n{''.join(lines)}```\n"
+    commands = [Transition(*edge, ", ".join(labels), is_automatic=False) for edge, labels in edges.items()]
+    return commands + [Transition(*each, is_automatic=True) for each in _AUTOMATIC_TRANSITIONS]
+
+
+def _state_diagram() -> str:
+    lines = "".join(f"{each.before} to {each.after}: {each.label}.\n" for each in _list_transitions())
+    return f"![The transitions between the states of a pair.\n{lines}]({Path(_STATE_DIAGRAM).name})\n"
 
 
 def _format_code(asc_ascq: int) -> str:
@@ -220,7 +227,9 @@ GENERATORS: dict[str, Callable[[], str]] = {
 
 
 def draw_chart(path: str) -> str:
-    """Return the up-to-date contents of one of the files in ``CHARTS``."""
+    """Return the up-to-date contents of one of the files in ``DRAWINGS``."""
+    if path == _STATE_DIAGRAM:
+        return draw_states(_list_transitions())
     return CHARTS[path](Report.load(PUBLISHED))
 
 
@@ -231,7 +240,7 @@ def regenerate(text: str) -> str:
 
 if __name__ == "__main__":
     logging.disable()  # the arrays that export the metrics log their shutdown
-    for chart in CHARTS:
+    for chart in DRAWINGS:
         (ROOT / chart).write_text(draw_chart(chart))
     for each in pages():
         if (updated := regenerate(each.text)) != each.text:

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from scripts.benchmark.report import CHARTS
 from storage_model.pair.states import FenceLevel, PairRole, PairState, Refusal
 from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_cdb import PairOut
@@ -16,7 +15,7 @@ from target.model.health.report import Kind
 from target.pair_control.display import PairUnit, as_json
 from tests.model_check.invariants import CHECKED
 from tests.support.architecture_rules import PACKAGES
-from tests.support.generated_pages import GENERATORS, UPDATE_COMMAND, draw_chart, regenerate
+from tests.support.generated_pages import DRAWINGS, GENERATORS, UPDATE_COMMAND, draw_chart, regenerate
 from tests.support.pages import DIRECTORIES, ROOT, Page, page, pages
 from tests.system.minimal_debian import README_COMMANDS
 
@@ -69,7 +68,7 @@ def test_generated_parts_are_up_to_date(each: Page) -> None:
     assert each.text == regenerate(each.text), f"run {UPDATE_COMMAND}"
 
 
-@pytest.mark.parametrize("path", CHARTS)
+@pytest.mark.parametrize("path", DRAWINGS)
 def test_chart_is_up_to_date(path: str) -> None:
     assert (ROOT / path).read_text() == draw_chart(path), f"run {UPDATE_COMMAND}"
 
