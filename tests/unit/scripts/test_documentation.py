@@ -1,0 +1,56 @@
+"""The navigation and the HTTP reference of the documentation site. ``scripts/docs`` checks the rest as it builds."""
+
+import json
+import re
+from pathlib import Path
+
+from scripts.documentation.http_reference import render_http_reference
+from scripts.documentation.navigation import Navigation, find_pages
+from target.harness.processes import ROOT
+from target.management.services.api.openapi import encode_openapi
+
+README = """\
+# Project
+
+- **Feature:** [not navigation](docs/unlisted.md)
+
+## Documentation
+
+- **Start:** [first](docs/first.md),
+  [second](docs/second.md)
+- **Developers:** [code](code/README.md), [first again](docs/first.md)
+
+## License
+"""
+
+
+def test_every_page_is_in_the_navigation() -> None:
+    navigation = Navigation.from_readme(ROOT / "README.md", find_pages(ROOT))
+    assert navigation.missing == [], "add links to the Documentation section of README.md"
+    assert ROOT / "target/array/README.md" in navigation.pages
+
+
+def test_page_is_missing_unless_it_is_listed_or_a_readme_below_a_listed_one(tmp_path: Path) -> None:
+    names = "README docs/first docs/second docs/unlisted code/README code/a/b/README code/notes other/README"
+    found = {name: tmp_path / f"{name}.md" for name in names.split()}
+    for each in found.values():
+        each.parent.mkdir(parents=True, exist_ok=True)
+        each.write_text(README)
+
+    navigation = Navigation.from_readme(found["README"], found.values())
+
+    assert navigation.groups == {
+        "Start": [found["docs/first"], found["docs/second"]],
+        "Developers": [found["code/README"]],
+    }
+    assert navigation.parents == {found["code/a/b/README"]: found["code/README"]}
+    assert navigation.missing == [found["docs/unlisted"], found["code/notes"], found["other/README"]]
+
+
+def test_http_reference_has_every_request_and_every_type_that_it_links() -> None:
+    document = json.loads(encode_openapi())
+    text = render_http_reference(document)
+    assert re.findall(r"^### POST (.+)$", text, re.MULTILINE) == list(document["paths"])
+    assert set(re.findall(r"\]\(#(.+?)\)", text)) == set(re.findall(r"^\((.+)\)=$", text, re.MULTILINE))
+    assert '| `mode` | [Mode](#type-Mode) | `"local"` |' in text
+    assert "| `name` | string | required |" in text
