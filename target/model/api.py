@@ -16,7 +16,9 @@ from target.model.management.progress import Progress
 JsonObject: TypeAlias = dict[str, Any]
 
 DEFAULT_API_PORT = 3265
-OPENAPI_PATH = "/v1/openapi.json"
+API_VERSION = 1
+"""The number in each path. Within one number, the API only gains commands, optional arguments and result fields."""
+OPENAPI_PATH = f"/v{API_VERSION}/openapi.json"
 JSON_TYPE = "application/json"
 STREAM_TYPE = "application/x-ndjson"
 SESSION_HEADER = "pairvol-session"
@@ -45,7 +47,7 @@ HTTP_STATUSES = {
 
 def command_path(name: str) -> str:
     """Return the path of a command: ``/v1/volume/add``, or ``/v1/site/set/portal`` for ``site set --portal``."""
-    return "/v1/" + "/".join(word.removeprefix("--") for word in name.split())
+    return f"/v{API_VERSION}/" + "/".join(word.removeprefix("--") for word in name.split())
 
 
 class Failure(Message, frozen=True):

@@ -1,11 +1,12 @@
 """A description of every stored and wire format, derived from the declarations in the source, with one fact per line.
 
 A line reads ``AREA OWNER[.FIELD]: DETAILS``. Each area has its own format number. Owners are named without their
-module, so that moving code changes no line.
+module, so that moving code changes no line. The area ``api`` is derived from the OpenAPI document instead.
 """
 
 import ast
 import importlib
+import json
 import re
 import sqlite3
 import struct
@@ -14,7 +15,7 @@ from contextlib import closing, suppress
 from enum import Enum, IntEnum, IntFlag
 from functools import cache
 from types import ModuleType
-from typing import Any, NamedTuple
+from typing import Any
 
 import construct
 import msgspec
@@ -25,19 +26,27 @@ from storage_model.protocol.hello_frames import VERSIONS
 from target.ceph.record import FORMAT_VERSION
 from target.configuration.schema import Table
 from target.harness.processes import ROOT
+from target.management.services.api.openapi import encode_openapi
+from target.model.api import API_VERSION
+from target.model.backup import records
 from target.replication.witness import key_file
 from target.state.metadata_store import get_state_format
+from tests.upgrade.api_format import describe_api
+from tests.upgrade.fact import Fact
 
 NUMBERS = {
     "state": get_state_format(),
     "link": max(VERSIONS),
     "witness": key_file.FORMAT_VERSION,
     "ceph": FORMAT_VERSION,
+    "vault": records.FORMAT_VERSION,
+    "api": API_VERSION,
 }
 
 _AREAS = {
     r"storage_model\.(standards|options\.(?!token)|formats)|target\.(cli|iscsi|runtime|testing|scsi\.(?!unit))": (),
     r"target\.ceph": ("ceph",),
+    r"target\.model\.backup\.records": ("vault",),
     r"storage_model\.pair\.request": ("link",),
     r"storage_model\.(pair|reservations|nexus|release|management\.catalog)": ("state", "link"),
     r"target\.(replication\.witness\.key_file|management\.setup\.witness_service)": ("witness",),
@@ -54,19 +63,10 @@ _OPEN_ENUMS = frozenset({"target.model.health.report.Kind"})
 """The enums that may gain values, because only reports to the operator contain them."""
 
 
-class Fact(NamedTuple):
-    """One line. It is a compatible change to add an optional fact, or all facts of an owner that is not strict."""
-
-    owner: str
-    text: str
-    is_optional: bool = False
-    is_strict: bool = True
-
-
 @cache
 def describe_formats() -> dict[str, Fact]:
     """Return the facts of all areas, by line, in order."""
-    lines: dict[str, Fact] = {}
+    lines = describe_api(json.loads(encode_openapi()))
     for module, tree in _load_modules():
         areas = next(areas for pattern, areas in _AREAS.items() if re.match(pattern, module.__name__))
         for name, value in _list_declarations(module, tree) if areas else ():

@@ -1,4 +1,7 @@
-"""Freeze this checkout's formats, code and state in a new directory: ``python -m tests.upgrade.freeze``."""
+"""Freeze this checkout's formats, code and state in a new directory: ``python -m tests.upgrade.freeze``.
+
+If the format numbers are already frozen, only the compatible additions are recorded, such as a new command.
+"""
 
 import argparse
 import ast
@@ -25,7 +28,7 @@ from target.management.setup import commands, vault_settings, witness_service
 from target.management.setup.witness_access import resolve_token
 from target.network import certificates
 from tests.matrix.hosts import GOOD, VOLUME_BYTES
-from tests.upgrade.formats import NUMBERS, describe_formats
+from tests.upgrade.formats import NUMBERS, describe_formats, find_changes
 from tests.upgrade.frozen import (
     ACTIVE_ACTIVE,
     ACTIVE_PASSIVE,
@@ -137,6 +140,10 @@ async def _populate(sites: Installation) -> Expected:
     )
 
 
+def _render_formats() -> str:
+    return "".join(f"{line}\n" for line in describe_formats())
+
+
 async def _freeze(version: FrozenVersion, scratch: Path) -> None:
     _copy_code(code := scratch / "code")
     _pack_code(code, version.code)
@@ -147,7 +154,7 @@ async def _freeze(version: FrozenVersion, scratch: Path) -> None:
         expected = await _populate(sites)
     run_tar(scratch, *_TAR_OPTIONS, "--file", version.state, "berlin", "paris", "witness")
     version.expectations.write_text(msgspec.json.format(expected.encode(), indent=0) + "\n")
-    version.formats.write_text("".join(f"{line}\n" for line in describe_formats()))
+    version.formats.write_text(_render_formats())
     await _freeze_backups(version, scratch, code)
 
 
@@ -159,13 +166,33 @@ async def _freeze_backups(version: FrozenVersion, scratch: Path, code: Path) -> 
     run_tar(scratch, *_TAR_OPTIONS, "--file", version.backups, "rome", "oslo")
 
 
+def is_frozen(version: FrozenVersion) -> bool:
+    """Return whether ``version`` exists and describes all formats of this checkout, including compatible additions."""
+    return version.formats.exists() and version.formats.read_text() == _render_formats()
+
+
+def record_additions(version: FrozenVersion) -> None:
+    """Add the compatible changes to the description of ``version``. Exit, and change nothing, if there are others."""
+    frozen = version.formats.read_text().splitlines()
+    if changed := [area for area in NUMBERS if find_changes(frozen, describe_formats(), area)]:
+        fix = f"raise the format number or, if that version was never published, delete {version.path}"
+        sys.exit(f"incompatible change of {', '.join(changed)}; {fix}")
+    version.formats.write_text(_render_formats())
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.upgrade.freeze", description=__doc__)
     parser.add_argument("--into", type=Path, default=VERSIONS_DIRECTORY, help="default: tests/upgrade/versions")
-    directory = parser.parse_args().into
+    parser.add_argument("--check", action="store_true", help="change nothing, and exit with 1 unless all is frozen")
+    options = parser.parse_args()
+    directory = options.into
     version = FrozenVersion.of(NUMBERS, directory)
+    if options.check:
+        sys.exit(0 if is_frozen(version) else 1)
     if version.path.exists():
-        sys.exit(f"{version.path} exists; raise a format number or, if that version was never published, delete it")
+        record_additions(version)
+        print(f"{version.path} exists; {version.formats.name} is now up to date")
+        return
     with TemporaryDirectory() as scratch:
         (made := Path(scratch, "frozen")).mkdir()
         asyncio.run(_freeze(FrozenVersion(made), Path(scratch)))

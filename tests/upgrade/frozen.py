@@ -61,7 +61,7 @@ class Expected(Stored, frozen=True):
 
 @dataclass(frozen=True)
 class FrozenVersion:
-    """A directory whose name has the format numbers, such as ``state5-link7-witness1-ceph2``."""
+    """A directory whose name has the format numbers, such as ``state7-link7-witness1-ceph2-vault1-api1``."""
 
     path: Path
 

@@ -3,10 +3,13 @@
 Until the first version is frozen, formats may change freely.
 """
 
+from pathlib import Path
+
 import pytest
 
 from storage_model.formats import Message, Stored, Uint16
 from tests.upgrade.formats import NUMBERS, describe_formats, describe_record, find_changes
+from tests.upgrade.freeze import is_frozen, record_additions
 from tests.upgrade.frozen import FrozenVersion
 
 FREEZE = "run python -m tests.upgrade.freeze, and commit the new directory"
@@ -15,6 +18,8 @@ STEPS = {
     "link": "append a number to VERSIONS in storage_model/protocol/hello_frames.py, and keep speaking the previous one",
     "witness": "raise FORMAT_VERSION in target/replication/witness/key_file.py, and keep reading the previous files",
     "ceph": "raise FORMAT_VERSION in target/ceph/record.py, and keep reading the previous record",
+    "vault": "raise FORMAT_VERSION in target/model/backup/records.py, and keep reading the previous files",
+    "api": "raise API_VERSION in target/model/api.py, and keep serving the previous paths",
 }
 
 
@@ -42,6 +47,23 @@ def test_removed_declaration_is_a_change_of_its_area_only(area: str) -> None:
     current = {line: fact for line, fact in frozen.items() if line != removed}
     for each in NUMBERS:
         assert find_changes(frozen, current, each) == ([f"- {removed}"] if each == area else [])
+
+
+def test_new_command_is_frozen_only_after_it_was_recorded(tmp_path: Path) -> None:
+    version = FrozenVersion(tmp_path)
+    assert not is_frozen(version)
+    version.formats.write_text("".join(f"{line}\n" for line in describe_formats() if "/v1/volume/add" not in line))
+    assert not is_frozen(version)
+    record_additions(version)
+    assert is_frozen(version)
+
+
+def test_removed_command_is_not_recorded(tmp_path: Path) -> None:
+    version = FrozenVersion(tmp_path)
+    version.formats.write_text(frozen := "\n".join([*describe_formats(), "api /v1/volume/shrink: changes"]))
+    with pytest.raises(SystemExit, match="incompatible change of api;"):
+        record_additions(version)
+    assert version.formats.read_text() == frozen
 
 
 def declare(base: type, **fields: object) -> dict:
