@@ -1,4 +1,7 @@
-"""The version of pairvol, which identifies its commit, such as ``0.1.0+20261228.g750b35c5e0a1``. [IO]
+"""The version of pairvol, such as ``0.2.0`` or ``0.2.0.dev0+20261228.g750b35c5e0a1``. [IO]
+
+Only a build by ``scripts/release`` has the plain number. Any other is a development version, which names the coming
+release and its own commit. Installers sort it before that release.
 
 ``git archive`` and the build (``scripts/packaging/build_hook.py``) write the commit into ``commit.txt``. In a checkout
 or an editable install, that file is still a template, and importing this module runs git. Commands whose start time
@@ -8,7 +11,9 @@ matters must therefore import it only when they need it. The build runs it witho
 import subprocess
 from pathlib import Path
 
-RELEASE = "0.1.0"
+RELEASE = "0.2.0"
+RELEASE_MARK = "release"
+"""The word that ``scripts/release`` appends to the commit in ``commit.txt``."""
 COMMIT_FILE = Path(__file__).resolve().with_name("commit.txt")
 _ROOT = COMMIT_FILE.parents[2]
 _HASH_DIGITS = 12
@@ -24,7 +29,10 @@ def _run_git(*arguments: str) -> str:
 
 
 def _find_commit() -> str:
-    """Return "DATE HASH", followed by "dirty" if tracked files have changed since. Return "" if it is unknown."""
+    """Return "DATE HASH", or "" if the commit is unknown.
+
+    "dirty" follows if tracked files have changed since, and ``RELEASE_MARK`` in a release.
+    """
     try:
         recorded = COMMIT_FILE.read_text(encoding="ascii").strip()
         if not recorded.startswith("$Format"):
@@ -37,9 +45,11 @@ def _find_commit() -> str:
 
 def _format_version(commit: str) -> str:
     match commit.split():
+        case [_, _, mark] if mark == RELEASE_MARK:
+            return RELEASE
         case [date, digits, *dirty]:
-            return ".".join([f"{RELEASE}+{date.replace('-', '')}", f"g{digits[:_HASH_DIGITS]}", *dirty])
-    return f"{RELEASE}+unknown"
+            return ".".join([f"{RELEASE}.dev0+{date.replace('-', '')}", f"g{digits[:_HASH_DIGITS]}", *dirty])
+    return f"{RELEASE}.dev0+unknown"
 
 
 COMMIT = _find_commit()

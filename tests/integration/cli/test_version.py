@@ -1,4 +1,4 @@
-"""The version identifies the commit, however the code was obtained."""
+"""A development version identifies the commit, however the code was obtained. A release has the plain number."""
 
 import os
 import shutil
@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from scripts.packaging.release import export_commit
 from storage_model.process.version import COMMIT_FILE, RELEASE
 from target.harness.processes import ROOT
 
@@ -29,7 +30,7 @@ def commit(checkout: Path) -> str:
     """Commit all files, and return the version that identifies the new commit."""
     run(checkout, "git", "add", ".")
     run(checkout, "git", "-c", "user.name=test", "-c", "user.email=test@example.org", "commit", "--allow-empty", "-m.")
-    return f"{RELEASE}+20300102.g{run(checkout, 'git', 'rev-parse', 'HEAD')[:12]}"
+    return f"{RELEASE}.dev0+20300102.g{run(checkout, 'git', 'rev-parse', 'HEAD')[:12]}"
 
 
 def find_version(directory: Path) -> str:
@@ -60,7 +61,15 @@ def test_checkout_and_its_archive_report_the_commit(clone: tuple[Path, str]) -> 
     assert commit(checkout) == find_version(checkout) != version
     assert find_version(checkout / "archive") == version
     shutil.rmtree(checkout / ".git")
-    assert find_version(checkout) == f"{RELEASE}+unknown"
+    assert find_version(checkout) == f"{RELEASE}.dev0+unknown"
+
+
+def test_only_the_export_for_a_release_has_the_plain_version(clone: tuple[Path, str], tmp_path: Path) -> None:
+    checkout, version = clone
+    export_commit(checkout, tmp_path / "trial", is_release=False)
+    export_commit(checkout, tmp_path / "release", is_release=True)
+    assert find_version(tmp_path / "release") == RELEASE
+    assert find_version(tmp_path / "trial") == find_version(checkout) == version
 
 
 def test_wheel_and_sdist_keep_the_commit_and_an_editable_install_follows_it(

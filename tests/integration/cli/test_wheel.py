@@ -1,5 +1,9 @@
-"""The wheel, installed outside the checkout, contains every file that its commands and documents refer to."""
+"""The wheel, installed outside the checkout, contains every file that its commands and documents refer to.
 
+``scripts/release`` runs these tests on each file that it has built, and names that file in ``PAIRVOL_TEST_PACKAGE``.
+"""
+
+import os
 import re
 import subprocess
 import sys
@@ -8,13 +12,19 @@ from pathlib import Path
 
 import pytest
 
+from scripts.packaging.release import PACKAGE_VARIABLE
+from storage_model.process.version import VERSION
 from target.harness.processes import ROOT
 
 pytestmark = pytest.mark.slow
 
+PACKAGE = Path(os.environ.get(PACKAGE_VARIABLE, ROOT))
+"""The wheel, source archive or checkout to install."""
+
 
 def output(*arguments: str | Path) -> str:
-    done = subprocess.run(arguments, cwd="/", capture_output=True, text=True, timeout=600)
+    environment = os.environ | {"PYTHONPATH": ""}  # the checkout must not supply what the package lacks
+    done = subprocess.run(arguments, cwd="/", env=environment, capture_output=True, text=True, timeout=600)
     assert done.returncode == 0, done.stderr
     return done.stdout
 
@@ -24,8 +34,13 @@ def prefix(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Create a virtual environment and install the wheel without extras, and pytest."""
     prefix = tmp_path_factory.mktemp("installed")
     output(sys.executable, "-m", "venv", "--without-pip", prefix)
-    output(sys.executable, "-m", "pip", "--python", prefix / "bin/python", "install", ROOT, "pytest")
+    output(sys.executable, "-m", "pip", "--python", prefix / "bin/python", "install", PACKAGE, "pytest")
     return prefix
+
+
+def test_command_prints_the_version_of_the_package(prefix: Path) -> None:
+    expected = VERSION if PACKAGE == ROOT else PACKAGE.name.removesuffix(".tar.gz").split("-")[1]
+    assert output(prefix / "bin/pairvol", "--version") == f"pairvol {expected}\n"
 
 
 def test_printed_example_passes_check(prefix: Path, tmp_path: Path) -> None:

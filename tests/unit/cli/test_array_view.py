@@ -9,14 +9,14 @@ from target.model.array_report import ArrayReport, SessionReport, UnitReport
 
 DISK = UnitReport(0, "disk", 64 << 20, 512, "/srv/disk.img", "data0", "RESERVE by iqn.example:a", 10, 40960, 2, 1024)
 REPORT = ArrayReport(
-    "iqn.example:array", "30095", "0.1.0", 1000.0, 4661.0, (DISK,),
+    "iqn.example:array", "30095", "0.2.0", 1000.0, 4661.0, (DISK,),
     (SessionReport("iqn.example:a", "800000000001", "192.0.2.1:5000", 2, 4600.0),),
 )  # fmt: skip
 
 
 def test_first_report_shows_totals() -> None:
     assert format_array_report(REPORT) == [
-        "iqn.example:array  version 0.1.0, up 1:01:01",
+        "iqn.example:array  version 0.2.0, up 1:01:01",
         "",
         "LUN  VOLUME  SIZE      READ               WRITTEN          RESERVED                  BACKING STORE",
         "0    disk    64.0 MiB  10 cmds, 40.0 KiB  2 cmds, 1.0 KiB  RESERVE by iqn.example:a  /srv/disk.img",
