@@ -24,7 +24,6 @@ jobs:
         command:
           - scripts/test
           - scripts/docs
-          - scripts/release --trial
     steps:
       - uses: actions/checkout@v5
       - run: ${{ matrix.command }}

@@ -26,7 +26,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [tests, pythons, lowest, simulation, drills, benchmark]
+        stage: [tests, pythons, lowest, simulation, drills, benchmark, release]
     steps:
       - uses: actions/checkout@v5
       - if: matrix.stage == 'pythons'
