@@ -18,6 +18,7 @@ import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -26,6 +27,7 @@ from scripts.harness.managed_sites import ManagedSites
 from target.harness.processes import ChildProcess, end_all, free_port
 from target.harness.waiting import wait_until
 from tests.support.pages import ROOT, Block, Page, masked, page, pages
+from tests.system.linux.guide_machines import PLACEHOLDERS, Command, list_commands
 
 COMMAND_SECONDS = 120.0
 READY_SECONDS = 20.0
@@ -294,3 +296,27 @@ def test_only_listed_blocks_are_excluded() -> None:
     assert {name: count for name, count in skipped.items() if count} == NOT_RUN
     for name in NOT_RUN:
         assert any(not block.not_run for block in commands_of(page(name))), name
+
+
+@pytest.mark.slow
+async def test_trial_of_the_backup_guide_restores_the_overwritten_data(
+    tmp_path: Path, require_tool: Callable[[str], str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PATH", os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]))
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    patterns = {"VAULT_TOKEN": PLACEHOLDERS["VAULT_TOKEN"], "POINT": re.compile(r"[\d-]{10}T[\d:]{8}")}
+    values: dict[str, str] = {}
+    async with reader(tmp_path, require_tool) as one:
+
+        async def run(command: Command) -> bool:
+            text = " ".join(values.get(word, word) for word in command.text.split())
+            output = await (one.serve(text.removesuffix(" &")) if text.endswith(" &") else one.shell(text))
+            command.check(0, output)
+            values.update({name: found[0] for name, each in patterns.items() if (found := each.search(output))})
+            return True
+
+        for command in list_commands("backup", "Try a backup and a restore"):
+            if "backup list" in command.text:  # the page says to repeat it
+                await wait_until(partial(run, command), within=READY_SECONDS, retry_on=(AssertionError,))
+            else:
+                await run(command)

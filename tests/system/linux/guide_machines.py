@@ -34,9 +34,12 @@ class Command(NamedTuple):
     shown: tuple[str, ...] = ()
 
     def check(self, status: int, output: str) -> None:
-        """Assert that the command has succeeded, and has printed the lines shown."""
+        """Assert that the command has succeeded, and has printed the lines shown. ``…`` matches any text."""
         assert status == 0, f"{self.machine}$ {self.text}\n{output}"
-        assert set(map(masked, self.shown)) <= set(map(masked, output.splitlines())), output
+        printed = [masked(line) for line in output.splitlines()]
+        for line in self.shown:
+            pattern = ".*".join(map(re.escape, masked(line).split("…")))
+            assert any(re.fullmatch(pattern, each) for each in printed), f"the page shows {line!r}, not\n{output}"
 
 
 def list_commands(name: str, heading: str) -> list[Command]:
@@ -45,7 +48,7 @@ def list_commands(name: str, heading: str) -> list[Command]:
     commands = []
     for block in re.findall(r"```console\n(.*?)```", section.partition("\n#")[0], re.DOTALL):
         for line in map(str.strip, block.replace("\\\n", " ").splitlines()):
-            if prompt := re.fullmatch(r"(\w+)\$ (.+)", line):
+            if prompt := re.fullmatch(r"(\w*)\$ (.+)", line):
                 commands.append(Command(prompt[1], prompt[2]))
             elif line not in ("", "…"):
                 commands[-1] = commands[-1]._replace(shown=(*commands[-1].shown, line))
@@ -114,7 +117,7 @@ class ArrayMachine:
             process.kill()
             raise
         assert process.returncode is not None
-        return process.returncode, output.decode()
+        return process.returncode, output.decode().replace(f"{self.state}/", "/var/lib/pairvol/")
 
     def _use_file(self) -> None:
         if self._file.exists():

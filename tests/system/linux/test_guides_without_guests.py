@@ -91,7 +91,10 @@ async def test_image_backup_is_restored_at_both_sites(sites: Sites) -> None:
     await sites.run_io("berlin", 0, "write -P 0x55 510 1")  # the signature of an MBR, which the import recognizes
     await sites.run_io("berlin", 0, "write -P 0xaa 511 1")
     await sites.run_io("berlin", 0, "write -P 1 1M 1M")
-    await sites.follow("snapshots", "Create, list and delete")
+    for command in list_commands("snapshots", "Create, list and delete"):
+        if "snapshot list" in command.text:
+            await sites.run_io("berlin", 0, "write -P 1 1M 1M")  # the upgrade
+        await sites.run(command)
     await sites.follow("snapshots", "Back up with qemu-img")
     await sites.run_io("berlin", 0, "write -P 2 1M 1M")
     await sites.follow("recovery", "Restore a disk image")
@@ -109,7 +112,7 @@ async def test_vault_undoes_a_mistake_and_outlives_both_sites(sites: Sites) -> N
     await sites.run(Command("berlin", "pairvol backup add shop --every 366d"))  # so that no point has the mistake
     await sites.run(Command("berlin", "pairvol backup run shop"))
     await sites.run_io("berlin", 0, "write -P 9 0 1M")
-    await sites.follow("backup", "Verify recovery points")
+    await sites.run(Command("berlin", "pairvol backup verify shop"))
     sites.values["POINT"] = "latest"
     await sites.follow("recovery", "Restore a recovery point")
     await sites.run_io("paris", 0, "read -P 8 0 1M")
@@ -123,6 +126,25 @@ async def test_vault_undoes_a_mistake_and_outlives_both_sites(sites: Sites) -> N
         await sites.until_health(site, "not backed up")
         await sites.run(Command(site, "pairvol backup remove db"))
         await sites.until_health(site, "HEALTHY")
+
+
+async def test_backup_is_monitored_rehearsed_thinned_out_and_ended(sites: Sites) -> None:
+    await sites.follow("running-two-sites", "Set up two sites")
+    await sites.run_io("berlin", 0, "write -P 8 0 1M")
+    await sites.follow("backup", "Back up to a vault")
+    await sites.until_health("oslo", "the newest recovery point is")
+    await sites.follow("backup", "Monitor the backups")
+    await sites.run(Command("berlin", "pairvol backup add shop --every 1d"))  # so that the next write stays unsent
+    await sites.run(Command("berlin", "pairvol backup run shop"))
+    await sites.run_io("berlin", 0, "write -P 9 0 1M")
+    for heading in ("Create a recovery point manually", "Holds", "Verify recovery points", "Rehearse a promotion"):
+        await sites.follow("backup", heading)
+    for command in list_commands("backup", "Change the retention"):
+        await sites.run(command._replace(shown=()))  # that takes ten days; test_backup_guide.py checks the lists
+    for heading in ("Share a vault", "End a backup", "Delete recovery points"):
+        await sites.follow("backup", heading)
+    await sites.run(Command("berlin", "pairvol volume add journal 10G --local"))
+    await sites.follow("snapshots", "Groups")
 
 
 async def test_restored_machine_is_resynced_and_then_decommissioned(sites: Sites) -> None:
@@ -141,7 +163,13 @@ async def test_restored_machine_is_resynced_and_then_decommissioned(sites: Sites
     await sites.until_health("berlin", "HEALTHY")
     await sites.run_io("paris", 0, "read -P 3 0 1M")
 
+    await sites.run(Command("berlin", "pairvol volume add logs 20G --active-active --group shop"))
+    await sites.run(Command("berlin", f"pairvol host set {_NODE1} --volume logs"))
+    for command in list_commands("decommissioning", "Remove a volume"):
+        if command.machine == "berlin":
+            await sites.run(command)
     await sites.follow("decommissioning", "Remove a host")
+    await sites.run(Command("paris", "pairvol pair swap shop"))
     await sites.follow("decommissioning", "Remove a site")
     await paris.array.stop()
     await sites.until_health("berlin", "HEALTHY")
