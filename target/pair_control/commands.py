@@ -25,6 +25,7 @@ from target.model.management.pair import (
     ActivateResult,
     PairResult,
     PairUsage,
+    PairVerifyResult,
     ResyncRequest,
     SplitRequest,
     SwapRequest,
@@ -32,7 +33,6 @@ from target.model.management.pair import (
     ThrottleRequest,
     ThrottleResult,
     VerifyRequest,
-    VerifyResult,
     WaitRequest,
     WaitState,
 )
@@ -428,7 +428,7 @@ def _list_pending(units: Sequence[PairUnit], state: WaitState) -> list[PairUnit]
     return pending
 
 
-async def verify(pairs: TwoSiteAccess, operator: Operator, request: VerifyRequest) -> VerifyResult:
+async def verify(pairs: TwoSiteAccess, operator: Operator, request: VerifyRequest) -> PairVerifyResult:
     """Compare the replicas of a volume or a group, at the primary site of each volume."""
     units = await find_selected(pairs, Selection(request.name, request.single))
     primaries = pairs.at_peer([unit for unit in units if unit.status.role is PairRole.S_VOL])
@@ -443,7 +443,7 @@ async def verify(pairs: TwoSiteAccess, operator: Operator, request: VerifyReques
         return not request.no_wait and any(is_verifying(unit.status) for unit in units)
 
     units = await follow_progress(primaries, units, operator, is_running)
-    return VerifyResult(tuple(summarize_verify(unit.status) for unit in units), has_waited=not request.no_wait)
+    return PairVerifyResult(tuple(summarize_verify(unit.status) for unit in units), has_waited=not request.no_wait)
 
 
 async def activate(pairs: PairAccess, operator: Operator, request: ActivateRequest) -> ActivateResult:

@@ -33,10 +33,10 @@ from target.model.management.backup import (
     LATEST,
     BackupList,
     BackupRestoreResult,
+    BackupVerifyResult,
     DeleteResult,
     ScheduleResult,
     VaultResult,
-    VerifyResult,
 )
 from target.pair_control.exit_codes import NOT_REACHED, OK, USER_ERROR
 from target.volumes.block_device import find_stable_path
@@ -243,7 +243,7 @@ def _format_added(result: BackupRestoreResult, point: str) -> str:
     return "\n".join(lines)
 
 
-def _format_verified(result: VerifyResult) -> str:
+def _format_verified(result: BackupVerifyResult) -> str:
     damaged = [each for each in result.points if each.problem]
     lines = [f"recovery point {each.point} of {each.name} is damaged: {each.problem}" for each in damaged]
     lines.append(f"{len(result.points) - len(damaged)} of {len(result.points)} recovery points are intact")

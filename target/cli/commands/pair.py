@@ -19,11 +19,11 @@ from target.model.management.pair import (
     PAIR_WAIT,
     VOLUME_VERIFY,
     PairResult,
+    PairVerifyResult,
     ResyncRequest,
     TakeoverRequest,
     ThrottleRequest,
     ThrottleResult,
-    VerifyResult,
     VolumeVerify,
     WaitState,
 )
@@ -172,13 +172,13 @@ def format_verify(verify: VolumeVerify) -> str:
     )
 
 
-def _format_verified(result: VerifyResult) -> str:
+def _format_verified(result: PairVerifyResult) -> str:
     if result.has_waited:
         return "\n".join(map(format_verify, result.volumes))
     return "the verify runs at the primary site, where pairvol job list shows it, and pairvol status -v its result"
 
 
-def _get_verify_status(result: VerifyResult) -> int:
+def _get_verify_status(result: PairVerifyResult) -> int:
     return NOT_REACHED if result.has_waited and not all(each.is_equal for each in result.volumes) else OK
 
 

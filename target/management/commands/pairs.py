@@ -24,6 +24,7 @@ from target.model.management.pair import (
     ActivateResult,
     PairResult,
     PairUsage,
+    PairVerifyResult,
     ResyncRequest,
     SplitRequest,
     SwapRequest,
@@ -32,7 +33,6 @@ from target.model.management.pair import (
     ThrottleResult,
     UsageRequest,
     VerifyRequest,
-    VerifyResult,
     WaitRequest,
 )
 from target.model.management.plan import Plan
@@ -79,7 +79,7 @@ async def wait(context: Context, request: WaitRequest) -> PairResult:
 
 
 @handles(VOLUME_VERIFY)
-async def verify(context: Context, request: VerifyRequest) -> VerifyResult:
+async def verify(context: Context, request: VerifyRequest) -> PairVerifyResult:
     """Verify the volumes. ``job cancel`` also aborts the comparisons, and not only the wait for them."""
     pairs = ArrayPairs(context)
     try:

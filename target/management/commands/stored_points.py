@@ -18,16 +18,16 @@ from target.model.management.backup import (
     BACKUP_DELETE,
     BACKUP_VERIFY,
     BackupListRequest,
+    BackupVerifyResult,
     DeleteRequest,
     DeleteResult,
-    VerifyResult,
 )
 from target.model.management.plan import Loss, LossKind, Plan
 from target.model.management.progress import Progress
 
 
 @handles(BACKUP_VERIFY)
-async def verify_backups(context: Context, request: BackupListRequest) -> VerifyResult:
+async def verify_backups(context: Context, request: BackupListRequest) -> BackupVerifyResult:
     """Have the vault read all data of one backup or of all, and return their points with any damage."""
     with ExitStack() as connections:
         vaults = [connections.enter_context(each) for each in connect(context, request.name, request.token)]
@@ -43,7 +43,7 @@ async def verify_backups(context: Context, request: BackupListRequest) -> Verify
     for job in [jobs[name] for name in {each.name for each in verified} if name in jobs]:
         await job.refresh_damage()
     context.scheduler.update()
-    return VerifyResult(tuple(verified))
+    return BackupVerifyResult(tuple(verified))
 
 
 async def _list_backups(vault: VaultAccess, name: str | None) -> list[tuple[RecoveryPoint, ...]]:

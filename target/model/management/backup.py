@@ -271,7 +271,7 @@ class BackupRestoreResult(Message, frozen=True):
     has_second_site: bool = False
 
 
-class VerifyResult(Message, frozen=True):
+class BackupVerifyResult(Message, frozen=True):
     """The verified recovery points, oldest first. A damaged one has a ``problem``."""
 
     points: tuple[RecoveryPoint, ...]
@@ -311,7 +311,7 @@ BACKUP_LIST = CommandSpec("backup list", BackupListRequest, BackupList, is_read_
 BACKUP_REMOVE = CommandSpec("backup remove", BackupRemoveRequest, ScheduleResult)
 BACKUP_RESTORE = CommandSpec("backup restore", BackupRestoreRequest, BackupRestoreResult)
 BACKUP_PROMOTE = CommandSpec("backup promote", PromoteRequest, BackupRestoreResult)
-BACKUP_VERIFY = CommandSpec("backup verify", BackupListRequest, VerifyResult)
+BACKUP_VERIFY = CommandSpec("backup verify", BackupListRequest, BackupVerifyResult)
 BACKUP_DELETE = CommandSpec("backup delete", DeleteRequest, DeleteResult)
 BACKUP_VAULT = CommandSpec("backup vault", VaultRequest, VaultResult)
 BACKUP_HOLD = CommandSpec("backup hold", PointNameRequest, RecoveryPoint)

@@ -151,7 +151,7 @@ class VolumeVerify(Message, frozen=True):
         return self.state == "ended" and not self.differing_bytes
 
 
-class VerifyResult(Message, frozen=True):
+class PairVerifyResult(Message, frozen=True):
     volumes: tuple[VolumeVerify, ...]
     has_waited: bool
 
@@ -175,5 +175,5 @@ PAIR_TAKEOVER = CommandSpec("pair takeover", TakeoverRequest, PairResult)
 PAIR_THROTTLE = CommandSpec("pair throttle", ThrottleRequest, ThrottleResult)
 PAIR_WAIT = CommandSpec("pair wait", WaitRequest, PairResult, is_read_only=True)
 PAIR_USAGE = CommandSpec("pair usage", UsageRequest, PairUsage, is_read_only=True)
-VOLUME_VERIFY = CommandSpec("volume verify", VerifyRequest, VerifyResult)
+VOLUME_VERIFY = CommandSpec("volume verify", VerifyRequest, PairVerifyResult)
 VOLUME_ACTIVATE = CommandSpec("volume activate", ActivateRequest, ActivateResult)
