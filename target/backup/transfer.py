@@ -7,7 +7,7 @@
 3. The source compares and copies both sets of regions. Without a base that the vault has, it compares all regions.
    The vault has the digests in its trees, so it reads no data. A region that neither replica can read becomes damage
    of the new point. The snapshot preserves only the regions that the source has yet to read.
-4. COMMIT makes the vault write a manifest, which is the recovery point. The source deletes its snapshot.
+4. The source deletes its snapshot. COMMIT makes the vault write a manifest, which is the recovery point.
 
 The source stores nothing about a transfer, so a crash, a failover and a restored vault need no recovery. The secondary
 site follows each transfer, so that it has a base too (``target.backup.peer_tracking``).
