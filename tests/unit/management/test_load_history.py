@@ -46,6 +46,19 @@ def test_reopened_volume_counts_from_zero_and_removed_one_is_forgotten() -> None
     assert history.as_json("db")["volume"]["write"]["operations_per_second"] == [0, 0, 0]
 
 
+def test_io_before_a_discarded_sample_is_not_plotted() -> None:
+    history = LoadHistory(0.0)
+    db = new_statistics()
+    db.add(5000, 512, True, 0.0)
+    history.sample(1, 1, {"db": db}, LinkTraffic(5000, 100, 20, 10, 0.5))
+    history.discard_samples()
+    db.add(70, 512, True, 0.0)
+    history.sample(11, 11, {"db": db}, None)
+    plots = history.as_json(None)
+    assert plots["volume"]["write"]["operations_per_second"] == [7]
+    assert plots["link"]["sent"]["bytes_per_second"] == [0]
+
+
 def test_memory_is_limited_to_one_hour() -> None:
     history = LoadHistory(0.0)
     volumes = {f"v{number}": new_statistics() for number in range(10)}

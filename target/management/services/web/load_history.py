@@ -97,6 +97,10 @@ class LoadHistory:
             sent = link.answered_requests, link.sent_bytes, link.answer_seconds
             self._link.observe(self._number, link, (*sent, link.received_requests, link.received_bytes, 0))
 
+    def discard_samples(self) -> None:
+        """Drop all samples, but keep the counters' values as the base of the next one."""
+        self._samples.clear()
+
     def as_json(self, volume: str | None) -> dict[str, Any]:
         """Return the plots of the link and of ``volume``, or of all volumes together. A time is a sample's end."""
         durations = {number: seconds for number, _, seconds in self._samples}

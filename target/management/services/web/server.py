@@ -71,7 +71,8 @@ class WebServer:
 
     async def start(self, address: Address) -> str:
         """Start listening and return the URL of the web UI. Raises UserError."""
-        self._list_statistics()  # turns them on
+        self._sample_load()  # turns the statistics on
+        self._load.discard_samples()  # the counters of a running array include all earlier I/O
         self._needs_token = not is_loopback(address.host)
         app = web.Application(middlewares=[self._authenticate])
         app.add_routes(
@@ -104,9 +105,12 @@ class WebServer:
     async def _sample_load_forever(self) -> None:
         while True:
             await asyncio.sleep(load_history.SAMPLE_SECONDS)
-            peer = self._array.peer
-            traffic = None if peer is None else peer.link.traffic
-            self._load.sample(time.monotonic(), time.time(), self._list_statistics(), traffic)
+            self._sample_load()
+
+    def _sample_load(self) -> None:
+        peer = self._array.peer
+        traffic = None if peer is None else peer.link.traffic
+        self._load.sample(time.monotonic(), time.time(), self._list_statistics(), traffic)
 
     @property
     def _token(self) -> Secret | None:
