@@ -88,9 +88,8 @@ async def test_page_follows_the_loss_of_the_witness_and_of_a_site(tmp_path: Path
             hosts = [await array.connect(f"iqn.1993-08.org.debian:node{n}") for n, array in ((1, berlin), (2, paris))]
             await browser.call("Page.navigate", url=f"http://{address}/")
             paths = "Witness from berlin: connected", "Witness from paris: connected"
-            await check_page(
-                browser, "healthy", "good", "HEALTHY", "active/active", "node1", "berlin info create", *paths
-            )
+            phrases = "HEALTHY", "active/active", "node1", "iB free of", "berlin info create"
+            await check_page(browser, "healthy", "good", *phrases, *paths)
 
             await witness.kill()
             await check_page(browser, "witness-down", "warning", "from berlin: unusable", "not protected", "-> AT RISK")
