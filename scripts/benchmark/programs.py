@@ -70,10 +70,14 @@ async def seconds_of(operation: Awaitable[object]) -> float:
 
 
 class Programs:
-    """The C programs of this package, compiled into ``directory``. Create them with :meth:`build`."""
+    """The C programs of this package, compiled into ``directory``. Create them with :meth:`build`.
 
-    def __init__(self, directory: Path) -> None:
+    Session N of the load generator logs in as ``<initiator>-N``.
+    """
+
+    def __init__(self, directory: Path, initiator: str = INITIATOR) -> None:
         self._directory = directory
+        self._initiator = initiator
 
     @classmethod
     async def build(cls, directory: Path, *, needs_qemu: bool = False) -> "Programs":
@@ -101,7 +105,7 @@ class Programs:
     def _load_command(self, url: str, load: Load, seconds: float, count: int = 0, tick_seconds: float = 0) -> list[str]:
         options = asdict(load) | {"seconds": seconds, "count": count, "tick_seconds": tick_seconds}
         program = self._directory / f"load-{url.partition(':')[0]}"
-        return [str(program), url, INITIATOR, *(f"{name}={float(value)}" for name, value in options.items())]
+        return [str(program), url, self._initiator, *(f"{name}={float(value)}" for name, value in options.items())]
 
     async def run(self, url: str, load: Load, *, seconds: float = _TIMEOUT_SECONDS, count: int = 0) -> Sample:
         """Apply ``load`` to an iSCSI or NBD volume for ``seconds`` or ``count`` commands. Raises ProcessFailed."""
