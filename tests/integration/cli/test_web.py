@@ -1,9 +1,9 @@
 """The array's web server and metrics, tested with Prometheus."""
 
-import asyncio
 import base64
 import json
 import re
+import shutil
 import subprocess
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, closing
@@ -17,7 +17,8 @@ from pyscsi.pyscsi.scsi import SCSI
 from initiator_shim.device import ReservationConflict
 from initiator_shim.pyscsi_commands import Reserve6
 from pairvol.testing import ArrayPair, Site
-from target.harness.processes import ROOT, free_port
+from scripts.harness.managed_sites import ManagedSites
+from target.harness.processes import ROOT, ChildProcess, free_port
 from target.harness.waiting import wait_until
 from target.management.commands.status_document import build_status
 from target.management.services.web.metrics import render_metrics as metrics_of
@@ -164,50 +165,58 @@ def test_unsafe_or_incomplete_http_options_are_rejected() -> None:
     assert_user_error([*arguments, "--http", "0.0.0.0:0"], "other hosts can reach it", "http.token_file")
 
 
-async def test_alert_rules_and_dashboard_queries_run_in_prometheus(
+async def configure_prometheus(sites: ManagedSites, directory: Path) -> Path:
+    """Follow the steps of operations.md, with free ports and short intervals. Return the configuration file."""
+    text = (ROOT / "scripts/examples/prometheus.yml").read_text().replace("interval: 15s", "interval: 500ms")
+    for site, shown_address in ((sites.berlin, "192.0.2.1:8080"), (sites.paris, "192.0.2.2:8080")):
+        port = free_port()
+        await site.manage("site set --http", address=f"0.0.0.0:{port}")  # on loopback, there would be no password
+        assert (await get(f"http://127.0.0.1:{port}/metrics"))[0] == 401
+        shutil.copy(site.state / "secrets/http.token", directory / f"{site.site}.token")
+        text = text.replace(shown_address, f"127.0.0.1:{port}")
+    shutil.copy(WEB / "alerts.yml", directory)
+    config = directory / "prometheus.yml"
+    config.write_text(text)
+    return config
+
+
+async def test_example_configuration_of_prometheus_scrapes_both_sites_and_alerts(
     tmp_path: Path, require_tool: Callable[[str], str]
 ) -> None:
-    """Every query must succeed. Those that apply to a healthy array with volumes in memory must return data."""
-    rules = subprocess.run([require_tool("promtool"), "check", "rules", WEB / "alerts.yml"], timeout=30)
-    assert rules.returncode == 0
+    """Every query must succeed. Those of the dashboard that apply to healthy sites must return data of both."""
+    program = require_tool("prometheus")
     panels = json.loads((WEB / "dashboard.json").read_text())["panels"]
     queries = [target["expr"] for panel in panels for target in panel["targets"]]
     alerts = re.findall(r"expr: (.+)", (WEB / "alerts.yml").read_text())
-    port = free_port()
-    async with array_with_web_ui(tmp_path) as (_, url):
-        scraped = {"job_name": "pairvol", "static_configs": [{"targets": [url.split("/")[2]]}]}
-        config = {
-            "global": {"scrape_interval": "200ms", "scrape_timeout": "200ms"},
-            "rule_files": [str(WEB / "alerts.yml")],
-            "scrape_configs": [scraped],
-        }
-        (tmp_path / "prometheus.yml").write_text(json.dumps(config))  # JSON is valid YAML
-        prometheus = await asyncio.create_subprocess_exec(
-            require_tool("prometheus"),
-            f"--config.file={tmp_path}/prometheus.yml",
-            f"--storage.tsdb.path={tmp_path}/data",
-            f"--web.listen-address=127.0.0.1:{port}",
-            "--log.level=error",
-        )
+    address = f"127.0.0.1:{free_port()}"
 
-        async def run_query(query: str) -> list[Any]:
-            status, text = await get(f"http://127.0.0.1:{port}/api/v1/query", params={"query": query})
-            assert status == 200, text
-            found: list[Any] = json.loads(text)["data"]["result"]
-            return found
+    async def find_instances(query: str) -> set[str]:
+        status, text = await get(f"http://{address}/api/v1/query", params={"query": query})
+        assert status == 200, text
+        return {series["metric"]["instance"] for series in json.loads(text)["data"]["result"]}
 
-        async def has_samples() -> bool:
-            try:
-                ready, _ = await get(f"http://127.0.0.1:{port}/-/ready")
-            except aiohttp.ClientError:
-                return False
-            return ready == 200 and bool(await run_query("rate(pairvol_reads_total[1m])"))
+    async def until_found(query: str, *instances: str) -> None:
+        async def is_found() -> bool:
+            is_ready = (await get(f"http://{address}/-/ready"))[0] == 200
+            return is_ready and await find_instances(query) == set(instances)
 
+        await wait_until(is_found, within=60, what=query, retry_on=(aiohttp.ClientError,))
+
+    async with ManagedSites(tmp_path, has_witness=False) as sites:
+        await sites.berlin.manage("volume add", name="db", size="16M", mode="active/passive")
+        config = await configure_prometheus(sites, tmp_path)
+        subprocess.run([require_tool("promtool"), "check", "config", config], timeout=30, check=True)
+        options = f"--config.file={config}", f"--storage.tsdb.path={tmp_path}/data", f"--web.listen-address={address}"
+        prometheus = await ChildProcess.start("prometheus", [program, *options], tmp_path)
         try:
-            await wait_until(has_samples, within=20, what="two scrapes")
+            await until_found('up{job="pairvol"} == 1', "berlin", "paris")
             for query in (*queries, *alerts):
-                found = await run_query(query)
-                assert found or re.search("pair_|link_|findings|free|certificate", query) or query in alerts, query
+                if query in alerts or re.search("findings|claims", query):
+                    await find_instances(query)
+                else:
+                    await until_found(query, "berlin", "paris")
+            await sites.paris.kill()
+            await until_found('ALERTS{alertname="PairvolArrayDown"}', "paris")
+            await until_found('ALERTS{alertname="PairvolLinkDown"}', "berlin")
         finally:
-            prometheus.terminate()
-            await prometheus.wait()
+            await prometheus.kill()
