@@ -27,6 +27,7 @@ xxd xxd dumps in device profiles
 chromium chromium the web UI
 openssl openssl the TLS commands in the documentation
 curl curl the HTTP control interface, and the API
+jq jq the guide to automation
 ansible-playbook ansible-core the shipped playbook
 git git the commit in the version of a build
 mkfs.ext4 e2fsprogs stalled and failing disks

@@ -35,6 +35,7 @@ from target.management.commands.status_document import build_status
 from target.management.services.web.metrics import render_metrics
 from target.model.health.report import ScheduleSummary
 from target.model.management.backup import ScheduleKind, ScheduleStatus
+from tests.support.limits import LIMITS
 from tests.support.pages import ROOT, pages
 from tests.support.state_diagram import Transition, draw_states
 
@@ -205,6 +206,14 @@ def _initiator_rules() -> str:
     return _table(("rule", "level and section", "requirement"), rows)
 
 
+def _limits(subject: str) -> str:
+    return _table(("quantity", "limit"), LIMITS[subject].items())
+
+
+def _prometheus_configuration() -> str:
+    return f"```yaml\n{(ROOT / 'scripts/examples/prometheus.yml').read_text()}```\n"
+
+
 def _benchmark_results(part: str) -> str:
     return PAGE_PARTS[part](Report.load(PUBLISHED))
 
@@ -217,6 +226,8 @@ GENERATORS: dict[str, Callable[[], str]] = {
     "metrics": _metrics,
     "initiator-rules": _initiator_rules,
     "timeouts": _timeouts,
+    "prometheus-configuration": _prometheus_configuration,
+    **{f"limits-{subject}": partial(_limits, subject) for subject in LIMITS},
     **{
         f"keys-{name}": partial(_configuration_keys, key.section)
         for name, key in list_sections().items()

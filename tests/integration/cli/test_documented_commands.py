@@ -35,7 +35,8 @@ COMMANDS = ("sh", "console", "python")
 NOT_RUN = {
     "README.md": 1,
     "scripts/README.md": 1,
-    "target/docs/api.md": 3,
+    "target/docs/automation.md": 1,
+    "target/docs/operations.md": 3,
     "target/docs/volumes.md": 1,
     "tests/README.md": 2,
 }
@@ -77,6 +78,7 @@ _TOOLS = {
     "qemu-io": "qemu-io",
     "iscsi-inq": "iscsi-inq",
     "iscsi-ls": "iscsi-ls",
+    "jq ": "jq",
     "mkfs.ext4": "mkfs.ext4",
     "openssl": "openssl",
     "scripts/chaos active-active": "etcd",
