@@ -24,6 +24,7 @@ WIDTH_PIXELS = 1200
 DEFENCE_INTERVAL_SECONDS = 3.0
 _SHOT_SECONDS = 5.0
 """The time for which the load continues, so that the picture has current rates."""
+_PATH_ISID = bytes((0x80, 0, 0, 0, 0, 0x7F))
 _HIDE_EVENTS = "document.querySelector('#events').closest('section').hidden = true"
 
 
@@ -77,9 +78,18 @@ class Scene:
         )
         shim = Shim(self._sites.directory, host["shim"]["token"], "--listen=127.0.0.1:0", name=f"{site}-shim")
         await self._cleanup.enter_async_context(running(shim))
+        for array in (self._sites.berlin, self._sites.paris):
+            await self._open_path(name, array)
         session = await shim.connect(name)
         self._cleanup.callback(session.close)
         return DemoDisk(session, self._volumes["quorum"]["lun"])
+
+    async def _open_path(self, host: str, array: ManagedSite) -> None:
+        """Log in and probe the volumes as multipath does. Health warns of a host with paths to only one site."""
+        session = await array.connect(host, _PATH_ISID)
+        self._cleanup.callback(session.close)
+        for name in ("db", "db-log"):
+            await DemoDisk(session, self._volumes[name]["lun"]).read(0)
 
     async def fill_volumes(self) -> None:
         for work in WORKLOADS:
@@ -137,7 +147,7 @@ async def take_screenshot(directory: Path, seconds: float) -> bytes:
                 hosts.create_task(scene.apply(work, seconds + _SHOT_SECONDS))
             await asyncio.sleep(seconds)
             await browser.call("Page.navigate", url=f"http://{address}/")
-            await browser.until_shown("#volumes .rates", "owned by", "oslo", "free of")
+            await browser.until_shown("body:has(#health.good) #volumes .rates", "owned by", "oslo", "free of")
             await browser.evaluate(_HIDE_EVENTS)
             return await browser.take_screenshot()
 
@@ -147,7 +157,7 @@ def main() -> None:
         prog="scripts/screenshot",
         description="Retake the README's picture of the web UI. The machine should be idle, or the latencies are high.",
     )
-    parser.add_argument("--seconds", type=float, default=120, help="duration of the load (default: %(default)s)")
+    parser.add_argument("--seconds", type=float, default=133, help="duration of the load (default: %(default)s)")
     parser.add_argument("--output", type=Path, default=ROOT / "target/docs/web-ui.png", metavar="FILE")
     arguments = parser.parse_args()
     with TemporaryDirectory() as directory:
