@@ -183,7 +183,7 @@ CASES = [
     Case(Rule.VENDOR_KEY, "X-org.example.a was sent in a discovery session", send_vendor_key_in_discovery, NO_DATA),
     Case(Rule.CHAP_ENCODING, "CHAP_R is neither", edit_text(b"CHAP_R=0x", b"CHAP_R=x"), chap=MUTUAL_CHAP),
     Case(Rule.CHAP_KEYS, "CHAP_N is missing", edit_text(b"CHAP_N=host\0", b""), chap=MUTUAL_CHAP),
-    Case(Rule.CHAP_KEYS, "without 5", edit_text(b",5\0", b"\0"), chap=MUTUAL_CHAP),
+    Case(Rule.CHAP_KEYS, "without 5", edit_text(b",5,", b","), chap=MUTUAL_CHAP),
     Case(Rule.CHAP_CHALLENGE, "CHAP_C", on(LoginRequestPdu, reflect_challenge, lambda pdu: b"CHAP_R" in pdu.data),
          chap=MUTUAL_CHAP[:2]),
     Case(Rule.DISCOVERY_REQUEST, "discovery", edit_text(b"=Normal", b"=Discovery"), NO_DATA),
