@@ -15,7 +15,7 @@ from textwrap import dedent
 
 from target.harness.processes import ROOT
 
-__all__ = ["ROOT", "Block", "Page", "masked", "page", "pages"]
+__all__ = ["ROOT", "Block", "Page", "is_printed", "masked", "page", "pages"]
 DIRECTORIES = ("target", "initiator_shim", "storage_model", "scripts", "tests")
 
 _FENCE = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
@@ -96,6 +96,12 @@ def masked(line: str) -> str:
     """Return ``line`` without the parts that vary between runs: numbers, spacing and the demo's winner."""
     line = re.sub(r"\b(berlin|paris)-host\b", "HOST", line)
     return " ".join(re.sub(r"\d+(\.\d+)?", "N", line).split())
+
+
+def is_printed(shown: str, output: str) -> bool:
+    """Return True if a line of ``output`` matches the line ``shown`` on a page, in which ``…`` matches any text."""
+    pattern = ".*".join(map(re.escape, masked(shown).split("…")))
+    return any(re.fullmatch(pattern, masked(line)) for line in output.splitlines())
 
 
 def pages() -> list[Page]:

@@ -26,7 +26,7 @@ import pytest
 from scripts.harness.managed_sites import ManagedSites
 from target.harness.processes import ChildProcess, end_all, free_port
 from target.harness.waiting import wait_until
-from tests.support.pages import ROOT, Block, Page, masked, page, pages
+from tests.support.pages import ROOT, Block, Page, is_printed, page, pages
 from tests.system.linux.guide_machines import PLACEHOLDERS, Command, list_commands
 
 COMMAND_SECONDS = 120.0
@@ -200,11 +200,10 @@ class Reader:
             await self.finish(sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", file[1])
 
     def compare(self, shown: str, output: str) -> None:
-        lines = {masked(line) for line in output.splitlines()}
         for line in shown.splitlines():
-            pattern = ".*".join(map(re.escape, masked(self.here(line)).split("…")))
-            is_printed = any(re.fullmatch(pattern, each) for each in lines)
-            assert line == "…" or is_printed, f"the page shows {line!r}, and there is\n{output}"
+            assert line == "…" or is_printed(self.here(line), output), (
+                f"the page shows {line!r}, and there is\n{output}"
+            )
 
     async def run(self, text: str) -> str:
         """Run shell commands and return their output. Servers replace earlier ones, unless this is a restart."""

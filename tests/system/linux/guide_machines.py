@@ -11,7 +11,7 @@ from target.harness.arrays import ArrayProgram
 from target.harness.processes import ROOT, ChildProcess
 from target.harness.waiting import wait_until
 from target.management.setup.witness_service import WitnessDirectory
-from tests.support.pages import masked, page
+from tests.support.pages import is_printed, page
 from tests.system.clusters.records import Acknowledged, parse
 from tests.system.linux.guest import Guest, Step
 from tests.system.linux.network import Namespace, Network
@@ -36,10 +36,8 @@ class Command(NamedTuple):
     def check(self, status: int, output: str) -> None:
         """Assert that the command has succeeded, and has printed the lines shown. ``…`` matches any text."""
         assert status == 0, f"{self.machine}$ {self.text}\n{output}"
-        printed = [masked(line) for line in output.splitlines()]
         for line in self.shown:
-            pattern = ".*".join(map(re.escape, masked(line).split("…")))
-            assert any(re.fullmatch(pattern, each) for each in printed), f"the page shows {line!r}, not\n{output}"
+            assert is_printed(line, output), f"the page shows {line!r}, not\n{output}"
 
 
 def list_commands(name: str, heading: str) -> list[Command]:
