@@ -171,7 +171,7 @@ def _read(option: str, path: str | None, *, is_secret: bool = False) -> str | No
 
 def _format(result: WitnessResult) -> str:
     lines = [
-        f"the witness of both sites is {', '.join(result.endpoints)}" if result.endpoints else "there is no witness"
+        f"the witness of both sites is {', '.join(result.endpoints)}" if result.endpoints else "the witness is removed"
     ]
     lines += [f"protected: {', '.join(result.protected)}"] if result.protected else []
     return "\n".join(lines + [f"{name}: NOT PROTECTED: {reason}" for name, reason in result.unprotected.items()])

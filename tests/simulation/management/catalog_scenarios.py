@@ -385,3 +385,8 @@ async def takeover_and_resync_of_a_part_of_a_group_list_the_tear_as_a_loss(world
     await _expect_refusal(world, "pair resync wal --from berlin", "with the data of berlin in wal and that of paris")
     commands = await _expect_finding(world, "split_brain", "")
     assert sorted(commands) == [f"pairvol pair resync log --from {site} --force" for site in world.sites]
+
+
+@scenario
+async def witness_remove_reports_the_removal(world: World) -> None:
+    assert (await world.must("witness remove --force")).startswith("the witness is removed\n")
