@@ -318,3 +318,8 @@ def is_shim_name(initiator_name: str) -> bool:
     """Return True if ``initiator_name`` is that of a shim's control session, which does no I/O."""
     prefix, suffix = SHIM_INITIATOR_NAME.split("{}")
     return initiator_name.startswith(prefix) and initiator_name.endswith(suffix)
+
+
+def is_host_name(initiator_name: str) -> bool:
+    """Return True unless ``initiator_name`` is that of the CLI or of a shim's control session."""
+    return initiator_name != ADMIN_INITIATOR_NAME and not is_shim_name(initiator_name)

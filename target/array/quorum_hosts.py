@@ -1,7 +1,7 @@
 """The hosts of an active/passive quorum disk and their shims, from an array's access rules and sessions. [IO]"""
 
 from storage_model.nexus import normalise_name
-from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name
+from storage_model.protocol.pair_cdb import is_host_name
 from target.iscsi.access import ALLOW_ALL
 from target.iscsi.portal import IscsiPortal
 from target.model.health.facts import QuorumHost
@@ -16,8 +16,7 @@ def list_quorum_hosts(portal: IscsiPortal, lun: int) -> tuple[QuorumHost, ...]:
     relayed = {name for name, mask in sessions if mask.is_relayed}
     masks: dict[str, LunMask] = {}
     for name, mask in (*rules, *sessions):
-        is_host = name != ADMIN_INITIATOR_NAME and not is_shim_name(name)
-        if is_host and not mask.read_only and (mask.luns is None or lun in mask.luns):
+        if is_host_name(name) and not mask.read_only and (mask.luns is None or lun in mask.luns):
             masks.setdefault(name, mask)
     return tuple(
         QuorumHost(

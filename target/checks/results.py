@@ -5,7 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import NamedTuple, TypeAlias
 
-from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name
+from storage_model.protocol.pair_cdb import is_host_name
 from target.checks.rules import Level, Rule
 
 MAX_VIOLATIONS_PER_RULE = 32
@@ -80,7 +80,7 @@ class CheckResults:
 
     def add_session(self, session: SessionRecord) -> None:
         self.sessions.append(session)
-        if session.initiator != ADMIN_INITIATOR_NAME and not is_shim_name(session.initiator):
+        if is_host_name(session.initiator):
             self.has_host_login = True
 
     def clear_sessions(self) -> None:

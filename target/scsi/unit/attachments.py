@@ -22,7 +22,7 @@ from msgspec import field
 
 from storage_model.formats import Stored
 from storage_model.nexus import ITNexus
-from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name
+from storage_model.protocol.pair_cdb import is_host_name
 from target.scsi.unit.logical_unit import LogicalUnit
 
 MAX_HOSTS_PER_LUN = 4096
@@ -146,7 +146,7 @@ class Attachments:
                 yield from (ITNexus.decode(key) for key, known in attachment.sessions.items() if known == wwid)
 
     def on_nexus_established(self, nexus: ITNexus) -> None:
-        if _has_cache(nexus.initiator_name):
+        if is_host_name(nexus.initiator_name):
             self._sessions[nexus] = set()
 
     def on_nexus_lost(self, nexus: ITNexus, units: Mapping[int, LogicalUnit], *, logged_out: bool) -> None:
@@ -235,7 +235,7 @@ class Attachments:
 
     def presume_attached(self, host: str, unit: LogicalUnit) -> None:
         """Attach a host to the LU until it is reattached, because the records of its sessions may have been lost."""
-        if not _has_cache(host):
+        if not is_host_name(host):
             return
         attachment = self.get(unit.lun, host) or Attachment()
         wwid = attachment.of_lost_sessions or _get_wwid(unit)
@@ -295,10 +295,6 @@ class Attachments:
         for host, wwid in wwids.items():
             attachment = self.get(unit.lun, host) or Attachment()
             self._store(unit.lun, host, replace(attachment, at_peer=wwid))
-
-
-def _has_cache(initiator_name: str) -> bool:
-    return initiator_name != ADMIN_INITIATOR_NAME and not is_shim_name(initiator_name)
 
 
 def _get_wwid(unit: LogicalUnit) -> str:
