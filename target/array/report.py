@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from storage_model.nexus import ITNexus
 from storage_model.process.version import VERSION
+from storage_model.protocol.pair_cdb import is_host_name
 from target.configuration.config import ArrayConfig
 from target.configuration.volume_files import base_directory
 from target.faults.injector import FaultInjector
@@ -73,6 +74,7 @@ def build_array_report(
                 connection.peer,
                 connection.portal_group_tag,
                 connection.login_time,
+                is_host_name(host.initiator_name),
             )
             for connection in portal.logged_in
             if (host := connection.nexus) is not None

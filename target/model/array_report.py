@@ -39,13 +39,15 @@ class UnitReport(Message, frozen=True):
 
 
 class SessionReport(Message, frozen=True):
-    """One iSCSI session of a host. ``since`` is the login time, in Unix seconds."""
+    """One iSCSI session. ``since`` is the login time, in Unix seconds."""
 
     initiator: str
     isid: str
     address: str
     portal_group: int
     since: float
+    is_host: bool = True
+    """False for a session of the CLI, and for the control session of a shim."""
 
 
 class ArrayReport(Message, frozen=True):

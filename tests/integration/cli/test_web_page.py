@@ -20,7 +20,7 @@ from scripts.harness.managed_sites import ManagedSite
 from scripts.harness.sites import SiteArray, TwoSites
 from scripts.harness.witness import WitnessProcess
 from storage_model.options.address import Address
-from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, PairControlOut, PairOption, PairOut, name_shim
 from target.harness.arrays import ArrayProgram
 from target.harness.processes import free_port, running
 from target.harness.waiting import wait_until
@@ -183,6 +183,20 @@ async def test_page_of_a_single_array_has_no_peer_and_no_witness(tmp_path: Path,
         await check_page(browser, "snapshots", "good", "Snapshots", "nightly", "exported to backup")
     finally:
         await array.stop()
+
+
+@pytest.mark.slow
+async def test_page_lists_neither_a_shim_nor_the_cli_as_a_host(tmp_path: Path, browser: Browser) -> None:
+    address = f"127.0.0.1:{free_port()}"
+    host = "iqn.2026-11.org.example:node1"
+    options = "--portal=127.0.0.1:0", "--volume=4MiB", f"--http={address}"
+    async with running(ArrayProgram(tmp_path, *options, name="array")) as array:
+        sessions = [await array.connect(name) for name in (name_shim(host), ADMIN_INITIATOR_NAME, host)]
+        await browser.call("Page.navigate", url=f"http://{address}/")
+        await browser.until_shown("#health.good", "node1")
+        listed = await browser.evaluate("document.querySelector('[aria-label=Hosts]').innerText")
+        await asyncio.gather(*(session.logout() for session in sessions))
+    assert listed == "node1 from 127.0.0.1"
 
 
 @pytest.mark.slow
