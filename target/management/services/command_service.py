@@ -19,6 +19,7 @@ from target.management.execution.space import SpaceLedger
 from target.management.reconcile.intents import Intents, StoredIntent
 from target.management.reconcile.shared_catalog import CATALOG, SharedCatalog
 from target.model.api import JsonObject
+from target.model.management.command import DRY_RUN
 from target.model.management.events import make_printable
 from target.model.management.progress import Progress
 from target.model.management.snapshot import SnapshotInfo, SnapshotListRequest
@@ -252,15 +253,15 @@ class ManagementService:
             raise UserError(f"{command.name} needs an administrator", fix=fix, code=ErrorCode.FORBIDDEN)
 
     async def _run_job(self, command: Operation, context: Context, arguments: JsonObject) -> JsonObject:
-        if not command.is_read_only:
+        if _may_change(command, arguments):
             log.info("%s by %s: started", context.job.command, context.origin)
         with nullcontext() if command.is_read_only else self._jobs.listing(context.job):
             return await self._run(command.name, command, context, arguments)
 
     async def _run(self, name: str, command: Operation, context: Context, arguments: JsonObject) -> JsonObject:
-        """Run a command or a step, and log its outcome unless it is read-only. Raises only UserError."""
+        """Run a command or a step, and log its outcome if it may change something. Raises only UserError."""
         await self._is_started.wait()
-        level = logging.DEBUG if command.is_read_only else logging.INFO
+        level = logging.INFO if _may_change(command, arguments) else logging.DEBUG
         label = describe_command(name, arguments)
         commands, _ = _load_tables()
         if name not in commands:
@@ -349,6 +350,11 @@ class ManagementService:
             self._peer_locks.pop(lock_id, None)
             for end in ends:
                 end.cancel()
+
+
+def _may_change(command: Operation, arguments: JsonObject) -> bool:
+    """Return False for a read-only command and for a dry run, which do not belong in the event history."""
+    return not command.is_read_only and arguments.get(DRY_RUN) is not True
 
 
 def _load_tables() -> tuple[Mapping[str, Operation], Mapping[str, Step[Any, Any]]]:

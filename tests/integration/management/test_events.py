@@ -15,12 +15,13 @@ from initiator_shim.pair_client import PairCommandFailed, send_pair_control
 from initiator_shim.pyscsi_commands import Reserve6
 from pairvol.testing import ArrayPair
 from scripts.harness.configuration import PairSpec
+from scripts.harness.managed_sites import ManagedSite
 from scripts.harness.sites import OPERATOR, SiteArray, TwoSites
 from storage_model.errors import UserError
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from target.cli.commands.events import parse_since
 from target.events.command_log import describe_command
-from target.harness.processes import ROOT
+from target.harness.processes import ROOT, running
 from target.harness.waiting import wait_until
 from tests.support.management import TIMEOUT_SECONDS, connect_admin, local_cli, manage
 
@@ -100,6 +101,19 @@ async def test_follow_prints_each_new_event_once(tmp_path: Path) -> None:
         process.kill()
         await process.wait()
         await sites.stop()
+
+
+async def test_dry_run_leaves_no_event(tmp_path: Path) -> None:
+    host = "iqn.2026-11.org.example:node1"
+    site = ManagedSite(tmp_path, "berlin")
+    site.init()
+    async with running(site):
+        await site.manage("volume add", name="db", size="1MiB", mode="local")
+        await site.manage("host add", name=host, dry_run=True)
+        events = (await site.cli("events")).output
+        assert re.search("volume add db .*: completed", events) and host not in events
+        with pytest.raises(UserError, match="there is no host"):  # the history shows whether it has existed
+            await site.manage("host remove", name=host)
 
 
 def test_only_arguments_that_cannot_be_secret_are_logged() -> None:
