@@ -170,9 +170,10 @@ class Array:
 
     @property
     def urls(self) -> list[str]:
-        """The URL of each volume's LUN at each portal."""
-        luns = sorted(self.server.logical_units.keys() - self.server.private_luns.keys()) or [0]
-        return [f"iscsi://{address}/{self.config.iqn}/{lun}" for address in self.portal.addresses for lun in luns]
+        """The URL of each volume's LUN at each portal or, without volumes, that of the target at each portal."""
+        luns = sorted(self.server.logical_units.keys() - self.server.private_luns.keys())
+        targets = [f"iscsi://{address}/{self.config.iqn}" for address in self.portal.addresses]
+        return [f"{target}/{lun}" for target in targets for lun in luns] or targets
 
     def list_initiators(self, lun: int) -> list[str]:
         """Return the initiator name of each session that has used or identified ``lun``, and can still see it."""

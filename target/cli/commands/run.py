@@ -176,7 +176,7 @@ def _describe(urls: Sequence[str], state_dir: Path | None) -> dict[str, str]:
         "ISCSI_URLS": " ".join(urls),
         "ISCSI_PORTAL": urls[0].split("/")[2],
         "ISCSI_TARGET": urls[0].split("/")[3],
-        "PAIRVOL_ARRAY": str(state_dir or urls[0].rpartition("/")[0]),
+        "PAIRVOL_ARRAY": str(state_dir or "/".join(urls[0].split("/")[:4])),
     }
 
 

@@ -65,7 +65,8 @@ login keys for --login and the [login] section (RFC 7143; discovery uses only Ch
   DiscoveryHeaderDigest, DiscoveryDataDigest  like HeaderDigest and DataDigest
 
 output:
-  one iscsi:// URL per LUN and portal, the http:// URL of --fault-control, then the line "ready"
+  one iscsi:// URL per LUN and portal (without volumes, per portal), the http:// URL of --fault-control,
+  then the line "ready"
 
 signals:
   SIGINT   stop

@@ -16,6 +16,7 @@ import pytest
 
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.transport import IscsiSession
+from scripts.harness.managed_sites import ManagedSite
 from storage_model.process.version import VERSION
 from storage_model.standards.iscsi_pdu import ScsiCommandPdu, lun_to_bytes
 from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
@@ -23,7 +24,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.cli.commands.config import find_examples
 from target.cli.main import main
 from target.configuration.config import parse_config
-from target.harness.processes import free_port
+from target.harness.processes import free_port, running
 from target.harness.waiting import wait_until
 from tests.support.array_command import (
     ANY,
@@ -84,6 +85,14 @@ async def test_zero_configuration_prints_a_url_per_lun_and_ready(tmp_path: Path)
         assert await capacity(session, 0) == (64 << 11, 512)
         assert await capacity(session, 1) == (1 << 18, 4096)
         await session.logout()
+
+
+async def test_site_without_volumes_prints_the_url_of_its_target_without_a_lun(tmp_path: Path) -> None:
+    site = ManagedSite(tmp_path, "berlin")
+    site.init()
+    async with running(site):
+        host, port = site.address
+        assert site.urls == [f"iscsi://{host}:{port}/{site.iqn}"]
 
 
 async def test_each_portal_serves_each_volume(tmp_path: Path) -> None:
