@@ -57,7 +57,7 @@ from target.model.management.backup import ScheduleKind
 from target.network.certificates import list_expiry_dates
 from target.replication.data_path.status_report import build_pair_status, get_host_service
 from target.runtime.background_tasks import BackgroundTasks
-from target.scsi.unit.logical_unit import LogicalUnit
+from target.scsi.unit.logical_unit import GatewayRole, LogicalUnit
 from target.scsi.unit.lun_mask import NO_RULES, LunMask, Role
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.volumes.file_system import count_allocated_bytes
@@ -93,6 +93,11 @@ _SERVICES = {
     HostService.READ_ONLY: Service.READ_ONLY,
     HostService.HELD: Service.HELD,
     HostService.NONE: Service.REFUSED,
+}
+_GATEWAY_SERVICES = {
+    GatewayRole.ACTIVE: (Service.READ_WRITE, ""),
+    GatewayRole.STANDBY: (Service.STANDBY, ""),
+    GatewayRole.OUT_OF_TOUCH: (Service.REFUSED, "the gateway cannot use the Ceph image"),
 }
 
 
@@ -510,6 +515,8 @@ class HealthMonitor:
 
     def _find_service(self, unit: LogicalUnit, control: PairControl | None) -> tuple[Service, str]:
         """Return the service of a volume that is online, and its cause if there is one to report."""
+        if unit.gateway is not None:
+            return _GATEWAY_SERVICES[unit.gateway.role]
         if control is None or self._remote.peer is None:
             return Service.READ_WRITE, ""
         if unit.offline is not None:

@@ -27,7 +27,7 @@ from target.scsi.device_server import DeviceServer
 from target.scsi.peer_commands import PeerCommands
 from target.scsi.unit.alua_report import announce_changes
 from target.scsi.unit.background_operation import BackgroundOperation
-from target.scsi.unit.logical_unit import LogicalUnit
+from target.scsi.unit.logical_unit import GatewayRole, LogicalUnit
 from target.scsi.unit.reservation_effects import LocalReservations
 from target.scsi.unit.sanitize_state import MediumOperation
 from target.volumes.network_volume import REQUEST_TIMEOUT_SECONDS
@@ -118,11 +118,11 @@ class GatewayUnit:
                 await membership.wait_for_refresh()
 
     @property
-    def role(self) -> str:
-        """The role for status reports: "active", "standby", or "out of touch" after an error."""
+    def role(self) -> GatewayRole:
+        """The role for status reports."""
         if self._gateway.error is not None:
-            return "out of touch"
-        return "active" if self._gateway.membership.is_active else "standby"
+            return GatewayRole.OUT_OF_TOUCH
+        return GatewayRole.ACTIVE if self._gateway.membership.is_active else GatewayRole.STANDBY
 
     @asynccontextmanager
     async def _membership_with_timeout(self) -> AsyncIterator[Membership]:

@@ -173,6 +173,8 @@ def _format_volumes(health: Health) -> list[str]:
 
 
 def _describe_service(volume: VolumeHealth, sites: Sequence[SiteSummary]) -> str:
+    if not volume.pair and Service.STANDBY in volume.service:
+        return "another gateway"
     services = list(zip(sites, volume.service, strict=False))
     served = [
         site.name + (" (read-only)" if service is Service.READ_ONLY else "")

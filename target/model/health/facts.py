@@ -21,7 +21,7 @@ class Service(StrEnum):
     READ_ONLY = "read-only"
     """Writes are rejected, although this replica should accept them."""
     STANDBY = "standby"
-    """The replica is the S-VOL of an active/passive pair, so hosts are expected to use the other site."""
+    """Hosts are expected to use another array: this is the S-VOL of an active/passive pair, or a standby gateway."""
     HELD = "held"
     REFUSED = "refused"
     OFFLINE = "offline"

@@ -31,8 +31,7 @@ def check_service(view: VolumeView) -> Iterator[Finding]:
         yield _report_refusal(
             view, view.site, volume, Level.NO_SERVICE, *suggest_takeover(view, _list_next_owners(view))
         )
-    elif volume.service is Service.STANDBY and view.is_peer_missing:
-        assert view.status is not None
+    elif volume.service is Service.STANDBY and view.status is not None and view.is_peer_missing:
         is_readable = view.status.host_service is not HostService.NONE
         yield view.report(
             Kind.NOT_SERVED,

@@ -4,6 +4,7 @@ from asyncio import Lock
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass
+from enum import StrEnum
 from typing import Any, Protocol
 
 from storage_model.nexus import ITNexus
@@ -108,12 +109,21 @@ class UnitCoordinator(Protocol):
         ...
 
 
+class GatewayRole(StrEnum):
+    """The role of this array for a volume that several gateways share."""
+
+    ACTIVE = "active"
+    STANDBY = "standby"
+    OUT_OF_TOUCH = "out of touch"
+    """The gateway cannot use the shared store."""
+
+
 class GatewayCoordinator(UnitCoordinator, Protocol):
     """The coordinator of a logical unit whose volume several gateways share, with one active at a time."""
 
     @property
-    def role(self) -> str:
-        """The role of this array for the volume, as one word for status output."""
+    def role(self) -> GatewayRole:
+        """The role of this array for the volume."""
         ...
 
     def check_membership(self) -> None:
