@@ -20,7 +20,7 @@ from asyncio import Task, create_task
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 
-from storage_model.pair.extents import find_gaps
+from storage_model.pair.extents import Extents, find_gaps
 from storage_model.pair.record import PairRefused
 from storage_model.pair.replica_state import DataState
 from storage_model.pair.request import PairRequest
@@ -47,6 +47,19 @@ POLL_SECONDS = 0.2
 RETRY_SECONDS = 2.0
 FLUSH_BYTES = 64 << 20
 """The amount of copied data after which the S-VOL is flushed, so that the flushes of hosts stay short."""
+SEARCH_BYTES = 64 << 20
+"""The amount of allocated space after which holes are searched for again."""
+
+
+def _limit_search(holes: Extents, start: int, end: int) -> int:
+    """Return the offset up to which to rely on a search that has found ``holes`` between ``start`` and ``end``.
+
+    A store may report the part of a long range that it has not examined as allocated, as an RBD image does.
+    """
+    allocated_from = holes[-1][1] if holes else start
+    if end - allocated_from <= SEARCH_BYTES:
+        return end
+    return allocated_from if holes else start + SEARCH_BYTES
 
 
 class Growth:
@@ -187,6 +200,7 @@ class Growth:
     async def _copy_next_extents(self, size_bytes: int) -> None:
         """Advance ``copied_to`` over as many extents as one search for local holes covers."""
         holes, end = await find_holes(self._replica.volume, self.copied_to, size_bytes)
+        end = _limit_search(holes, self.copied_to, end)
         for low, high in holes:
             await self._copy_data(low)
             await self._copy_hole(high)
@@ -213,6 +227,7 @@ class Growth:
         while self.copied_to < end:
             self._check_unchanged()
             peer_holes, reached = await find_peer_holes(replica, self.copied_to, end, WriteFlag.GROWTH)
+            reached = _limit_search(peer_holes, self.copied_to, reached)
             for low, high in find_gaps(peer_holes, self.copied_to, reached):
                 for start in range(low, high, UNMAP_PIECE_BYTES):
                     self._check_unchanged()

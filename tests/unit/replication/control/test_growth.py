@@ -1,7 +1,7 @@
 """Growth of a pair: hosts see the smaller size until both volumes have grown, and the size never decreases."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 
 import pytest
 
@@ -9,7 +9,9 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.protocol.link_frames import FrameType, WriteFlag
 from storage_model.standards.scsi_sense import AscAscq
+from storage_model.volume import Extent, Volume
 from target.harness.waiting import wait_until
+from target.replication.control import growth
 from tests.support.two_sites.array import BLOCK, REGIONS, Site, block
 from tests.support.two_sites.hosts import read, reserve, write
 from tests.support.two_sites.link import answers_proposal, is_type
@@ -83,6 +85,34 @@ async def test_old_content_of_the_added_range_is_equal_before_hosts_see_it(activ
     assert await are_equal(active_active) and await read(b, OLD // BLOCK) == "kept"
     sent = [frame for frame in active_active.wire.delivered if frame.flags & WriteFlag.GROWTH]
     assert sum(len(frame.payload) for frame in sent if frame.type is FrameType.WRITE) == REGION_BYTES
+
+
+@pytest.mark.parametrize("limited", ["a", "b", "ab"])
+async def test_empty_range_is_not_copied_if_a_store_examines_only_the_start_of_each_query(
+    active_active: ActiveActive, monkeypatch: pytest.MonkeyPatch, limited: str
+) -> None:
+    def limit_queries(volume: Volume) -> None:
+        query = volume.block_status
+
+        async def block_status(offset_bytes: int, length_bytes: int) -> Sequence[Extent]:  # like an RBD image
+            examined = min(length_bytes, 8 * REGION_BYTES)
+            rest = [Extent(offset_bytes + examined, length_bytes - examined, is_mapped=True)]
+            return [*await query(offset_bytes, examined), *(each for each in rest if each.length_bytes)]
+
+        monkeypatch.setattr(volume, "block_status", block_status)
+
+    monkeypatch.setattr(growth, "SEARCH_BYTES", 2 * REGION_BYTES)
+    for name in limited:
+        limit_queries(getattr(active_active, name).replica.volume)
+    size_bytes = OLD + 41 * REGION_BYTES
+    await active_active.a.grow(size_bytes)
+    await active_active.a.disk.volume.write(OLD + 16 * REGION_BYTES, b"x" * 5 * REGION_BYTES)
+    active_active.wire.delivered.clear()
+    await active_active.b.grow(size_bytes)
+    await until_served(active_active, size_bytes)
+    assert await are_equal(active_active)
+    sent = [frame for frame in active_active.wire.delivered if frame.type is FrameType.WRITE]
+    assert 5 * REGION_BYTES <= sum(frame.length_bytes for frame in sent) <= 7 * REGION_BYTES
 
 
 async def test_failed_copy_of_the_added_range_is_retried_without_suspending_the_pair(
