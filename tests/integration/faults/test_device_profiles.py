@@ -448,6 +448,21 @@ def test_restore_rejects_the_hosts_of_the_old_data(
     assert read_vpd(array.device(host="iqn.2026-11.org.example:other"), 0x83) == restored
 
 
+def test_restore_with_keep_wwid_keeps_the_identifiers_of_the_profile(iscsi_array_factory: ArrayFactory) -> None:
+    page = vpd_page(0x83, bytes.fromhex("01030008 5001234000000001"))
+    volume = emulating(f"keep_identifiers = true\nvpd = '{page.hex()}'") + ",file=disk.img"
+    array = iscsi_array_factory(volume, state_dir="state")
+    array.pairvol("snapshot", "create", "volume0", "one")
+    with array.device() as disk:
+        assert disk.send("0a 000000 01 00", write=b"x" * 512).is_good
+    array.pairvol("snapshot", "restore", "volume0", "one", "--force", "--keep-wwid")
+    disk = array.device()
+    assert read_vpd(disk, 0x83) == page
+    assert disk.send("08 000000 01 00", read=512).data == bytes(512)
+    array.restart()
+    assert read_vpd(array.device(), 0x83) == page
+
+
 def test_capture_keeps_the_names_after_a_wrong_additional_length(iscsi_array_factory: ArrayFactory, capture) -> None:
     inquiry = bytes.fromhex("00800001 00000000") + b"ACME    Stick           0100"
     assert capture(iscsi_array_factory(emulating(f"inquiry = '{inquiry.hex()}'")).url).inquiry == inquiry
