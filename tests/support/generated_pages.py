@@ -53,15 +53,15 @@ _MAX_OPTIONS = 5
 _TYPE_NOTES = {int: " (integer)", list: " (list)", object: " (string or list)"}
 _HOST_VISIBLE_TIMEOUTS = {
     "PEER_TIMEOUT_SECONDS": "Silence after which an array closes the link",
-    "ACTIVE_ACTIVE_PEER_TIMEOUT_SECONDS": "The same, with active/active volumes",
-    "LINK_FLAP_SECONDS": "Delay from a link loss to the primary's tiebreak",
-    "P_VOL_HEAD_START_SECONDS": "Further delay at the secondary",
+    "ACTIVE_ACTIVE_PEER_TIMEOUT_SECONDS": "Silence after which it closes the link if it has active/active volumes",
+    "LINK_FLAP_SECONDS": "Time that the primary waits after a link loss before it claims the tiebreak",
+    "P_VOL_HEAD_START_SECONDS": "Additional time that the secondary waits, so that a live primary wins",
     "WITNESS_REQUEST_TIMEOUT_SECONDS": "Limit for one request to the witness",
-    "MAX_IO_HOLD_SECONDS": "Longest wait of a host command for a tiebreak",
+    "MAX_IO_HOLD_SECONDS": "Longest time that a host command is held while a tiebreak is undecided",
     "COMMIT_TIMEOUT_SECONDS": "Limit for the RESERVE of a quorum disk; the shim's `--deadline` must be longer",
-    "DISK_IO_TIMEOUT_TICKS": "Stalled read or write that causes a failover",
-    "DISK_FLUSH_TIMEOUT_TICKS": "Stalled flush that causes a failover",
-    "STATE_SAVE_TIMEOUT_TICKS": "Stalled write to the state directory that isolates an array",
+    "DISK_IO_TIMEOUT_TICKS": "Time after which a stalled disk read or write causes a failover",
+    "DISK_FLUSH_TIMEOUT_TICKS": "Time after which a stalled disk flush causes a failover",
+    "STATE_SAVE_TIMEOUT_TICKS": "Time after which a stalled write to the state directory drops the link",
     "RESYNC_MAX_BACKOFF_SECONDS": "Longest delay between automatic resyncs",
 }
 _AUTOMATIC_TRANSITIONS = (
