@@ -141,19 +141,21 @@ class AccessConfig(ChapConfig, frozen=True, kw_only=True):
     luns: Annotated[tuple[int, ...] | None, Converted(_parse_luns, list, list)] = None
     """The LUNs that the initiator sees. Default: all LUNs."""
     volumes: Annotated[tuple[str, ...] | None, Converted(_parse_volume_names, list, list)] = None
-    """The names of the volumes that the initiator sees, instead of `luns`. A name without a volume grants nothing.
-    Default: all volumes."""
+    """The names of the volumes that the initiator sees; an alternative to `luns`. A name is ignored while no volume has
+    it. Default: all volumes."""
     read_only: bool = False
     """Whether to reject writes."""
     admin: bool = False
     """Whether the initiator is an [administrator](security.md#administrators), which may control pairs and manage the
     array."""
     near: Annotated[bool | None, FILE_ONLY] = None
-    """Whether these hosts are at this array's site. ALUA then directs them to it for active/active volumes."""
+    """Whether these hosts are at this array's site. If so, ALUA makes them prefer this site's paths to active/active
+    volumes."""
     shim: Annotated[bool | None, FILE_ONLY] = None
-    """With `true`, as from `pairvol host add`, the initiator can reserve an active/passive quorum disk only through its
-    own shim, which the rule admits too. Default: through a shim without a token; with `false`, also
-    [without a shim](quorum-disk.md#hand-written-configurations)."""
+    """Whether the host must reserve an active/passive quorum disk through its own [shim](security.md#shims), as after
+    `pairvol host add`; the rule then admits that shim too. With `false`, the host may reserve the disk
+    [without any shim](quorum-disk.md#hand-written-configurations). Default: the host needs a shim that was started
+    without a token."""
 
     def check(self) -> None:
         if self.luns is not None and self.volumes is not None:

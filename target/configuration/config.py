@@ -101,21 +101,23 @@ class ArraySection(Table, frozen=True, kw_only=True):
     iqn: Annotated[str, Converted(check_iqn)] = ""
     """The iSCSI target name. Default: generated."""
     serial: Annotated[str, Meta(pattern=SERIAL_PATTERN, description="five to twelve digits")] = ""
-    """5 to 12 digits, unique among the arrays that your hosts reach. `[remote_copy]` needs `serial`, or an `iqn` to
-    derive it from. Default: generated."""
+    """A number of 5 to 12 digits that identifies the array; it must be unique among the arrays that your hosts reach.
+    With `[remote_copy]`, you must set either `serial` or `iqn`. Default: generated."""
     state_dir: OptionalPath = None
     """The directory for metadata and for volume files with relative paths. Pairs and APTPL need it."""
     portals: Annotated[tuple[Address, ...], ADDRESSES, RELOADABLE] = (split_address(DEFAULT_PORTAL),)
     """The listening addresses of portal group 1. Port 0 selects a free port."""
     copy_rate: Annotated[int, COPY_RATE, RELOADABLE] = 0
-    """The size per second of all [copies](replication.md#copy-rate) together; at least 64 KiB."""
+    """The limit for all [copies](replication.md#copy-rate) together, as a size per second such as `"100MiB"`; at least
+    64 KiB."""
     copy_priority: Annotated[CopyPriority, _COPY_PRIORITY, RELOADABLE] = CopyPriority.NORMAL
     """The [priority](replication.md#copy-priority) of resyncs and backups while hosts are busy: `"low"`, `"normal"` or
     `"high"`."""
     verify_every: Annotated[int, _VERIFY_INTERVAL, RELOADABLE] = DEFAULT_INTERVAL_SECONDS
     """The interval at which the primary site [verifies](replication.md#online-verification) a volume, or `"never"`."""
     background_rate: Annotated[int, Converted(_parse_background_rate, format_exact_size)] = DEFAULT_BACKGROUND_RATE
-    """The size per second that SANITIZE and FORMAT UNIT write on all volumes together; at least 1 MiB."""
+    """The limit for the writes of SANITIZE and FORMAT UNIT on all volumes together, as a size per second; at least 1
+    MiB."""
     allow_faults: bool = False
     """Whether administrators may [inject faults](faults.md#set-faults) with `pairvol fault`. For tests only."""
 

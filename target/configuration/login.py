@@ -28,8 +28,8 @@ class LoginConfig(Table, frozen=True, kw_only=True, rename="pascal"):
     """The seconds that an initiator should wait before it reconnects, 0 to 3600. The higher value applies.
     Default: 0."""
     first_burst_length: _BufferLength = None
-    """The bytes of unsolicited data per command, 512 to 262144. The array lowers it if it has many connections.
-    Default: 262144."""
+    """The bytes of unsolicited data per command, 512 to 262144. With more than 128 connections, the array offers less
+    to new ones. Default: 262144."""
     header_digest: _Digest = None
     """Like `DataDigest`, for the headers of PDUs. Default: the initiator's choice."""
     immediate_data: _YesOrNo = None

@@ -44,10 +44,10 @@ class PairConfig(Table, frozen=True, kw_only=True):
     group: Annotated[str, NAME]
     """The [consistency group](replication.md#consistency-groups). Default: same as `name`."""
     fence: Annotated[FenceLevel, Converted(_parse_fence, lambda level: level.name.lower())] = FenceLevel.NEVER
-    """The [fence level](replication.md#fence-levels): `"never"`, `"status"` or `"data"`. It applies to writes, and does
-    not fence hosts."""
+    """The [fence level](replication.md#fence-levels), which decides whether a write fails if it cannot be replicated:
+    `"never"`, `"status"` or `"data"`. It does not fence hosts."""
     copy_rate: Annotated[int | None, COPY_RATE] = None
-    """The size per second of this pair's copies, or `"unlimited"`. Default: the array's limit."""
+    """The limit for this pair's copies, as a size per second, or `"unlimited"`. Default: the array's limit."""
     is_active_active: Annotated[bool, ALWAYS_SHOWN, RecordedAs("active_active")] = field(
         name="active_active", default=False
     )

@@ -49,7 +49,8 @@ class PortalGroupConfig(Table, frozen=True, kw_only=True):
     """One iSCSI portal group. ``tag`` is also the number of its SCSI target port and of its ALUA target port group."""
 
     tag: Annotated[int, Meta(ge=1, le=0xFFFF)]
-    """The portal group tag, 1 to 65535, or below 32768 if the array has pairs. It must differ from the peer's tags."""
+    """The portal group tag, 1 to 65535. If the array has replicated volumes, the tag must be below 32768, and must
+    differ from the tags of the other site."""
     portals: Annotated[tuple[Address, ...], ADDRESSES] = ()
     """1 to 64 listening addresses. Omit it for tag 1, which uses `array.portals`."""
     access_state: Annotated[AccessState, Converted(_parse_alua_state)] = field(
@@ -59,7 +60,8 @@ class PortalGroupConfig(Table, frozen=True, kw_only=True):
     redirect: Annotated[str, Converted(_parse_redirect)] = ""
     """The address to which logins are redirected."""
     advertise: Annotated[tuple[str, ...], Converted(_parse_advertised, list, object)] = ()
-    """The addresses reported to initiators, for NAT and containers. Default: the portals."""
+    """The addresses that discovery reports to initiators. Set it if they differ from the listening addresses, as behind
+    NAT or in a container. Default: the portals."""
 
     def check(self) -> None:
         where = self.origin.label("portals")

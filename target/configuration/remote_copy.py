@@ -32,14 +32,15 @@ class RemoteCopyConfig(Table, frozen=True, kw_only=True):
     peer: Annotated[Address, ADDRESS]
     """The peer's `listen` address."""
     second_peer: Annotated[Address | None, ADDRESS] = None
-    """Another address to try if `peer` fails, while the peer moves."""
+    """A second address of the peer, which is tried if `peer` fails. Use it while you move the peer to a new address."""
     peer_site: Annotated[str, NAME] = ""
     """The name of the peer's site."""
     peer_serial: Annotated[str, _PEER_SERIAL, RecordedAs("peer_serial")]
     """The peer's `serial`."""
     waits_for_peer: bool = field(name="wait_for_peer", default=False)
-    """Whether a restarted array holds I/O to paired volumes for up to 3 s, in which its peer can report a
-    [rollback](recovery.md#a-machine-was-rolled-back). `pairvol join` sets it."""
+    """Whether the array, after a restart, waits up to 3 s for its peer before it serves replicated volumes. The peer
+    can then detect that this machine was [rolled back](recovery.md#a-machine-was-rolled-back); sites from `pairvol
+    join` always wait."""
     certificate_file: OptionalPath = None
     """This array's PEM certificate, with subjectAltName `URI:urn:pairvol:array:SERIAL`. TLS needs this key and the next
     two."""

@@ -145,10 +145,11 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
     ldev: Annotated[int, Meta(ge=1, le=65535), FILE_ONLY] = 0
     """The volume number that `pairvol cci` shows, 1 to 65535. Default: position, from 1."""
     size_bytes: Annotated[int | None, SIZE, RELOADABLE, RecordedAs("size_bytes")] = field(name="size", default=None)
-    """Required unless `file` exists. Not allowed with `rbd` or `nbd`. Default: size of the backing store."""
+    """The size of the volume; required unless `file` names an existing file or device. Not allowed with `rbd` or `nbd`.
+    Default: size of the backing store."""
     file: Annotated[str | None, Metavar("PATH")] = None
-    """A file or block device. Without any backing store and without `state_dir`, the volume is in memory.
-    Default: `NAME.img` in `state_dir`."""
+    """The file or block device that holds the data. If the array has no `state_dir`, a volume without `file`, `nbd` or
+    `rbd` is in memory. Default: `NAME.img` in `state_dir`."""
     memory: bool = False
     """Whether to keep the volume in memory even with a `state_dir`."""
     nbd: Annotated[str | None, Metavar("URI")] = None
@@ -178,7 +179,8 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
     quorum: Annotated[bool, RecordedAs("quorum")] = False
     """Whether the volume is a [quorum disk](quorum-disk.md)."""
     group: Annotated[str | None, NAME, RELOADABLE, Metavar("GROUP")] = None
-    """The [group](snapshots.md#groups) of a local volume. That of a replicated volume is a key of its pair."""
+    """The [group](snapshots.md#groups) of an unreplicated volume. For a replicated volume, set `group` in `[[pairs]]`
+    instead."""
     is_managed: Annotated[bool, NOT_A_KEY] = False
     """True if the volume comes from the site record, like the next few fields, and False if it is hand-written."""
     pending: Annotated[Pending | None, NOT_A_KEY] = None
