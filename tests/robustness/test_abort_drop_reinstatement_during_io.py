@@ -324,7 +324,8 @@ async def test_no_acknowledged_write_is_lost(seed: int) -> None:
                 assert acknowledged[lba] <= version <= sent[lba]
             acknowledged = list(found)
             sent = list(found)
-            await _write_for_a_while(array, initiator, rng, acknowledged, sent)
+            # The order of the responses affects how many numbers a round draws, so each round has its own generator.
+            await _write_for_a_while(array, initiator, random.Random(rng.random()), acknowledged, sent)
             await ENDINGS[rng.choice(["FIN", "RST", "half-close", "garbage", "logout", "reinstatement"])](
                 array, initiator
             )
