@@ -2,7 +2,7 @@
 
 ``scripts/chaos active-passive`` runs it. Modules:
 
-    command.py            the options, and the exit status
+    command.py            the options
     volumes.py            definitions of the pairs under test
     stage.py              the processes of both sites, and the link proxy between them
     faults.py             fault injection and removal

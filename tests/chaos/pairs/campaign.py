@@ -13,7 +13,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.harness.waiting import wait_until
 from tests.chaos.pairs import second_client
 from tests.chaos.pairs.checks import Logs, check_descriptors, check_volume, descriptors
-from tests.chaos.pairs.cluster_hosts import ClusterHost, Witness, short_name
+from tests.chaos.pairs.cluster_hosts import ClusterHost, OwnershipRecorder, short_name
 from tests.chaos.pairs.faults import DISK_FAULTS, FAULTS, Struck, second_fault
 from tests.chaos.pairs.journal import Journal
 from tests.chaos.pairs.operator import Operator
@@ -56,7 +56,7 @@ class Campaign:
         self._kinds = faults
         self._stage = Stage(directory, program)
         self._volumes = {pair.name: VolumeUnderTest(pair) for pair in VOLUMES}
-        self._witness = Witness(OwnershipHistory(), self.journal)
+        self._recorder = OwnershipRecorder(OwnershipHistory(), self.journal)
         self._logs = Logs()
         self._writers: list[Writer] = []
         self._hosts: list[tuple[str, Initiator]] = []
@@ -71,7 +71,7 @@ class Campaign:
             self._stage,
             self._volumes,
             {site: {initiator.number for at, initiator in self._hosts if at == site} for site in SITES},
-            self._witness,
+            self._recorder,
             self.journal,
         )
 
@@ -142,7 +142,7 @@ class Campaign:
             name = initiator.client.name
             quorum = self._volumes[QUORUM.name]
             random = self._random(number, name)
-            hosts.append(ClusterHost(initiator, quorum, self._witness, self.journal, random))
+            hosts.append(ClusterHost(initiator, quorum, self._recorder, self.journal, random))
         for site, initiator in self._hosts[: len(SITES)]:
             for pair in DATA:
                 random = self._random(number, f"{initiator.client.name} {pair.name}")
@@ -211,7 +211,7 @@ class Campaign:
             agreed, within=_SETTLE_SECONDS, what="the arrays agree about the quorum pair", retry_on=(SessionError,)
         )
         assert settled is not None
-        self._witness.settle(*settled)
+        self._recorder.settle(*settled)
 
     async def _flush(self, volume: VolumeUnderTest) -> None:
         async def flushed() -> bool:

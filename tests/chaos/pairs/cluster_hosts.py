@@ -25,8 +25,8 @@ def short_name(initiator_name: str) -> str:
     return initiator_name.rpartition(":")[2]
 
 
-class Witness:
-    """Recorder that passes each request to the ownership history and logs violations. Unrelated to etcd."""
+class OwnershipRecorder:
+    """Recorder that passes each request to the ownership history and logs violations."""
 
     def __init__(self, history: OwnershipHistory, journal: Journal) -> None:
         self._history = history
@@ -67,12 +67,17 @@ class ClusterHost:
     """A cluster node that sends random RESERVE, RELEASE, WRITE and LU reset requests. It writes only its own blocks."""
 
     def __init__(
-        self, initiator: Initiator, volume: VolumeUnderTest, witness: Witness, journal: Journal, random: Random
+        self,
+        initiator: Initiator,
+        volume: VolumeUnderTest,
+        recorder: OwnershipRecorder,
+        journal: Journal,
+        random: Random,
     ) -> None:
         self.name = short_name(initiator.client.name)
         self._initiator = initiator
         self._volume = volume
-        self._witness = witness
+        self._recorder = recorder
         self._journal = journal
         self._random = random
         self._owner = False
@@ -108,13 +113,13 @@ class ClusterHost:
         """Send a command, record it in the history, and return its SCSI status. Raises SessionError."""
         client = self._initiator.client
         await client.session()
-        number = self._witness.begin(request, self.name)
+        number = self._recorder.begin(request, self.name)
         answer = Answer.UNKNOWN
         try:
             outcome = await execute_with_ua_retry(client, QUORUM.lun, cdb, b"", 0, COMMAND_SECONDS)
             answer = Answer.DONE if outcome.status == ScsiStatus.GOOD else Answer.REFUSED
         finally:
-            self._witness.end(number, request, self.name, answer)
+            self._recorder.end(number, request, self.name, answer)
         return outcome.status
 
     async def _reserve(self) -> None:
@@ -131,7 +136,7 @@ class ClusterHost:
     async def _write(self) -> None:
         lba = self._random.choice(self._blocks)
         await self._initiator.client.session()
-        number = self._witness.begin(Request.WRITE, self.name)
+        number = self._recorder.begin(Request.WRITE, self.name)
         answer = Answer.UNKNOWN
         try:
             outcome = await self._initiator.write(self._volume, range(lba, lba + 1))
@@ -140,5 +145,5 @@ class ClusterHost:
             elif refused_untouched(outcome):
                 answer = Answer.REFUSED
         finally:
-            self._witness.end(number, Request.WRITE, self.name, answer)
+            self._recorder.end(number, Request.WRITE, self.name, answer)
         self._owner = self._owner and outcome.status != ScsiStatus.RESERVATION_CONFLICT

@@ -10,7 +10,7 @@ from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from storage_model.standards.scsi_sense import SenseKey
 from target.harness.waiting import wait_until
-from tests.chaos.pairs.cluster_hosts import Witness
+from tests.chaos.pairs.cluster_hosts import OwnershipRecorder
 from tests.chaos.pairs.journal import Journal
 from tests.chaos.pairs.ownership_history import Answer, Request
 from tests.chaos.pairs.stage import Stage
@@ -39,13 +39,13 @@ class Operator:
         stage: Stage,
         volumes: dict[str, VolumeUnderTest],
         writers: dict[str, set[int]],
-        witness: Witness,
+        recorder: OwnershipRecorder,
         journal: Journal,
     ) -> None:
         self._stage = stage
         self._volumes = volumes
         self._writers = writers
-        self._witness = witness
+        self._recorder = recorder
         self._journal = journal
 
     async def create_all(self) -> None:
@@ -117,7 +117,7 @@ class Operator:
             await send_pair_control(port, volume.lun, command, b"", _SECONDS)
             return
         await port.session()
-        number = self._witness.begin(request[verb], "operator")
+        number = self._recorder.begin(request[verb], "operator")
         answer = Answer.UNKNOWN
         try:
             await send_pair_control(port, volume.lun, command, b"", _SECONDS)
@@ -127,7 +127,7 @@ class Operator:
                 answer = Answer.REFUSED
             raise
         finally:
-            self._witness.end(number, request[verb], "operator", answer)
+            self._recorder.end(number, request[verb], "operator", answer)
 
     # ------------------------------------------------------------------------------------------------------ repairs
 
