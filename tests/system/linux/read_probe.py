@@ -13,39 +13,58 @@ import mmap
 import os
 import struct
 import sys
+from enum import IntEnum
 from pathlib import Path
+from typing import NamedTuple
 
 BLOCKS = 8
 BLOCK_BYTES = 512
 _SG_IO = 0x2285
-_SG_DXFER_FROM_DEV = -3
 _SG_IO_HDR = struct.Struct("iiBBHIPPPIIiPBBBBHHiII0P")
 """struct sg_io_hdr of <scsi/sg.h>."""
 
 
-def _address(buffer: mmap.mmap) -> int:
-    return ctypes.addressof(ctypes.c_char.from_buffer(buffer))
+class Direction(IntEnum):
+    """SG_DXFER_… of <scsi/sg.h>."""
+
+    NONE = -1
+    TO_DEVICE = -2
+    FROM_DEVICE = -3
+
+
+class Reply(NamedTuple):
+    """The result of SG_IO. ``sense`` has the form ``6/29/00``."""
+
+    status: int
+    host_status: int
+    sense: str | None
+    information: int | None
+    resid: int
+
+
+def _address(buffer: mmap.mmap | bytearray) -> int:
+    return ctypes.addressof(ctypes.c_char.from_buffer(buffer)) if len(buffer) else 0
+
+
+def send_sg_io(disk: int, cdb: bytes, direction: Direction, data: mmap.mmap | bytearray, timeout_seconds: int) -> Reply:
+    """Send a command to the open device ``disk``. Raises OSError."""
+    command = bytearray(cdb)
+    sense = bytearray(32)
+    request = (ord("S"), direction, len(command), len(sense), 0, len(data), *map(_address, (data, command, sense)))
+    header = bytearray(_SG_IO_HDR.pack(*request, 1000 * timeout_seconds, *[0] * 12))
+    fcntl.ioctl(disk, _SG_IO, header)
+    status, _, _, sense_length, host_status, _, resid, _, _ = _SG_IO_HDR.unpack(header)[13:]
+    code = f"{sense[2] & 15:X}/{sense[12]:02X}/{sense[13]:02X}" if sense_length else None
+    return Reply(status, host_status, code, int.from_bytes(sense[3:7]) if sense[0] & 0x80 else None, resid)
 
 
 def read_with_sg_io(sysfs: Path, lba: int, data: mmap.mmap) -> dict[str, object]:
     """Send READ(10) to the disk's sg device, because a block device raises the timeout to at least 7 s."""
     timeout_seconds = int((sysfs / "timeout").read_text())
-    cdb = mmap.mmap(-1, 10)
-    sense = mmap.mmap(-1, 32)
-    cdb.write(struct.pack(">BxIxHx", 0x28, lba, BLOCKS))
-    request = (ord("S"), _SG_DXFER_FROM_DEV, len(cdb), len(sense), 0, len(data), *map(_address, (data, cdb, sense)))
-    header = bytearray(_SG_IO_HDR.pack(*request, 1000 * timeout_seconds, *[0] * 12))
+    cdb = struct.pack(">BxIxHx", 0x28, lba, BLOCKS)
     (generic,) = (sysfs / "scsi_generic").iterdir()
     with Path("/dev", generic.name).open("rb") as disk:  # each time, or its buffer has the previous read's data
-        fcntl.ioctl(disk, _SG_IO, header)
-    status, _, _, sense_length, host_status, _, resid, _, _ = _SG_IO_HDR.unpack(header)[13:]
-    return {
-        "status": status,
-        "host_status": host_status,
-        "sense": f"{sense[2] & 15:X}/{sense[12]:02X}/{sense[13]:02X}" if sense_length else None,
-        "information": int.from_bytes(sense[3:7]) if sense[0] & 0x80 else None,
-        "resid": resid,
-    }
+        return send_sg_io(disk.fileno(), cdb, Direction.FROM_DEVICE, data, timeout_seconds)._asdict()
 
 
 def read_directly(sysfs: Path, lba: int, data: mmap.mmap) -> dict[str, object]:
