@@ -1,10 +1,11 @@
-"""Command line of ``scripts/chaos``, which has one command for each kind of pair."""
+"""Command line of ``scripts/chaos``, which has one command for each kind of pair, and the soak test."""
 
 import argparse
 import sys
 
 from tests.chaos.active_active import command as active_active
 from tests.chaos.pairs import command as active_passive
+from tests.chaos.soak import command as soak
 
 
 def main() -> int:
@@ -13,7 +14,7 @@ def main() -> int:
         prog="scripts/chaos", description="Inject faults into real arrays under load, and check what the hosts see."
     )
     commands = parser.add_subparsers(required=True, metavar="MODE")
-    for name, module in ("active-passive", active_passive), ("active-active", active_active):
+    for name, module in ("active-passive", active_passive), ("active-active", active_active), ("soak", soak):
         command = commands.add_parser(name, help=module.SUMMARY, description=module.DESCRIPTION, epilog=module.EPILOG)
         module.add_arguments(command)
         command.set_defaults(run=module.run)

@@ -55,9 +55,9 @@ def list_commands(name: str, heading: str) -> list[Command]:
 
 
 async def start_witness(address: str, network: Network, directory: Path) -> tuple[ChildProcess, str]:
-    """Start ``pairvol witness serve`` at a new address of the network, and return the process and its token."""
+    """Start ``pairvol witness serve`` at an address of the network, and return the process and its token."""
     state = directory / f"witness-{address}"
-    await network.run("ip", "address", "add", f"{address}/24", "dev", "br0")
+    await network.run("ip", "address", "replace", f"{address}/24", "dev", "br0")
     serve = sys.executable, "-m", "target", "witness", "serve", f"--address={address}", f"--state-dir={state}"
     process = await ChildProcess.start(state.name, network.inside(*serve), directory)
     async with asyncio.timeout(_COMMAND_SECONDS):
