@@ -2,8 +2,8 @@
 
 import argparse
 import asyncio
-import re
 import time
+from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
 
@@ -11,28 +11,28 @@ from storage_model.errors import UserError
 from target.api.client import ApiClient
 from target.cli.client import array_command, print_result
 from target.cli.connection import SiteRule
+from target.model.backup.periods import parse_interval
 from target.model.management.events import EVENTS, EventsRequest, EventsResult
 
 _FOLLOW_SECONDS = 1.0
-_UNIT_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 
 
 def _add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "name", nargs="?", metavar="NAME", help="only the events of this volume, pair, group, site or host"
     )
-    parser.add_argument("--since", metavar="TIME", help="an age such as 30m, 12h or 7d, or a date: '2026-11-05 03:00'")
+    parser.add_argument("--since", metavar="TIME", help="an age such as 5min or 7d, or a date: '2026-11-05 03:00'")
     parser.add_argument("--follow", action="store_true", help="keep printing new events until interrupted")
 
 
 def parse_since(text: str, now: float) -> int:
     """Return the Unix time of an age or of a local date. Raises UserError."""
-    if match := re.fullmatch(r"([0-9]{1,9})([smhdw])", text):
-        return int(now) - int(match[1]) * _UNIT_SECONDS[match[2]]
+    with suppress(UserError):
+        return int(now) - parse_interval(text, "--since")
     try:
         return int(datetime.fromisoformat(text).timestamp())
     except (ValueError, OverflowError, OSError):
-        raise UserError(f"--since {text}: give an age such as 30m, 12h or 7d, or a date such as 2026-11-05") from None
+        raise UserError(f"--since {text}: give an age such as 5min or 7d, or a date such as 2026-11-05") from None
 
 
 def _build_request(args: argparse.Namespace) -> EventsRequest:

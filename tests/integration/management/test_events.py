@@ -124,6 +124,7 @@ def test_only_arguments_that_cannot_be_secret_are_logged() -> None:
 
 def test_since_is_an_age_or_a_date() -> None:
     assert parse_since("12h", 50_000.5) == 6800
+    assert parse_since("5min", 1000) == parse_since("5m", 1000) == 700
     assert parse_since("2026-11-05T00:00Z", 0) == 1793836800
     with pytest.raises(UserError, match=r"^--since 12: give an age such as"):
         parse_since("12", 0)
