@@ -131,7 +131,10 @@ class InitiatorSession:
     # Requests
 
     def submit_command(self, lun: int, cdb: bytes, data_out: Buffer, data_in_length: int, deadline: float) -> int:
-        """Queue a SCSI command and return its ITT. The command is sent when the CmdSN window allows."""
+        """Queue a SCSI command and return its ITT. The command is sent when the CmdSN window allows.
+
+        Raises LocalProtocolError for an invalid command or a full queue, and SessionError if the session has ended.
+        """
         if data_in_length and len(data_out):
             raise LocalProtocolError("bidirectional commands are not supported")
         if not 0 < len(cdb) <= 16:

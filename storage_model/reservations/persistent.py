@@ -203,7 +203,7 @@ class PersistentReservation(Stored, frozen=True):
         ports: Collection[int] | None = None,
         named: TransportIdResolver | None = None,
     ) -> ReservationChange | None:
-        """Execute REGISTER or REGISTER AND IGNORE EXISTING KEY (SPC-4 tables 67 to 69).
+        """Execute REGISTER or REGISTER AND IGNORE EXISTING KEY (SPC-4 tables 67 to 69). Raises CheckCondition.
 
         An ``action_key`` of 0 unregisters. ``ports`` lists all target ports if ALL_TG_PT is set; the request then
         applies to all of them or to none. ``named`` resolves the TransportIDs if SPEC_I_PT is set.
@@ -291,7 +291,7 @@ class PersistentReservation(Stored, frozen=True):
         return replace(self, reservation_type=reservation_type, holder=holder)
 
     def release(self, nexus: ITNexus, key: int, scope: int, type_code: int) -> ReservationChange | None:
-        """Execute the RELEASE service action (SPC-4 5.13.11.2.2)."""
+        """Execute the RELEASE service action (SPC-4 5.13.11.2.2). Raises CheckCondition."""
         if not self.is_registered_with(nexus, key):
             return None
         if self.reservation_type is None or not self.is_holder(nexus):
@@ -317,7 +317,7 @@ class PersistentReservation(Stored, frozen=True):
     def preempt(
         self, nexus: ITNexus, key: int, action_key: int, scope: int, type_code: int
     ) -> ReservationChange | None:
-        """Execute PREEMPT or the state change of PREEMPT AND ABORT (SPC-4 table 72).
+        """Execute PREEMPT or the state change of PREEMPT AND ABORT (SPC-4 table 72). Raises CheckCondition.
 
         The reservation is replaced if ``action_key`` is the holder's key, or 0 for an all registrants type. Otherwise
         only the registrations with that key are removed.
@@ -362,7 +362,10 @@ class PersistentReservation(Stored, frozen=True):
     def move(
         self, nexus: ITNexus, key: int, action_key: int, *, aptpl: bool, unregister: bool, named: TransportIdResolver
     ) -> ReservationChange | None:
-        """Execute REGISTER AND MOVE (SPC-4 5.13.8, table 70). ``named`` returns the single destination nexus."""
+        """Execute REGISTER AND MOVE (SPC-4 5.13.8, table 70). ``named`` returns the single destination nexus.
+
+        Raises CheckCondition.
+        """
         if not self.is_registered_with(nexus, key):
             return None
         if self.reservation_type is None:

@@ -149,7 +149,10 @@ def _decode_without_alias(raw: bytes) -> str:
 
 
 def parse_text(data: Buffer, max_pairs: int = MAX_PAIRS) -> dict[str, str]:
-    """Parse like :func:`parse_pairs`, but return a dict and reject duplicate keys, as negotiation requires (§6.3)."""
+    """Parse like :func:`parse_pairs`, but return a dict and reject duplicate keys, as negotiation requires (§6.3).
+
+    Raises RemoteProtocolError.
+    """
     pairs = parse_pairs(data, max_pairs)
     parsed = dict(pairs)
     if len(parsed) != len(pairs):

@@ -73,7 +73,7 @@ class IncomingTransfers:
         self._new_id = new_id
 
     async def begin(self, request: BeginRequest) -> Begun:
-        """Start a transfer in place of the backup's current one."""
+        """Start a transfer in place of the backup's current one. Raises UserError or VolumeError."""
         backup = self._vault.open_backup(request.name)
         try:
             return await backup.archive.run(partial(self._start_transfer, backup, request))
@@ -146,7 +146,7 @@ class IncomingTransfers:
         raise explain_shortage() if backup.shortage and backup.shortage.id == request.id else explain_missing(request)
 
     async def write(self, request: WriteRequest) -> Done:
-        """Add regions to a transfer."""
+        """Add regions to a transfer. Raises UserError or VolumeError."""
         transfer = self._require_transfer(self._vault.require_backup(request), request)
         data = memoryview(request.data or b"")
         is_outside = max(request.regions, default=0) >= transfer.region_counts.get(request.volume, 0)
@@ -168,7 +168,10 @@ class IncomingTransfers:
         return await self.use(request, write)
 
     async def commit(self, request: PointRequest) -> RecoveryPoint:
-        """Durably turn a transfer into a recovery point, and delete the points that expire with that."""
+        """Durably turn a transfer into a recovery point, and delete the points that expire with that.
+
+        Raises UserError or VolumeError.
+        """
         backup = self._vault.require_backup(request)
 
         async def commit(transfer: Receiver) -> RecoveryPoint:

@@ -61,7 +61,7 @@ async def temporary_snapshot(
     check: Callable[[], None],
     on_active: Callable[[int], None],
 ) -> AsyncIterator[int]:
-    """Yield the number of a new snapshot of the kind TRANSFER. Delete it afterwards."""
+    """Yield the number of a new snapshot of the kind TRANSFER. Delete it afterwards. Raises UserError."""
     number = await snapshots.create(volumes, scope, TRANSFER_NAME, SnapshotKind.TRANSFER, check, on_active)
     try:
         yield number

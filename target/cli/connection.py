@@ -38,7 +38,10 @@ class SiteRule(Enum):
 
 
 def parse_seconds(text: str) -> float:
-    """Parse a duration in seconds for argparse, rejecting negative values, NaN and infinity."""
+    """Parse a duration in seconds for argparse, rejecting negative values, NaN and infinity.
+
+    Raises argparse.ArgumentTypeError.
+    """
     try:
         seconds = float(text)
     except ValueError:
@@ -110,7 +113,10 @@ def open_api(endpoint: Endpoint, args: argparse.Namespace) -> Iterator[ApiClient
 
 
 def select_endpoints(array: str, flag: str, args: argparse.Namespace, rule: SiteRule) -> list[Endpoint]:
-    """Return the arrays to try, in order. ``array`` is a URL, a state directory, a profile's site or FROM_PROFILE."""
+    """Return the arrays to try, in order. ``array`` is a URL, a state directory, a profile's site or FROM_PROFILE.
+
+    Raises UserError.
+    """
     path = find_profile(args.profile)
     if array == FROM_PROFILE:
         endpoints = load_profile(path)

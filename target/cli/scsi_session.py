@@ -51,7 +51,10 @@ _ACCOUNT_FAILURES = (LoginStatus.AUTHENTICATION_FAILURE, LoginStatus.AUTHORIZATI
 async def call_array(
     session: IscsiSession, spec: CommandSpec[RequestT, ResultT], request: RequestT, timeout: float
 ) -> ResultT:
-    """Run a command in the array of ``session``. Raises UserError, also if that is not on this machine."""
+    """Run a command in the array of ``session``. Raises UserError, also if that is not on this machine.
+
+    ``timeout`` is in seconds.
+    """
     return await (await find_api(session, timeout)).call(spec, request)
 
 
@@ -60,6 +63,8 @@ async def find_api(session: IscsiSession, timeout: float) -> ApiClient:
 
     The target names the socket, but the array there runs a command only if this TCP connection ends at it. Otherwise
     any target could redirect a command to an array of this machine, with the rights of the user.
+
+    ``timeout`` is in seconds. Raises UserError or SessionError.
     """
     if isinstance(session, _LocalSession):
         return ApiClient.on_admin_socket(session.state_dir, timeout)

@@ -26,7 +26,10 @@ def _check_pattern(text: str, where: str) -> str:
 
 
 def parse_network(text: object, where: str) -> Network:
-    """Parse an IP address or network. An IPv4-mapped IPv6 address (RFC 4291 §2.5.5.2) is converted to IPv4."""
+    """Parse an IP address or network. An IPv4-mapped IPv6 address (RFC 4291 §2.5.5.2) is converted to IPv4.
+
+    Raises UserError.
+    """
     try:
         network = ip_network(str(text))
     except ValueError:

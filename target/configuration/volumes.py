@@ -102,7 +102,10 @@ def check_snapshot_name(text: str) -> str:
 
 
 def parse_volume_size(text: str, where: str, spelling: str = "{key}={value}") -> int:
-    """Like ``parse_size``, but the error for a path or a URI shows its key, in the format ``spelling``."""
+    """Like ``parse_size``, but the error for a path or a URI shows its key, in the format ``spelling``.
+
+    Raises UserError.
+    """
     if _PATH.fullmatch(text) and not re.fullmatch(r"[0-9.]+\w{0,2}", text):
         setting = spelling.format(key="nbd" if _NBD.fullmatch(text) else "file", value=text)
         raise UserError(f"{where}: {text!r} is not a size", fix=f"to name the backing store, use {setting}")

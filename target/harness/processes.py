@@ -70,7 +70,10 @@ class ProcessResult(NamedTuple):
 
 
 async def run_to_end(command: Sequence[str], timeout: float) -> ProcessResult:
-    """Run ``command`` in ROOT. It is killed if the caller is cancelled, or with TimeoutError."""
+    """Run ``command`` in ROOT. It is killed if the caller is cancelled, or with TimeoutError.
+
+    ``timeout`` is in seconds.
+    """
     process = await spawn(
         *command, cwd=ROOT, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE, preexec_fn=die_with_parent
     )

@@ -538,7 +538,10 @@ class Connection:
             self.process(raw)
 
     def process(self, raw: RawPdu, refusal: RemoteProtocolError | None = None) -> None:
-        """Process a PDU that has passed the CmdSN window and the request filter. ``refusal`` fails a Login Request."""
+        """Process a PDU that has passed the CmdSN window and the request filter. ``refusal`` fails a Login Request.
+
+        Raises RemoteProtocolError.
+        """
         if self.phase is Phase.LOGIN:
             self._receive_login(raw, refusal)
             return

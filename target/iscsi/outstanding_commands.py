@@ -346,7 +346,10 @@ class OutstandingCommands:
         self._buffer_usage = BufferUsage()
 
     def find_data_out_buffer(self, bhs: bytes, length: int) -> memoryview | None:
-        """Return the buffer into which an expected Data-Out PDU's data can be received; None for any other PDU."""
+        """Return the buffer into which an expected Data-Out PDU's data can be received; None for any other PDU.
+
+        ``length`` is in bytes.
+        """
         if bhs[0] & 0x3F != Opcode.DATA_OUT:
             return None
         pdu = DataOutPdu.decode(bhs, b"", b"")

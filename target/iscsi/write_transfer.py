@@ -111,7 +111,7 @@ class WriteTransfer:
     def find_buffer(self, ttt: int, data_sn: int, offset: int, length: int) -> memoryview | None:
         """Return the buffer into which a Data-Out PDU's data can be received, or None if the PDU is unexpected.
 
-        The caller must pass that PDU to :meth:`receive` next.
+        The caller must pass that PDU to :meth:`receive` next. ``offset`` and ``length`` are in bytes.
         """
         burst = self._find_open_burst(ttt)
         if burst is None or self.failure is not None or data_sn != burst.data_sn:

@@ -315,7 +315,10 @@ def _find_disconnected(units: Sequence[PairUnit]) -> PairStatus | None:
 
 
 async def swap(pairs: TwoSiteAccess, operator: Operator, request: SwapRequest) -> PairResult:
-    """Make this site the primary, or the site that the request names. Both sites must be connected."""
+    """Make this site the primary, or the site that the request names. Both sites must be connected.
+
+    Raises UserError.
+    """
     name = request.name
     units = await _select_promoted(pairs, Selection(name, request.single, site_option="--to"))
     first = units[0].status
@@ -395,7 +398,7 @@ async def throttle(pairs: TwoSiteAccess, operator: Operator, request: ThrottleRe
 
 
 async def wait(pairs: PairAccess, operator: Operator, request: WaitRequest) -> PairResult:
-    """Wait until the pairs have reached a state, or until the timeout."""
+    """Wait until the pairs have reached a state, or until the timeout. Raises UserError."""
     name = request.name
     units = await find_selected(pairs, Selection(name, request.single))
     if request.state == "armed":
@@ -447,7 +450,7 @@ async def verify(pairs: TwoSiteAccess, operator: Operator, request: VerifyReques
 
 
 async def activate(pairs: PairAccess, operator: Operator, request: ActivateRequest) -> ActivateResult:
-    """Make this array the active gateway of Ceph volumes."""
+    """Make this array the active gateway of Ceph volumes. Raises UserError."""
     units = [await find_volume(pairs, name) for name in request.volumes]
     for unit in units:
         if not unit.gateway_role:

@@ -406,7 +406,7 @@ class MetadataStore:
     def load_known_pairs(self, only: str | None = None) -> dict[str, StoredPair]:
         """Return all stored pairs that are not SMPL, by name, whether or not they are still configured.
 
-        ``only`` restricts the result to the pair with that name.
+        ``only`` restricts the result to the pair with that name. Raises UserError.
         """
         known = {}
         query = "SELECT name, record, parameters FROM pair WHERE parameters IS NOT NULL"
@@ -480,7 +480,7 @@ class MetadataStore:
         return {volume_id: record.committed.wwid_at(self.serial, self.wwid_for(volume_id))}
 
     def load_pair_reservation(self, name: str) -> ReservationRecord:
-        """Return the replicated reservation state of a pair, or an empty record if there is none."""
+        """Return the replicated reservation state of a pair, or an empty record if there is none. Raises UserError."""
         row = self._database.fetch_one("SELECT committed, prepared FROM pair_reservation WHERE name = ?", name)
         if row is None:
             return ReservationRecord()

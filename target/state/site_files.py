@@ -67,7 +67,7 @@ class SiteFiles:
             raise UserError(f"{path}: {error.strerror}", fix=fix_for_file(error)) from None
 
     def write_secret(self, name: str, data: bytes | None) -> None:
-        """Write the secret file ``name``, or remove it if ``data`` is None."""
+        """Write the secret file ``name``, or remove it if ``data`` is None. Raises UserError."""
         self._replace_file(self.state_dir / SECRETS_DIRECTORY, name, data)
 
     def read_lun_history(self) -> LunHistory:

@@ -77,7 +77,10 @@ def lock_and_size(
     *,
     should_lock: bool = True,
 ) -> int:
-    """Lock the file, then set or validate its size and return it. Locking first protects another array's file."""
+    """Lock the file, then set or validate its size and return it. Locking first protects another array's file.
+
+    Raises UserError.
+    """
     status = os.fstat(descriptor)
     if stat.S_ISBLK(status.st_mode):
         return check_device(descriptor, path, size_bytes, block_length)

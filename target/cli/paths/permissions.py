@@ -313,7 +313,10 @@ def _are_mounted(changes: Iterable[AccessChange]) -> bool:
 
 
 def read_trusted_text(account: ServiceAccount, path: str) -> str:
-    """Return the text of a file that names further paths to grant, and that the user must not be able to change."""
+    """Return the text of a file that names further paths to grant, and that the user must not be able to change.
+
+    Raises FileNotFoundError or UserError.
+    """
     with resolve(path, may_follow=True) as found:
         if (node := found.target) is None or not stat.S_ISREG(node.status.st_mode):
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))

@@ -285,7 +285,10 @@ class ManagementService:
         return result
 
     async def execute_call(self, connection: RpcConnection, method: str, message: JsonObject) -> JsonObject:
-        """Execute a call of the peer: exchange the catalog, take or release the command lock, or run a step."""
+        """Execute a call of the peer: exchange the catalog, take or release the command lock, or run a step.
+
+        Raises UserError.
+        """
         if method == CATALOG:
             return await self.new_context(self._array.sites.peer).catalog.answer(connection, message)
         lock_id = str(message.get("lock"))

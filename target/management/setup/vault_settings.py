@@ -59,7 +59,7 @@ class VaultSettings(Stored, frozen=True):
 
 
 def load_settings(store: SiteFiles) -> VaultSettings | None:
-    """Return the stored settings, or None if the array is not a vault."""
+    """Return the stored settings, or None if the array is not a vault. Raises UserError."""
     try:
         return None if (text := store.read_secret(_SETTINGS_FILE)) is None else VaultSettings.decode(text)
     except ValueError:  # its message could quote the secret
@@ -76,7 +76,10 @@ def save_settings(store: SiteFiles, settings: VaultSettings) -> None:
 def set_up_vault(
     files: SiteFiles, setup: Setup, port: int | None, listen_port: int | None, keep: str | None, *, is_stopped: bool
 ) -> VaultSettings:
-    """Make the array a vault, or change its address. None selects the stored value, or else the default."""
+    """Make the array a vault, or change its address. None selects the stored value, or else the default.
+
+    Raises UserError.
+    """
     host = setup.link_address.host
     old = load_settings(files)
     retention = parse_retention(keep or DEFAULT_RETENTION, "--keep")

@@ -39,7 +39,10 @@ def summarize_schedules(sites: Sequence[SiteFacts], now: float) -> Iterator[Sche
 
 
 def check_schedules(sites: Sequence[SiteFacts], now: float) -> Iterator[Finding]:
-    """Yield a finding for each schedule that fails, is overdue, or has a damaged recovery point."""
+    """Yield a finding for each schedule that fails, is overdue, or has a damaged recovery point.
+
+    ``now`` is a Unix time.
+    """
     for reports in _group_reports(sites):
         site, status = reports[0]
         may_run_unseen = not status.is_active and len(reports) == 1

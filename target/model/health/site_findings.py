@@ -77,7 +77,10 @@ def check_conflicts(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
 
 
 def check_certificates(sites: Sequence[SiteFacts], now: float) -> Iterator[Finding]:
-    """Yield a finding for each certificate that expires soon. One that both sites depend on is reported once."""
+    """Yield a finding for each certificate that expires soon. One that both sites depend on is reported once.
+
+    ``now`` is a Unix time.
+    """
     users: dict[CertificateFacts, SiteFacts] = {}
     for site in sites:
         for certificate in site.certificates:

@@ -111,7 +111,7 @@ class Votes:
                 raise PairRefused(Refusal.NO_VOTE, f"{replica.sites.peer} did not confirm that the pair is suspended")
 
     async def prepare(self, epochs: EpochsByPair) -> None:
-        """Phase 1: durably record the epochs as prepared. Only the leader prepares."""
+        """Phase 1: durably record the epochs as prepared. Only the leader prepares. Raises LocalProtocolError."""
         records = self._replicas.records(epochs)
         if not can_prepare(records, epochs):
             raise LocalProtocolError(f"cannot prepare {', '.join(epochs)}: epoch is in doubt or out of sequence")

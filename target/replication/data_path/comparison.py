@@ -82,7 +82,7 @@ class Differences(NamedTuple):
 
 
 async def compare_regions(replica: Replica, regions: Sequence[int], flags: DigestFlag) -> Differences:
-    """Like :func:`find_differences`, but also return the unreadable regions or blocks."""
+    """Like :func:`find_differences`, but also return the unreadable regions or blocks. Raises LinkDown."""
     if replica.peer.pair is None:
         raise LinkDown(f"{replica.sites.peer} no longer serves the pair")
     offset, mask = encode_regions(regions)

@@ -117,6 +117,8 @@ class PrimaryVolume:
         """Read a byte range of the P-VOL. If the S-VOL has newer data for part of it, copy that data over first.
 
         The read fails while a role swap is in doubt, because the P-VOL may already have moved to the peer.
+
+        Raises CheckCondition or VolumeError.
         """
         replica = self._replica
         while replica.is_fetching or replica.record.is_role_in_doubt:

@@ -38,7 +38,7 @@ class ReadRepair:
         self._has_logged = False
 
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
-        """Read from the local disk, and fall back to the peer on an error.
+        """Read from the local disk, and fall back to the peer on an error. Raises VolumeError.
 
         At the P-VOL, the caller holds the range lock.
         """

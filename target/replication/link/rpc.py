@@ -28,7 +28,7 @@ RpcHandler = Callable[["RpcConnection", str, JsonObject], Awaitable[JsonObject]]
 
 
 async def reject_call(connection: "RpcConnection", method: str, arguments: JsonObject) -> JsonObject:
-    """The handler of an array that has no management service."""
+    """The handler of an array that has no management service. Raises UserError."""
     raise UserError("management commands are not available at the peer", fix="wait until the peer has started")
 
 

@@ -25,7 +25,10 @@ class DiagnosticBuffers:
         self._data[offset : offset + len(data)] = data
 
     def read_data(self, offset: int, length: int) -> bytes:
-        """Read from the data buffer, at most to its end. Bytes that were never written are zero."""
+        """Read from the data buffer, at most to its end. Bytes that were never written are zero.
+
+        Both arguments are in bytes.
+        """
         length = min(length, DATA_BUFFER_BYTES - offset)
         return bytes(self._data[offset : offset + length]) if self._data else bytes(length)
 
