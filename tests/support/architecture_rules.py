@@ -494,6 +494,40 @@ def errors_have_a_fix(source: SourceFile) -> Iterator[Violation]:
             yield source.violation(node, "this error has no fix: add fix= with a valid example or the next command.")
 
 
+_Function = ast.FunctionDef | ast.AsyncFunctionDef
+_COMMAND_HANDLERS = ("target/scsi/commands/", "target/management/commands/")
+_NOT_ERRORS = frozenset({"AssertionError", "NotImplementedError", "asyncio.CancelledError"})
+
+
+def docstrings_name_errors(source: SourceFile) -> Iterator[Violation]:
+    """Check that the docstring of a public function, or that of its class, mentions the errors that it raises itself.
+
+    Command handlers are exempt, because each SCSI handler raises CheckCondition, and each management command UserError.
+    """
+    for owner in () if source.path.startswith(_COMMAND_HANDLERS) else source.tree.body:
+        if not isinstance(owner, _Function | ast.ClassDef) or owner.name.startswith("_"):
+            continue
+        for function in owner.body if isinstance(owner, ast.ClassDef) else [owner]:
+            if not isinstance(function, _Function) or function.name.startswith("_"):
+                continue
+            docstring = ast.get_docstring(function)
+            if docstring and "rais" not in f"{docstring} {ast.get_docstring(owner)}".lower():
+                errors = [name for name in _list_raised(function) if name not in docstring]
+                if errors:
+                    yield source.violation(function, f"{errors[0]} is raised here: name the error in the docstring.")
+
+
+def _list_raised(block: ast.AST) -> Iterator[str]:
+    """Yield the name after each ``raise`` in ``block``, except in nested functions and for ``_NOT_ERRORS``."""
+    for node in ast.iter_child_nodes(block):
+        if isinstance(node, ast.Raise) and node.exc:
+            name = ast.unparse(node.exc.func if isinstance(node.exc, ast.Call) else node.exc)
+            if name not in _NOT_ERRORS:
+                yield name
+        elif not isinstance(node, _Function | ast.expr):
+            yield from _list_raised(node)
+
+
 def no_constant_sleep(source: SourceFile) -> Iterator[Violation]:
     """Check that a test has no fixed sleep, which wastes time on a fast machine and fails on a slow one."""
     for node in source.nodes if "sleep" in source.text else ():
@@ -537,6 +571,7 @@ PACKAGE_RULES: tuple[Rule, ...] = (
     no_io_builtins,
     json_is_parsed_in_one_place,
     errors_have_a_fix,
+    docstrings_name_errors,
     has_module_docstring,
     kind_is_spelled_right,
 )

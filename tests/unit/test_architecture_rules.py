@@ -393,3 +393,22 @@ def test_management_reaches_the_file_system_only_through_access_store(code: str,
 )
 def test_user_error_without_a_fix_is_reported(arguments: str, count: int) -> None:
     assert len(messages(rules.errors_have_a_fix, "target/a.py", f"raise UserError({arguments})")) == count
+
+
+@pytest.mark.parametrize(
+    ("class_docstring", "name", "docstring", "statement", "count"),
+    [
+        ("A store.", "load", "Load it.", "if a: raise UserError(a)", 1),
+        ("A store.", "load", "Load it.", "raise explain(a)", 1),
+        ("A store.", "load", "Load it. Raises UserError.", "raise explain(a)", 0),
+        ("A store. Methods raise UserError.", "load", "Load it.", "raise UserError(a)", 0),
+        ("A store.", "_load", "Load it.", "raise UserError(a)", 0),
+        ("A store.", "load", "Load it.", "raise NotImplementedError", 0),
+        ("A store.", "load", "Load it.", "def later(): raise UserError(a)", 0),
+    ],
+)
+def test_public_docstring_without_its_error_is_reported(
+    class_docstring: str, name: str, docstring: str, statement: str, count: int
+) -> None:
+    text = f"class Store:\n {class_docstring!r}\n def {name}(a):\n  {docstring!r}\n  {statement}"
+    assert len(messages(rules.docstrings_name_errors, "target/a.py", text)) == count
