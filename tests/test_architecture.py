@@ -5,6 +5,7 @@ import subprocess
 import warnings
 from collections.abc import Iterator
 from functools import cache
+from pathlib import Path
 
 import pytest
 
@@ -23,17 +24,26 @@ def _without_garbage_collection() -> Iterator[None]:
     gc.enable()
 
 
+_GENERATED = frozenset({".venv.lock", "PKG-INFO", "dist"})
+"""The top-level entries that the scripts create in a checkout, or that a source archive adds."""
+
+
 @cache
 def repository_paths() -> tuple[str, ...]:
-    """Return the files that git tracks or would add. Without git, return all but dot folders and caches."""
+    """Return the files that git tracks or would add. Without git, return all that look like source."""
     if (ROOT / ".git").exists():
         command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
         listed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True, timeout=60).stdout
         names = sorted(set(filter(None, listed.split("\0"))))
         return tuple(name for name in names if (ROOT / name).is_file())
-    found = (path.relative_to(ROOT) for path in ROOT.rglob("*") if path.is_file())
+    return list_files_without_git(ROOT)
+
+
+def list_files_without_git(root: Path) -> tuple[str, ...]:
+    """Return the relative paths of the files in ``root``, except for dot folders, caches and ``_GENERATED``."""
+    found = (path.relative_to(root) for path in root.rglob("*") if path.is_file())
     kept = (path for path in found if not any(_is_clutter(part) for part in path.parts[:-1]))
-    return tuple(sorted(path.as_posix() for path in kept if path.name != ".venv.lock"))
+    return tuple(sorted(path.as_posix() for path in kept if path.parts[0] not in _GENERATED))
 
 
 def _is_clutter(folder: str) -> bool:
@@ -110,6 +120,13 @@ def test_no_file_refers_to_a_development_environment() -> None:
 
 def test_top_level_is_fixed() -> None:
     assert_none(list(rules.top_level_is_fixed(list(repository_paths()))))
+
+
+def test_built_files_are_not_source_without_git(tmp_path: Path) -> None:
+    for name in (".ci/run", "README.md", "PKG-INFO", "dist/pairvol.whl", ".site/index.html"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).touch()
+    assert list_files_without_git(tmp_path) == (".ci/run", "README.md")
 
 
 @pytest.mark.filterwarnings("default")
