@@ -24,6 +24,7 @@ from target.model.health.report import Level
 from tests.matrix.hosts import CONFLICT, GOOD, REGION_BYTES, VOLUME_BYTES, Host
 from tests.support.backups import read_all
 from tests.upgrade.formats import NUMBERS, describe_formats, find_changes
+from tests.upgrade.freeze import is_frozen
 from tests.upgrade.frozen import (
     ACTIVE_ACTIVE,
     ACTIVE_PASSIVE,
@@ -77,6 +78,12 @@ async def sites(tmp_path: Path) -> AsyncIterator[Installation]:
     async with installation_in(tmp_path) as installation:
         yield installation
         assert not [each.log for each in installation.programs if "Traceback" in each.log]
+
+
+def test_freeze_command_records_the_formats_of_this_checkout(frozen_checkout: FrozenVersion) -> None:
+    """Once a version is frozen, no other test runs the command, which the next change of a format needs."""
+    assert frozen_checkout.numbers == NUMBERS and is_frozen(frozen_checkout)
+    assert frozen_checkout.load_expected().version == VERSION
 
 
 def test_frozen_description_matches_the_formats_whose_number_is_unchanged(version: FrozenVersion) -> None:
