@@ -46,17 +46,19 @@ NUMBERS = {
 _AREAS = {
     r"storage_model\.(standards|options\.(?!token)|formats)|target\.(cli|iscsi|runtime|testing|scsi\.(?!unit))": (),
     r"target\.ceph": ("ceph",),
-    r"target\.model\.backup\.records": ("vault",),
+    r"target\.(backup\.packs|model\.backup\.(records|policy\.(Policy|RestoreHold)$))": ("vault",),
+    r"target\.model\.backup\.protocol\.(BeginRequest|Provenance|Sender|VolumeShape)$": ("link", "vault"),
     r"storage_model\.pair\.request": ("link",),
     r"storage_model\.(pair|reservations|nexus|release|management\.catalog)": ("state", "link"),
     r"target\.(replication\.witness\.key_file|management\.setup\.witness_service)": ("witness",),
     r"storage_model\.(protocol|health|management|options\.token)|target\.replication": ("link",),
     r"": ("state",),
 }
-"""The areas of a module's declarations; the first match counts. A ``Message`` always belongs to the link."""
+"""The areas of a declaration, by its qualified name. The first match counts, but a ``Message`` is never only state."""
 _CONSTANTS = re.compile(
     r".*\.(_MAGIC|\w+_XATTR|\w+_FEATURE)|.*\.dirty_bitmap\.(\w+_TAG|REGION_BYTES|PAGE_BYTES)"
     r"|target\.snapshots\.\w+\.(SECTOR_BYTES|_DATA|_ZEROS|_PRESENT)"
+    r"|target\.backup\.packs\.NODE_BYTES"
 )
 """The qualified names of the constants that are part of a format."""
 _OPEN_ENUMS = frozenset({"target.model.health.report.Kind"})
@@ -68,12 +70,16 @@ def describe_formats() -> dict[str, Fact]:
     """Return the facts of all areas, by line, in order."""
     lines = describe_api(json.loads(encode_openapi()))
     for module, tree in _load_modules():
-        areas = next(areas for pattern, areas in _AREAS.items() if re.match(pattern, module.__name__))
-        for name, value in _list_declarations(module, tree) if areas else ():
+        for name, value in _list_declarations(module, tree) if _find_areas(module.__name__) else ():
+            areas = _find_areas(f"{module.__name__}.{name}")
             is_message = isinstance(value, type) and issubclass(value, Message) and areas == ("state",)
             for fact in _describe(module, name, value):
                 lines |= {f"{area} {fact.owner}{fact.text}": fact for area in (["link"] if is_message else areas)}
     return dict(sorted(lines.items()))
+
+
+def _find_areas(qualified_name: str) -> tuple[str, ...]:
+    return next(areas for pattern, areas in _AREAS.items() if re.match(pattern, qualified_name))
 
 
 def find_changes(frozen: Collection[str], current: dict[str, Fact], area: str) -> list[str]:

@@ -5,9 +5,12 @@ Until the first version is frozen, formats may change freely.
 
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from storage_model.formats import Message, Stored, Uint16
+from target.model.backup.policy import Policy
+from target.model.backup.records import DamageRecord, Manifest
 from tests.upgrade.formats import NUMBERS, describe_formats, describe_record, find_changes
 from tests.upgrade.freeze import is_frozen, record_additions
 from tests.upgrade.frozen import FrozenVersion
@@ -47,6 +50,13 @@ def test_removed_declaration_is_a_change_of_its_area_only(area: str) -> None:
     current = {line: fact for line, fact in frozen.items() if line != removed}
     for each in NUMBERS:
         assert find_changes(frozen, current, each) == ([f"- {removed}"] if each == area else [])
+
+
+def test_each_record_in_the_files_of_a_vault_is_frozen_under_the_number_of_the_vault() -> None:
+    """A copy of the vault's directory is read without a state directory or a link, so only that number protects it."""
+    _, records = msgspec.json.schema_components([Manifest, DamageRecord, Policy])
+    owners = {fact.owner for line, fact in describe_formats().items() if line.startswith("vault ")}
+    assert {*records, "_LAYOUT", "NODE_BYTES"} - owners == set()
 
 
 def test_new_command_is_frozen_only_after_it_was_recorded(tmp_path: Path) -> None:
