@@ -21,6 +21,7 @@ PACKAGE_VARIABLE = "PAIRVOL_TEST_PACKAGE"
 """The environment variable that names the file which ``_PACKAGE_TESTS`` installs."""
 _PACKAGE_TESTS = "tests/integration/cli/test_wheel.py"
 _FREEZE_MODULE = "tests.upgrade.freeze"
+_CONSTRAINTS = "scripts/lib/constraints.txt"
 
 
 def find_obstacles(checkout: Path) -> Iterator[str]:
@@ -45,9 +46,10 @@ def export_commit(checkout: Path, destination: Path, *, is_release: bool) -> Non
 
 
 def _build(source: Path, directory: Path) -> list[Path]:
-    """Build the source archive, and the wheel from that archive. Return both."""
+    """Build the source archive, and the wheel from that archive, with the locked tools. Return both."""
     print("== build", flush=True)
     environment = os.environ | {"PYTHONPATH": ""}  # the checkout must not supply what the archive lacks
+    environment["PIP_CONSTRAINT"] = (source / _CONSTRAINTS).as_uri()
     subprocess.run([sys.executable, "-m", "build", f"--outdir={directory}", source], env=environment, check=True)
     return sorted(directory.iterdir())
 
