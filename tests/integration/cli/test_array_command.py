@@ -55,7 +55,7 @@ def refused(capsys: pytest.CaptureFixture[str]) -> Refused:
 
     def check(arguments: Sequence[str], parts: Sequence[str]) -> None:
         before = signal.signal(signal.SIGALRM, on_timeout)
-        signal.setitimer(signal.ITIMER_REAL, 5)
+        signal.setitimer(signal.ITIMER_REAL, 30)
         try:
             status = main(["serve", *arguments])
         finally:

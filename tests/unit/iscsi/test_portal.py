@@ -102,7 +102,7 @@ def scsi() -> FakeScsiPort:
 
 @pytest.fixture
 async def portal(scsi: FakeScsiPort) -> AsyncIterator[IscsiPortal]:
-    portal = IscsiPortal(TARGET, scsi, Limits(connections=SESSIONS_MAX, login_timeout=0.2))
+    portal = IscsiPortal(TARGET, scsi, Limits(connections=SESSIONS_MAX))
     await portal.start("127.0.0.1:0")
     yield portal
     async with asyncio.timeout(5):
@@ -255,13 +255,17 @@ async def test_a_bug_ends_one_session_without_a_traceback(connect: Connect, capl
 
 async def test_non_iscsi_input_logs_one_warning(connect: Connect, caplog: pytest.LogCaptureFixture) -> None:
     client = await connect()
-    client.writer.write(b"GET / HTTP/1.1\r\nHost: example\r\nAccept: */*\r\n\r\n" + bytes(48))
+    # As a PDU header, the request announces 188 bytes of additional headers, for which the portal waits.
+    client.writer.write(b"GET / HTTP/1.1\r\nHost: example\r\nAccept: */*\r\n\r\n" + bytes(256))
     assert await client.closed_after_the_rest()
     (record,) = [record for record in caplog.records if record.levelno >= logging.WARNING]
-    assert "connection dropped" in record.getMessage()
+    assert "connection dropped" in record.getMessage() and "data segment of" in record.getMessage()
 
 
-async def test_silent_connections_end_at_the_login_deadline(connect: Connect, caplog: pytest.LogCaptureFixture) -> None:
+async def test_silent_connections_end_at_the_login_deadline(
+    connect: Connect, portal: IscsiPortal, caplog: pytest.LogCaptureFixture
+) -> None:
+    portal.limits = replace(portal.limits, login_timeout=0.2)
     client = await connect()
     assert await client.closed_after_the_rest()
     assert "login not finished within 0.2 s" in caplog.text
