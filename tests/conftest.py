@@ -2,6 +2,8 @@
 
 The default suite needs only Python. ``--system`` selects the other suite: tests marked ``system`` or ``slow``, and
 tests that use one of the ``require_*`` fixtures. No test is ever skipped: a missing requirement is a failure.
+
+``scripts/test`` divides the default suite with ``--sample`` and ``--with-rest``; see ``tests/support/sample.py``.
 """
 
 import asyncio
@@ -21,6 +23,7 @@ from target.harness import processes
 from tests.support.campaigns import SAMPLE_PERCENT
 from tests.support.fork_server import ForkServer
 from tests.support.loop_device import AttachLoop, loop_devices
+from tests.support.sample import select_sample
 
 # Debian installs daemons in sbin, which is not on an ordinary user's PATH.
 _TOOL_PATH = os.pathsep.join([os.environ.get("PATH", os.defpath), "/usr/local/sbin", "/usr/sbin", "/sbin"])
@@ -33,6 +36,9 @@ _SHARED_SERVICES = {"ceph", "linux", "systemd"}
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--system", action="store_true", help="run the slow tests and those that need programs or root")
     parser.addoption("--fork-server", action="store_true", help="with --system, start pairvol from the fork server")
+    parser.addoption("--sample", action="store_true", help="run only the sample of the default suite")
+    parser.addoption("--with-rest", action="store_true", help="with --system, add the tests that --sample leaves out")
+    parser.addoption("--omit", action="append", default=[], metavar="PATH", help="omit the system suite's part of PATH")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -69,17 +75,40 @@ def _reset_signals() -> None:
 
 @pytest.hookimpl(tryfirst=True)  # pytest-xdist reads the groups in its own implementation of this hook
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Keep the tests of the selected suite. Property tests are in both, with more examples in the system suite."""
-    kept: list[pytest.Item] = []
-    others: list[pytest.Item] = []
+    """Keep the tests of the selected suite."""
+    default_suite = [item for item in items if not _is_system_test(item)]
+    if config.getoption("system"):
+        selected = _select_system_suite(items, set(default_suite), tuple(config.getoption("omit")))
+        if config.getoption("with_rest"):
+            selected |= _select_rest(default_suite)
+    elif config.getoption("sample"):
+        selected = set(default_suite) - _select_rest(default_suite)
+    else:
+        selected = set(default_suite)
+    config.hook.pytest_deselected(items=[item for item in items if item not in selected])
+    items[:] = [item for item in items if item in selected]
+
+
+def _select_system_suite(
+    items: list[pytest.Item], default_suite: set[pytest.Item], omitted: tuple[str, ...]
+) -> set[pytest.Item]:
+    """Return the system tests and the property tests, which run in both suites, but with more examples in this one."""
+    selected = set()
     for item in items:
-        is_selected = _is_system_test(item) == config.getoption("system")
-        is_in_both = not _is_system_test(item) and hypothesis.is_hypothesis_test(getattr(item, "obj", None))
-        (kept if is_selected or is_in_both else others).append(item)
-        for folder in _SHARED_SERVICES & {item.path.parent.name} if _is_system_test(item) else ():
-            item.add_marker(pytest.mark.xdist_group(folder))
-    items[:] = kept
-    config.hook.pytest_deselected(items=others)
+        if item not in default_suite and item.path.parent.name in _SHARED_SERVICES:
+            item.add_marker(pytest.mark.xdist_group(item.path.parent.name))
+        if item not in default_suite or hypothesis.is_hypothesis_test(getattr(item, "obj", None)):
+            selected.add(item)
+    return {item for item in selected if not item.nodeid.startswith(omitted)}
+
+
+def _select_rest(default_suite: list[pytest.Item]) -> set[pytest.Item]:
+    """Return the tests outside the sample. Those of one file get one worker, which sets up its fixtures only once."""
+    sample = select_sample(item.nodeid for item in default_suite)
+    rest = {item for item in default_suite if item.nodeid not in sample}
+    for item in rest:
+        item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0]))
+    return rest
 
 
 @pytest.hookimpl(wrapper=True)

@@ -1,4 +1,4 @@
-"""The sizes of random tests. The default suite runs a sample of each, and the system suite runs the rest."""
+"""The sizes of random tests. The default suite runs a part of each, and the system suite runs the rest."""
 
 from collections.abc import Sequence
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from target.harness.processes import ROOT
+from tests.support.sample import SHARES, select_sample
 
 SAMPLE = """
 import signal, subprocess, sys
@@ -70,3 +71,40 @@ def test_missing_requirement_fails_in_system_suite(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_selecting_only_system_tests_names_the_option(tmp_path: Path) -> None:
     assert "the other suite runs with --system" in run_sample(tmp_path, "-k", "test_slow")
+
+
+def test_sample_follows_the_most_specific_share() -> None:
+    sweep = [f"tests/fuzz/test_a.py::test_sweep[{number}]" for number in range(9)]
+    kept = [
+        *(f"tests/unit/test_a.py::test_table[{number}]" for number in range(9)),
+        "tests/fuzz/test_a.py::test_single",
+        "tests/integration/test_a.py::test_first[0]",
+        "tests/integration/test_b.py::test_first",
+        "tests/integration/management/test_join.py::test_first",
+    ]
+    rest = [
+        "tests/integration/test_a.py::test_first[1]",
+        "tests/integration/test_a.py::test_second",
+        "tests/integration/management/test_a.py::test_first",
+    ]
+    assert select_sample([*sweep, *kept, *rest]) == {sweep[4], *kept}
+
+
+@pytest.mark.parametrize("key", SHARES)
+def test_share_names_existing_tests(key: str) -> None:
+    path, _, function = key.partition("::")
+    assert (ROOT / path).exists()
+    assert not function or f"def {function}" in (ROOT / path).read_text()
+
+
+@pytest.mark.slow
+def test_sample_and_rest_together_are_the_default_suite_even_in_an_omitted_folder() -> None:
+    def collect(*options: str) -> set[str]:
+        command = [sys.executable, "-m", "pytest", "-q", "--collect-only", "-p", "no:cacheprovider", "tests/drills"]
+        output = subprocess.check_output([*command, *options], cwd=ROOT, text=True, timeout=120)
+        return {line for line in output.splitlines() if "::" in line}
+
+    sample = collect("--sample")
+    rest = collect("--system", "--with-rest", "--omit=tests/drills")
+    assert sample and rest and sample.isdisjoint(rest)
+    assert sample | rest == collect()
