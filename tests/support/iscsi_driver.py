@@ -152,9 +152,12 @@ class Driver:
         return reasons[0] if reasons else None
 
 
+_READ_DATA = bytes(range(256)) * 256
+
+
 def good(task: ScsiTask) -> TaskOutcome:
     """Return GOOD status; a read gets the bytes 0, 1, 2, ... up to the requested length, at most 64 KiB."""
-    data = bytes(index & 0xFF for index in range(min(task.data_in_length, 65536)))
+    data = _READ_DATA[: task.data_in_length]
     return TaskOutcome(data_in=data, transfer_length_bytes=len(data) or len(task.data_out))
 
 
