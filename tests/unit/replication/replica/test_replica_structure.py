@@ -22,6 +22,7 @@ def test_other_modules_change_a_replica_through_methods() -> None:
     found = {
         (path.name, attribute.rpartition("replica.")[2])
         for path in TARGET.rglob("*.py")
+        if "replica" in path.read_text()  # parsing all modules takes seconds
         for attribute in assigned_attributes(path)
         if "replica." in attribute
         or "replicas[" in attribute
