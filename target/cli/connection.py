@@ -72,11 +72,17 @@ def add_connection_arguments(parser: argparse.ArgumentParser, *, has_chap: bool)
 
 
 def select_array(args: argparse.Namespace) -> str:
-    """Return the array to log in to: the first that applies of these sources.
+    """Return the array to log in to: that of :func:`find_selected_array`, or else the default portal."""
+    array = find_selected_array(args)
+    return DEFAULT_ARRAY_URL if array is None else array
+
+
+def find_selected_array(args: argparse.Namespace) -> str | None:
+    """Return the array from the first of these sources that has one, or None.
 
     They are --array, --profile, $PAIRVOL_ARRAY_<instance>, $PAIRVOL_ARRAY, $PAIRVOL_PROFILE, the user's state
-    directory, the default profile, the system's state directory, and the loopback address. The instance number is
-    CCI's, from -I or $HORCMINST.
+    directory, the default profile, and the system's state directory. The instance number is CCI's, from -I or
+    $HORCMINST.
     """
     if args.array is not None or args.profile is not None:
         return FROM_PROFILE if args.array is None else str(args.array)
@@ -90,7 +96,7 @@ def select_array(args: argparse.Namespace) -> str:
     if os.path.exists(find_profile()):
         return FROM_PROFILE
     is_protected = os.path.lexists(SYSTEM_STATE_DIR) and not os.access(SYSTEM_STATE_DIR, os.X_OK)
-    return str(SYSTEM_STATE_DIR) if is_protected else DEFAULT_ARRAY_URL
+    return str(SYSTEM_STATE_DIR) if is_protected else None
 
 
 def is_portal(array: str) -> bool:

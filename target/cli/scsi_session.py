@@ -30,9 +30,9 @@ from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.standards.iscsi_codes import LoginStatus
 from target.api.client import ApiClient
 from target.cli.connection import (
-    DEFAULT_ARRAY_URL,
     SiteRule,
     explain_not_running,
+    find_selected_array,
     find_socket,
     is_portal,
     select_endpoints,
@@ -116,21 +116,38 @@ async def open_session(array: str, flag: str, args: argparse.Namespace) -> Async
         if session is None and not is_url and isinstance(error, ConnectionFailed):  # the socket of a killed array
             raise explain_not_running(array) from None
         address = f"{unit.address.host}:{unit.address.port}" if is_url else unit.address.host
-        is_default = args.array is None and array == DEFAULT_ARRAY_URL
-        raise _explain(error, address, is_login=session is None, is_default=is_default) from None
+        # A user who gives a CHAP account means the default portal, and needs the reason for its refusal.
+        is_unselected = flag == "--array" and find_selected_array(args) is None and not getattr(args, "chap_user", None)
+        if session is None and is_unselected:
+            raise _explain_no_selection(error, address) from None
+        raise _explain(error, address, is_login=session is None) from None
 
 
-def _explain(error: SessionError, address: str, *, is_login: bool, is_default: bool) -> UserError:
+def _explain_no_selection(error: SessionError, address: str) -> UserError:
+    """Return the error for a failed login at the default portal, which the user has not asked for."""
+    code = _classify(error)
+    problem = f"no array was selected, and the default, {address},"
+    fix = "add -a STATE_DIR, or set PAIRVOL_ARRAY"
+    if code is ErrorCode.UNREACHABLE:
+        return UserError(f"{problem} does not answer", fix=f"{fix}; if no array runs, start pairvol serve", code=code)
+    return UserError(f"{problem} refused the login", fix=fix, code=code)
+
+
+def _explain(error: SessionError, address: str, *, is_login: bool) -> UserError:
     problem = str(error) if isinstance(error, ConnectionFailed) else f"{address}: {error}"
-    if isinstance(error, LoginRefused) and error.status in _ACCOUNT_FAILURES:
-        return UserError(problem, fix=_API_FIX, code=ErrorCode.UNAUTHORIZED)
-    code = ErrorCode.UNREACHABLE if isinstance(error, SessionLost | CommandTimeout) else ErrorCode.REFUSED
+    code = _classify(error)
     fix = ""
-    if is_login and is_default:
-        fix = "start pairvol serve, or select an array with -a STATE_DIR or -a iscsi://HOST"
+    if code is ErrorCode.UNAUTHORIZED:
+        fix = _API_FIX
     elif is_login and code is ErrorCode.UNREACHABLE:
         fix = "check that the array is running, and give the address and port of its iSCSI portal"
     return UserError(problem, fix=fix, code=code)
+
+
+def _classify(error: SessionError) -> ErrorCode:
+    if isinstance(error, LoginRefused) and error.status in _ACCOUNT_FAILURES:
+        return ErrorCode.UNAUTHORIZED
+    return ErrorCode.UNREACHABLE if isinstance(error, SessionLost | CommandTimeout) else ErrorCode.REFUSED
 
 
 async def _log_in(kind: type[IscsiSession], unit: UnitUrl, args: argparse.Namespace) -> IscsiSession:

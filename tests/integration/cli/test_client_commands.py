@@ -16,6 +16,8 @@ from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, PairOption, PairOut
 from storage_model.protocol.pair_status import StatusFlag
+from target.cli import connection
+from target.cli.main import main
 from target.harness.processes import ROOT, free_port
 from target.harness.waiting import wait_until
 from tests.support.array_process import running_array
@@ -356,6 +358,32 @@ async def test_denied_login_reports_the_initiator_name_that_needs_a_rule(tmp_pat
         for url in ((), ("-a", array.urls[0].removesuffix("/0"))):
             status, _, error = await cli(array.address[1], "status", *url)
             assert status == 2 and f"the array needs an access rule for {ADMIN_INITIATOR_NAME}" in error
+
+
+async def test_failed_login_at_the_default_portal_reports_that_no_array_was_selected(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def fail(*words: str) -> tuple[int, str]:
+        return await asyncio.to_thread(main, list(words)), capsys.readouterr().err
+
+    for name in [name for name in os.environ if name.startswith("PAIRVOL_")]:
+        monkeypatch.delenv(name)
+    monkeypatch.setattr(connection, "has_site_record", lambda state_dir: False)
+    monkeypatch.setattr(connection, "SYSTEM_STATE_DIR", tmp_path / "missing")
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    arguments = "--portal", "127.0.0.1:0", "--volume", "1M", "--access", "initiator=iqn.2026-11.org.example:*"
+    async with running_array(tmp_path, *arguments) as array:
+        address = f"127.0.0.1:{array.address[1]}"
+        monkeypatch.setattr(connection, "DEFAULT_ARRAY_URL", f"iscsi://{address}")
+        start = f"pairvol: no array was selected, and the default, {address},"
+        for words in (("health",), ("snapshot", "delete", "db", "one", "--force"), ("cci", "pairdisplay")):
+            _, error = await fail(*words)
+            assert error == f"{start} refused the login; add -a STATE_DIR, or set PAIRVOL_ARRAY\n"
+        with monkeypatch.context() as selected:
+            selected.setenv("PAIRVOL_ARRAY", f"iscsi://{address}")
+            assert "the array needs an access rule" in (await fail("health"))[1]
+    status, error = await fail("status")
+    assert status == 3 and error.startswith(f"{start} does not answer; add -a STATE_DIR")
 
 
 @pytest.mark.slow
