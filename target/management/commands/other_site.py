@@ -9,6 +9,12 @@ from target.management.execution.context import Context
 from target.model.management.snapshot import SNAPSHOT_RESTORE
 
 
+def advise_running_at(site: str) -> str:
+    """Return the fix for a command that works only at the other site, whose state directory is not known here."""
+    local = f"give -a the state directory of {site}, on that site's machine"
+    return f"run the command there: {local} (or use -a {site}, if you manage the sites remotely)"
+
+
 async def find_at_peer(
     context: Context, name: str, snapshot: str | None = None, *, command: str = ""
 ) -> UserError | None:
@@ -17,7 +23,7 @@ async def find_at_peer(
     with suppress(UserError):  # there is no peer, it is not connected, or the name is malformed
         session = context.peer
         peer = array.config.peer_site_name
-        fix = f"run the command there: on its machine, or with -a {peer} and a profile"
+        fix = advise_running_at(peer)
         if snapshot is None:
             if (await session.run(inspect_site, VolumeRequest(name))).volume is not None:
                 return UserError(f"volume {name} exists only at {peer}, not at {context.site}", fix=fix)

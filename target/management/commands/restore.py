@@ -20,6 +20,7 @@ from target.array.snapshots.operations import find_snapshot, find_volumes
 from target.array.snapshots.pairs import SETTLE_SECONDS, RestoredPairs
 from target.array.snapshots.sources import RestoreSource, RestoreSubject, SnapshotSource
 from target.management.commands.newer_backups import list_backup_jobs
+from target.management.commands.other_site import advise_running_at
 from target.management.commands.snapshots import (
     check_disks_respond,
     check_names,
@@ -92,9 +93,7 @@ async def restore_snapshot(context: Context, request: RestoreRequest) -> Restore
     site = request.site
     check_names(request)
     if site is not None and not array.config.is_this_site(site):
-        command = f"pairvol snapshot restore {request.name} {request.snapshot}{' --abort' if request.abort else ''}"
-        fix = f"run the command there, on its machine or with -a {site} and a profile: {command}"
-        raise UserError(f"--site {site}: a restore runs at the snapshot's site", fix=fix)
+        raise UserError(f"--site {site}: a restore runs at the snapshot's site", fix=advise_running_at(site))
     records = find_snapshot(array, request.name, request.snapshot)
     source = array.restores.open_snapshot(records)
     if request.abort:

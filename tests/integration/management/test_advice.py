@@ -49,7 +49,8 @@ async def test_snapshot_at_the_peer_advises_site_option_if_that_works(berlin: Ma
     await succeed(berlin, "volume add db 1M --active-passive")
     await succeed(berlin, "host add iqn.2026-11.org.example:backup")
     await succeed(berlin, "snapshot create db one --site paris")
-    assert "run the command there" in await refuse(berlin, "snapshot restore db one")
+    for line in ("snapshot restore db one", "snapshot restore db one --site paris"):
+        assert "run the command there: give -a the state directory of paris" in await refuse(berlin, line)
     for command in ("export db one --host backup", "unexport db one", "delete db one --force"):
         assert "repeat the command with --site paris" in await refuse(berlin, f"snapshot {command}")
         await succeed(berlin, f"snapshot {command} --site paris")
