@@ -61,8 +61,9 @@ class Plan(Message, frozen=True):
     def require_confirmation(self, *, is_forced: bool) -> None:
         """Raise NotConfirmed, which lists the losses, if there are any and the command lacks ``--force``."""
         if self.losses and not is_forced:
+            losses = "; ".join(loss.text for loss in self.losses)
             raise NotConfirmed(
-                f"nothing was changed, because with this command {'; '.join(loss.text for loss in self.losses)}",
+                f"nothing was changed. If you confirm this command, {losses}",
                 fix="to accept that, repeat it with --force",
             )
 

@@ -81,7 +81,7 @@ async def test_dry_run_returns_the_plan_and_changes_nothing(bench: Bench, force:
 
 
 async def test_loss_is_named_and_needs_force(bench: Bench) -> None:
-    with pytest.raises(UserError, match=r"the data of db is erased; .* --force"):
+    with pytest.raises(UserError, match=r"If you confirm this command, the data of db is erased; .* --force"):
         await bench.run(LOSSY)
     bench.reloader.change_record.assert_not_called()
     assert await bench.run(LOSSY, force=True) == {"name": "db", "is_changed": True}
