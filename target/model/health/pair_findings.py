@@ -229,10 +229,10 @@ def _check_suspension(view: VolumeView, status: PairStatus) -> Iterator[Finding]
     """Yield the most specific finding for a suspended pair whose replicas are undamaged."""
     since = status.suspended_at or None
     is_connected = view.has(StatusFlag.LINK_UP)
-    outlook = "" if is_connected or status.state is PairState.PSUS else "it resyncs when the replicas reconnect"
+    resyncs = "" if is_connected or status.state is PairState.PSUS else "resyncs when the replicas reconnect"
     is_waiting = any(map(awaits_choice, view.group))  # the finding of that member has the commands
     if is_waiting and is_connected:
-        outlook = f"it resyncs with the rest of group {status.group_name}"
+        resyncs = f"resyncs with the rest of group {status.group_name}"
     inconsistent = [status.site_of(side) for flag, side in INCONSISTENT_SIDES.items() if view.has(flag)]
     is_stale_here = view.has(StatusFlag.STALE | StatusFlag.SUPERSEDED)
     fixes: tuple[Fix, ...]
@@ -249,6 +249,7 @@ def _check_suspension(view: VolumeView, status: PairStatus) -> Iterator[Finding]
     elif is_stale_here or view.has(StatusFlag.PEER_STALE | StatusFlag.PEER_SUPERSEDED):
         stale, current = (view.site, view.peer) if is_stale_here else (view.peer, view.site)
         text = f"stale: the replica at {stale} lacks writes that {current} has acknowledged"
+        outlook = resyncs and f"{stale} {resyncs}"
         if view.has(StatusFlag.SUPERSEDED | StatusFlag.PEER_SUPERSEDED):
             text = f"superseded: {current} took over without the replica at {stale}"
             if outlook and not is_connected:
@@ -258,6 +259,7 @@ def _check_suspension(view: VolumeView, status: PairStatus) -> Iterator[Finding]
     elif status.state is PairState.PSUE and (is_connected or view.volume.service is Service.READ_WRITE):
         source = "" if view.has(StatusFlag.S_VOL_WRITABLE) else status.site_of("p")
         fixes = suggest_resync(view, _IF_SUSPENDED, source) if can_resync else ()
+        outlook = resyncs and f"the volume {resyncs}"
         yield view.report(Kind.SUSPENDED, "replication is suspended", outlook, *fixes, since=since)
 
 

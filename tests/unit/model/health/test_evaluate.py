@@ -130,6 +130,15 @@ def test_survivor_is_at_risk_and_has_the_only_current_replica() -> None:
     assert commands(health) == ["pairvol site replace berlin"]
 
 
+@pytest.mark.parametrize(
+    ("flag", "subject"),
+    [(StatusFlag.PEER_STALE, "berlin"), (StatusFlag.PEER_SUPERSEDED, "berlin"), (StatusFlag.NONE, "the volume")],
+)
+def test_outlook_of_a_suspended_pair_names_what_resyncs(flag: StatusFlag, subject: str) -> None:
+    health = evaluate(CUT_OFF, None, replace(SUSPENDED, flags=SUSPENDED.flags | flag))
+    assert f"; {subject} resyncs when the replicas reconnect" in "\n".join(format_health(health))
+
+
 def test_target_of_a_copy_reports_the_progress_and_that_it_depends_on_the_peer() -> None:
     copying = replace(MIRRORED, role=PairRole.S_VOL, state=PairState.COPY, differing_bytes=25 * GIB)
     health = evaluate(with_volume(PARIS, replace(DB, is_current=False)), BERLIN, replace(copying, bytes_per_second=GIB))
