@@ -60,7 +60,8 @@ To move a host from another target, give its existing account with --chap-user a
 _REATTACH_EPILOG = """\
 A volume gets a new WWID when its data goes back in time, as in a restore. The hosts that had the old disk are then
 rejected, because their caches would corrupt the new one. First unmount the old disk on the host, and remove its map and
-its paths, or reboot the host. Then run this command, and the commands that it prints.
+its paths, or reboot the host. The array cannot check that you have done so. Then run this command, and the commands
+that it prints. A host that had logged out before the WWID changed normally needs no reattach.
 """
 _VOLUME_ADVICE = {SURPLUS_WORD: "--volume before the names of volumes"}
 _START_SHIM = "pairvol shim --systemd {}"
@@ -288,7 +289,7 @@ def _add_reattach_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _format_reattached(result: HostReattachResult) -> str:
-    lines = [f"host {result.name} is not attached to an old disk, so nothing was changed"]
+    lines = [f"host {result.name} is not rejected and needs no reattach, so nothing was changed"]
     if result.disks:
         lines = [f"host {result.name} can use {', '.join(disk.label for disk in result.disks)} again"]
     if result.absent_site:

@@ -191,6 +191,19 @@ async def test_overlooked_host_is_rejected_at_both_sites_until_the_printed_comma
     assert not (await paris.manage("host reattach", name=HOST.partition(":")[2]))["is_changed"]
 
 
+async def test_host_that_logged_out_before_a_restore_needs_no_reattach(sites: ManagedSites) -> None:
+    berlin = sites.berlin
+    await add_group(sites, "active/active")
+    await berlin.manage("host add", name=HOST, volumes=["db"], chap=False)
+    await berlin.manage("snapshot create", name="shop", snapshot="one")
+    session = await berlin.connect(HOST)
+    assert await write(session, 0, 0, b"b") is None
+    await session.logout()
+    await berlin.manage("snapshot restore", name="shop", snapshot="one", force=True)
+    assert await write(await berlin.connect(HOST), 0, 0, b"c") is None
+    assert "is not rejected and needs no reattach" in (await berlin.cli("host", "reattach", HOST)).output
+
+
 async def test_restore_at_the_s_vol_keeps_the_roles_and_a_lost_snapshot_is_never_served(sites: ManagedSites) -> None:
     berlin = sites.berlin
     paris = sites.paris
