@@ -36,7 +36,7 @@ WAIT_SECONDS = 20.0
 """The default time limit of the methods that wait for a state."""
 _POLL_SECONDS = 0.002
 _LOOPBACK = (ip_network("127.0.0.0/8"), ip_network("::1"))
-_OPEN_ACCESS = (AccessConfig(addresses=_LOOPBACK, admin=True, shim=False), AccessConfig(shim=False))
+_OPEN_ACCESS = (AccessConfig(addresses=_LOOPBACK, admin=True), AccessConfig())
 """The rules for initiators that ``host add`` has not added. Those on this machine may also send pair-control CDBs."""
 
 

@@ -109,6 +109,12 @@ def test_any_initiator_competes_at_the_urls_of_the_shims(array_pair: ArrayPair) 
         assert array_pair.owner == mine.initiator_name
 
 
+def test_reserve_that_bypasses_the_shim_conflicts_as_at_real_sites(array_pair: ArrayPair) -> None:
+    assert [site.device().send(RESERVE).status for site in (array_pair.a, array_pair.b)] == [CONFLICT, CONFLICT]
+    assert array_pair.owner is None
+    assert array_pair.b.host().send(RESERVE).is_good
+
+
 def test_qemu_writes_through_a_shim_without_options(array_pair: ArrayPair, require_tool: Callable[[str], str]) -> None:
     command = [require_tool("qemu-io"), "-f", "raw", "-c", "write -P 0x78 0 4k", array_pair.a.shim_urls[1]]
     subprocess.run(command, check=True, timeout=30)
