@@ -313,6 +313,8 @@ async def test_trial_of_the_backup_guide_restores_the_overwritten_data(
             text = " ".join(values.get(word, word) for word in command.text.split())
             output = await (one.serve(text.removesuffix(" &")) if text.endswith(" &") else one.shell(text))
             command.check(0, output)
+            if "backup restore" in command.text:  # the page explains this number, which the check ignores
+                assert ": 128.0 KiB written" in output
             values.update({name: found[0] for name, each in patterns.items() if (found := each.search(output))})
             return True
 
