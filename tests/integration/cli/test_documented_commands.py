@@ -3,8 +3,8 @@
 Ports and directories are replaced by unused ones. Arrays and shims run in the background until the page starts other
 servers. Output is compared line by line, ignoring numbers and spacing; ``…`` stands for omitted output.
 
-A command that ends with ``&`` is a job of the reader's shell. It runs until ``kill %?TEXT`` names it. ``WITNESS_TOKEN``
-and ``JOIN_TOKEN`` stand for the tokens that earlier commands have printed.
+A command that ends with ``&`` is a job of the reader's shell. It runs until ``kill %?TEXT`` names it. Words such as
+``JOIN_TOKEN`` and ``NODE1_SECRET`` stand for the values that earlier commands have printed.
 
 The prompts ``berlin$`` and ``paris$`` stand for two sites from ``init`` and ``join``. Any other name is that of a host.
 """
@@ -64,7 +64,14 @@ _INSTALL_COMMAND = "pip install ."
 """Not run, because the package is already importable; ``test_wheel.py`` tests the installation."""
 _SERVER = re.compile(r"pairvol (serve|shim) ")
 _KILL = re.compile(r"kill (-KILL )?((?:%\?\w+ ?)+)")
-_TOKENS = {"WITNESS_TOKEN": re.compile(r"\bpw1\w{40,}"), "JOIN_TOKEN": re.compile(r"\bpv1\w{40,}")}
+_TOKENS = {
+    "WITNESS_TOKEN": re.compile(r"\b(pw1\w{40,})"),
+    "JOIN_TOKEN": re.compile(r"\b(pv1\w{40,})"),
+    "NODE1_TOKEN": re.compile(r"(?s)^host \S+:node1,.* (ps1\w{40,})"),
+    "NODE2_TOKEN": re.compile(r"(?s)^host \S+:node2,.* (ps1\w{40,})"),
+    "NODE1_SECRET": re.compile(r"(?s)^host \S+:node1,.*CHAP secret: (\S+)"),
+    "NODE2_SECRET": re.compile(r"(?s)^host \S+:node2,.*CHAP secret: (\S+)"),
+}
 _PROMPT = re.compile(r"^(\w*)\$ ", re.MULTILINE)
 _SITES = ("berlin", "paris")
 _ADDED_HOST = re.compile(r"host \S+:(\w+)")
@@ -168,13 +175,15 @@ class Reader:
                 await (server.kill() if kill[1] else server.end())
             return ""
         output = await (self.serve(command.removesuffix(" &")) if command.endswith(" &") else self.run(command))
-        self.tokens |= {name: found[0] for name, pattern in _TOKENS.items() if (found := pattern.search(output))}
+        self.tokens |= {name: found[1] for name, pattern in _TOKENS.items() if (found := pattern.search(output))}
         return output
 
     async def run_at_site(self, site: str, command: str) -> str:
         """Run a ``pairvol`` command that must succeed, and return its output. The first call sets up both sites."""
         if self.sites is None:
-            sites = ManagedSites(self.directory, has_witness=self.has_witness)
+            directory = self.directory / "sites"  # a trial on the same page has its own berlin and paris
+            directory.mkdir()
+            sites = ManagedSites(directory, has_witness=self.has_witness)
             self.sites = await self.cleanup.enter_async_context(sites)
         result = await self.sites.cli(site, *shlex.split(self.here(command).removeprefix("pairvol ")))
         assert result.status == 0, f"{command}\n{result.output}{result.error}"
@@ -300,8 +309,11 @@ def test_only_listed_blocks_are_excluded() -> None:
 
 
 @pytest.mark.slow
-async def test_trial_of_the_backup_guide_restores_the_overwritten_data(
-    tmp_path: Path, require_tool: Callable[[str], str], monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("name", "heading"), [("backup", "Try a backup and a restore"), ("snapshots", "Try a snapshot and a restore")]
+)
+async def test_trial_of_a_guide_restores_the_overwritten_data(
+    name: str, heading: str, tmp_path: Path, require_tool: Callable[[str], str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]))
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
@@ -311,14 +323,14 @@ async def test_trial_of_the_backup_guide_restores_the_overwritten_data(
 
         async def run(command: Command) -> bool:
             text = " ".join(values.get(word, word) for word in command.text.split())
-            output = await (one.serve(text.removesuffix(" &")) if text.endswith(" &") else one.shell(text))
+            output = await one.type_command(text)
             command.check(0, output)
             if "backup restore" in command.text:  # the page explains this number, which the check ignores
                 assert ": 128.0 KiB written" in output
-            values.update({name: found[0] for name, each in patterns.items() if (found := each.search(output))})
+            values.update({word: found[0] for word, each in patterns.items() if (found := each.search(output))})
             return True
 
-        for command in list_commands("backup", "Try a backup and a restore"):
+        for command in list_commands(name, heading):
             if "backup list" in command.text:  # the page says to repeat it
                 await wait_until(partial(run, command), within=READY_SECONDS, retry_on=(AssertionError,))
             else:
