@@ -1,5 +1,7 @@
 """The configuration of Sphinx."""
 
+from pathlib import Path
+
 from storage_model.process.version import VERSION
 
 project = "pairvol"
@@ -24,5 +26,6 @@ html_theme = "furo"
 html_title = f"pairvol {release}"
 html_static_path = ["site.css"]
 html_css_files = ["site.css"]
+html_search_scorer = str(Path(__file__).with_name("search_scorer.js"))
 html_copy_source = False
 html_show_copyright = False
