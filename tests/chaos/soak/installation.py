@@ -7,6 +7,7 @@ from pathlib import Path
 
 from storage_model.errors import PairvolError
 from target.api.client import ApiClient
+from target.harness.site import SiteProcess
 from target.model.api import JsonObject
 from target.model.health.report import Health
 from tests.chaos.pairs.journal import Journal
@@ -25,6 +26,7 @@ VOLUMES = {"db": "--active-active --group shop", "data": "--active-passive --gro
 """The volumes to which both hosts write, with their options. The quorum disk is in the group ``cluster``."""
 VOLUME_MIB = len(HOSTS) * RING_BYTES >> 20
 _API_SECONDS = 30.0
+_TRIM_SECONDS = 1.5
 
 
 class CommandFailed(PairvolError):
@@ -74,6 +76,12 @@ class Installation:
     async def fetch_health(self, machine: str) -> Health:
         return Health.from_json(await self.query(machine, "health"))
 
+    async def release_free_memory(self) -> None:
+        """Make the arrays return the memory that malloc retains, which they do a second after an iSCSI session ends."""
+        for site in self.arrays:
+            (await SiteProcess(self.directory, site).admin_session()).close()
+        await asyncio.sleep(_TRIM_SECONDS)
+
     async def find_file(self, site: str, volume: str) -> Path:
         """Return the backing store of a volume at a site. Raises UserError."""
         (found,) = (each for each in (await self.query(site, "volume list"))["volumes"] if each["name"] == volume)
@@ -101,6 +109,7 @@ class Installation:
         """Set intervals and retentions so short that old snapshots and recovery points expire throughout the run."""
         output = await self.run(VAULT, f"init --systemd {VAULT} --address {ADDRESSES[VAULT]} --vault --keep all:10min")
         token = PLACEHOLDERS["VAULT_TOKEN"].findall(output)[0]
+        await self.run(VAULT, "backup vault --hold 10min --force")  # manual points are otherwise kept for 30 days
         for group in ("shop", "cluster"):
             await self.run("berlin", f"snapshot schedule {group} --every 1min --keep 5")
             await self.run("berlin", f"backup add {group} {token} --every 2min")
