@@ -11,8 +11,12 @@ from typing import NamedTuple
 from target.events.history import MAX_EVENTS
 from tests.chaos.soak.installation import Installation
 
-GROWTH_LIMITS = {"memory MiB": 8, "threads": 4, "descriptors": 8, "files": 24, "metadata MiB": 0.5, "data MiB": 128}
-"""The growth that is tolerated in the second half of a run. The quantities vary by that much from round to round."""
+GROWTH_LIMITS = {"memory MiB": 8, "threads": 4, "descriptors": 8, "files": 64, "metadata MiB": 0.5, "data MiB": 768}
+"""The growth that is tolerated in the second half of a run.
+
+Files and data vary by that much, because snapshots follow the primary site, and failovers add recovery points. If
+neither expired, an hour would add over 200 files and 4 GiB.
+"""
 SIZE_LIMITS = {"events": MAX_EVENTS, "SQLite WAL MiB": 4}
 """The quantities that grow until they reach a limit. SQLite reuses its write-ahead log after each checkpoint."""
 _MIB = 1 << 20
@@ -74,8 +78,17 @@ async def measure(installation: Installation) -> dict[str, dict[str, float]]:
 
 
 def _measure_process(pid: int) -> dict[str, float]:
-    descriptors = len(list(Path(f"/proc/{pid}/fd").iterdir()))
+    descriptors = sum(not _is_open_side_file(link) for link in Path(f"/proc/{pid}/fd").iterdir())
     return _parse_status(f"{Path(f'/proc/{pid}/status').read_text()}Descriptors: {descriptors}")
+
+
+def _is_open_side_file(link: Path) -> bool:
+    """Return whether a descriptor belongs to an existing snapshot, which the quantity ``files`` counts instead."""
+    try:
+        file = link.readlink()
+    except FileNotFoundError:  # closed meanwhile
+        return False
+    return file.parent.suffix == ".snapshots" and file.exists()
 
 
 def _parse_status(text: str) -> dict[str, float]:
