@@ -31,6 +31,8 @@ MIN_SECONDS_FOR_TRENDS = 1800
 """In a shorter run, the schedules have not filled their retentions by half time."""
 _FAULT_SECONDS = (0.5, 2.0, 5.0, 10.0, 20.0)
 _QUIET_SECONDS = 8.0
+_SNAPSHOT_EXISTS = "already has a snapshot"
+"""The documented result of a repeated ``snapshot create``, if the interrupted one has completed."""
 _ROUNDS_PER_RESTORE = 8
 _RESTORES = (("db", "shop", "restored"), ("data", "cluster", "restored-data"))
 """Each volume with its group, and its name after ``backup restore GROUP --as restored``."""
@@ -137,7 +139,11 @@ class Soak:
 
     async def _repeat(self, machine: str, command: str) -> None:
         async def succeeds() -> bool:
-            await self._installation.run(machine, command)
+            try:
+                await self._installation.run(machine, command)
+            except CommandFailed as error:
+                if _SNAPSHOT_EXISTS not in str(error):
+                    raise
             return True
 
         try:
