@@ -348,14 +348,17 @@ class Context:
                 await asyncio.sleep(0.05)
 
     async def _is_first_connection_expected(self, *, is_optional: bool) -> bool:
-        """Return True if a join has begun, and the link has never been up.
+        """Return True if the link is up, or if a join has begun and the link has never been up.
 
+        A link that has just come up carries no command until the array has saved the identity of a new peer.
         A join is invisible to an issuer that was not running yet, and every new single site has an unused token. That
         token therefore counts only for a command that would fail without a peer.
         """
         from target.management.setup.site_directory import SiteDirectory  # see import_deferred_modules
 
         array = self.array
+        if array.peer is not None and array.peer.link.is_up:
+            return True
         if self.record.setup is None:
             return False
         if array.peer is None:

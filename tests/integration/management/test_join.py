@@ -22,6 +22,7 @@ from target.management.execution.context import FIRST_CONNECTION_SECONDS
 from target.management.setup import commands, exchange
 from target.management.setup.exchange import PREAMBLE, send_request
 from target.management.setup.site_directory import SiteDirectory
+from tests.support import slow_contact_array
 
 WITNESS = "http://127.0.0.1:1"
 
@@ -153,6 +154,21 @@ async def test_join_that_crashes_at_any_write_is_completed_by_repeating_it(
     assert 2 < writes < 99
     await sites.paris.start()
     await sites.linked()
+
+
+async def test_command_waits_for_a_link_that_has_just_come_up(sites: ManagedSites) -> None:
+    sites.berlin.module = slow_contact_array.__name__
+    token = sites.berlin.init()
+    await sites.berlin.start()
+    await sites.paris.join(token)
+    (marker := sites.berlin.state / "pause").touch()
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(sites.paris.start())
+        await wait_until(lambda: slow_contact_array.DELAYED in sites.berlin.log, within=60, what="the first contact")
+        added = tasks.create_task(sites.berlin.manage("volume add", name="db", size="1M", mode="active/passive"))
+        await wait_until(lambda: "volume add db" in sites.berlin.log, what="the start of the command")
+        marker.unlink()
+    assert added.result()["is_changed"]
 
 
 async def test_single_site_does_not_wait_for_a_peer(sites: ManagedSites) -> None:
