@@ -59,8 +59,7 @@ def conduct(options: argparse.Namespace, prepare: Callable[[Path, int], Run], de
         return refuse(f"--directory {options.directory}: {error.strerror}")
     seed = random.SystemRandom().randrange(_SEEDS) if options.seed is None else options.seed
     logging.getLogger("asyncio").setLevel(logging.ERROR)  # asyncio warns about writes to reset connections
-    print(f"seed {seed}", flush=True)
-    status = _run_and_report(prepare(directory, seed))
+    status = _run_and_report(prepare(directory, seed), seed)
     if status in (0, _INTERRUPTED) and options.directory is None:
         shutil.rmtree(directory, ignore_errors=True)
     elif status == _FAILED:
@@ -76,9 +75,10 @@ def _make_directory(requested: Path | None) -> Path:
     return requested.resolve()
 
 
-def _run_and_report(run: Run) -> int:
+def _run_and_report(run: Run, seed: int) -> int:
     began = time.monotonic()
     try:
+        print(f"seed {seed}", flush=True)
         status = _run_to_status(run)
     except (KeyboardInterrupt, asyncio.CancelledError):
         status = _INTERRUPTED

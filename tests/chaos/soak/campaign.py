@@ -58,6 +58,7 @@ class Soak:
     async def run(self) -> bool:
         """Return whether all checks have passed. Raises PairvolError if the run cannot continue."""
         async with self._cleanup:
+            self._cleanup.callback(self.journal.close)
             await self._set_up()
             procedures = self._shuffle_forever(PROCEDURES)
             faults = filter(self._is_allowed, self._shuffle_forever(FAULTS))
