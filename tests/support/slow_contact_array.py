@@ -20,7 +20,7 @@ def _run() -> None:
         logging.getLogger("pairvol.link").warning(DELAYED)
         await wait_until(lambda: not marker.exists(), within=300, interval=0.2, what="the end of the pause")
 
-    Peer.set_identity = set_identity_slowly  # type: ignore[method-assign]
+    Peer.set_identity = set_identity_slowly  # type: ignore[method-assign]  # the pause must be inside the array
     runpy.run_module("target", run_name="__main__")
 
 

@@ -305,7 +305,7 @@ class Context:
         The array with the lower serial number is locked first, which prevents a deadlock. An untrusted link raises
         UserError before the block changes anything here. The peer ``is_optional`` if the caller can continue alone.
         """
-        await self._wait_for_first_connection(is_optional=is_optional)
+        await self._wait_for_expected_connection(is_optional=is_optional)
         connection = self._require_peer()
         config = self.array.config
         lock_id = uuid.uuid4().hex
@@ -330,7 +330,7 @@ class Context:
     @asynccontextmanager
     async def observing_peer(self) -> AsyncIterator[PeerSession]:
         """Like :meth:`both_sites`, for a block with only read-only steps. An untrusted peer is not locked."""
-        await self._wait_for_first_connection()
+        await self._wait_for_expected_connection()
         if is_link_trusted(self.array):
             async with self.both_sites() as peer:
                 yield peer
@@ -338,16 +338,16 @@ class Context:
             async with self.this_site():
                 yield replace(self.peer, timeout_seconds=LOCK_TIMEOUT_SECONDS)
 
-    async def _wait_for_first_connection(self, *, is_optional: bool = False) -> None:
+    async def _wait_for_expected_connection(self, *, is_optional: bool = False) -> None:
         """Give sites that have just been set up and started a moment to connect, so that a script need not poll."""
         array = self.array
         loop = asyncio.get_running_loop()
-        if await self._is_first_connection_expected(is_optional=is_optional):
+        if await self._is_connection_expected(is_optional=is_optional):
             deadline = loop.time() + FIRST_CONNECTION_SECONDS
             while (array.peer is None or array.peer.rpc is None) and loop.time() < deadline:  # noqa: ASYNC110 - no event
                 await asyncio.sleep(0.05)
 
-    async def _is_first_connection_expected(self, *, is_optional: bool) -> bool:
+    async def _is_connection_expected(self, *, is_optional: bool) -> bool:
         """Return True if the link is up, or if a join has begun and the link has never been up.
 
         A link that has just come up carries no command until the array has saved the identity of a new peer.
