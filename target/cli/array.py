@@ -28,7 +28,7 @@ from target.configuration.schema import parse_address
 from target.pair_control.exit_codes import OK, USER_ERROR
 from target.runtime.background_tasks import RunningTasks
 from target.runtime.event_loop import new_event_loop
-from target.runtime.memory_tuning import tune_gc, tune_malloc
+from target.runtime.memory_tuning import reclaiming_memory, tune_gc, tune_malloc
 from target.runtime.signals import handle_signals
 from target.volumes.system_modules import NATIVE_CALLBACK_SOURCES
 
@@ -53,7 +53,8 @@ async def serving(
     log_accept_failures(log)
     async with running_array(source, config, testbed) as running, _serve_fault_control(testbed, control) as url:
         tune_gc()
-        yield running, url
+        async with reclaiming_memory():
+            yield running, url
 
 
 async def _serve(source: ConfigSource, config: ArrayConfig, control: FaultControl | None) -> None:

@@ -25,7 +25,6 @@ from target.iscsi.session import SessionKey, SessionTable
 from target.iscsi.transport import PortalConnection, ReceiveBuffers, socket_address
 from target.network.unix_socket import bind_private_socket, find_peer_user, remove_socket
 from target.runtime.background_tasks import RunningTasks
-from target.runtime.memory_tuning import MallocTrimmer
 from target.scsi.unit.lun_mask import LunMask, Role
 
 if TYPE_CHECKING:
@@ -128,7 +127,6 @@ class IscsiPortal:
         self._seen_contentions = 0
         self._contended_until = 0.0
         self._is_stopping = False
-        self._heap_trimmer = MallocTrimmer()
 
     def is_contended(self, now: float) -> bool:
         """Return True while the long commands of one volume compete with the short commands of another.
@@ -262,7 +260,6 @@ class IscsiPortal:
             connection.abort()
         await self._wait_closed(abort_seconds)
         self._servers.clear()
-        self._heap_trimmer.stop()
         if self._trace is not None:
             self._trace.close()
 
@@ -322,7 +319,6 @@ class IscsiPortal:
         if connection in self.logged_in:
             self.logged_in.discard(connection)
             self._on_session_changed(connection.mask)
-            self._heap_trimmer.schedule_trim()
         self._connection_limits.release(connection.host, connection)
 
     def abort_queued_on_others(self, requester: PortalConnection, luns: Collection[int]) -> None:

@@ -1,16 +1,20 @@
 """Tuning of glibc's malloc and Python's garbage collector for large, short-lived I/O buffers. [IO]
 
 Every 256 KiB read or write needs a buffer. By default, glibc maps, zero-fills and unmaps most of them each time, which
-took a fifth of an array's CPU time. Instead, freed memory is retained for reuse and returned to the system when
-sessions end. Other C libraries are not tuned.
+took a fifth of an array's CPU time. Instead, freed memory is retained for reuse and returned to the system
+periodically. Other C libraries are not tuned.
 """
 
 import asyncio
 import ctypes
 import gc
-from collections.abc import Callable
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from functools import cache
 from typing import Any
+
+from target.runtime.background_tasks import BackgroundTasks
 
 # malloc.h
 _M_TRIM_THRESHOLD = -1
@@ -18,7 +22,9 @@ _M_MMAP_THRESHOLD = -3
 _M_ARENA_MAX = -8
 _TRIM_THRESHOLD_BYTES = 64 << 20
 _MMAP_THRESHOLD_BYTES = 4 << 20  # larger blocks are returned to the system when freed
-_TRIM_DELAY_SECONDS = 1.0
+_MIN_RECLAIM_INTERVAL_SECONDS = 10.0
+_MAX_RECLAIM_CPU_SHARE = 0.002
+"""The share of the event loop's time that reclaims may take. In a large array, this lengthens their interval."""
 _GC_GEN0_THRESHOLD = 5_000
 """The net number of allocations that triggers a generation-0 garbage collection.
 
@@ -48,22 +54,32 @@ def tune_gc() -> None:
     gc.set_threshold(_GC_GEN0_THRESHOLD, 20, 100)
 
 
-class MallocTrimmer:
-    """A timer that calls malloc_trim(3) one second after a session ends. Requests within that second are coalesced."""
+@asynccontextmanager
+async def reclaiming_memory() -> AsyncIterator[None]:
+    """Periodically collect all garbage, and return malloc's free memory to the system.
 
-    def __init__(self) -> None:
-        self._timer: asyncio.TimerHandle | None = None
+    Python schedules its collections by the number of objects, not by their size. A few reference cycles, such as the
+    tracebacks of a failed backup, could therefore keep many large buffers for hours.
+    """
+    tasks = BackgroundTasks("memory reclaim")
+    tasks.add(asyncio.create_task(_reclaim_periodically()))
+    try:
+        yield
+    finally:
+        await tasks.stop()
 
-    def schedule_trim(self) -> None:
-        if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(_TRIM_DELAY_SECONDS, self._trim)
 
-    def stop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+async def _reclaim_periodically() -> None:
+    cpu_seconds = 0.0
+    while True:
+        await asyncio.sleep(max(_MIN_RECLAIM_INTERVAL_SECONDS, cpu_seconds / _MAX_RECLAIM_CPU_SHARE))
+        start = time.thread_time()
+        gc.collect()
+        _trim_heap()
+        cpu_seconds = time.thread_time() - start
 
-    def _trim(self) -> None:
-        self._timer = None
-        trim: Callable[[int], int] | None = getattr(_libc(), "malloc_trim", None)
-        if trim is not None:
-            trim(0)
+
+def _trim_heap() -> None:
+    trim: Callable[[int], int] | None = getattr(_libc(), "malloc_trim", None)
+    if trim is not None:
+        trim(0)

@@ -16,7 +16,6 @@ import initiator_shim.portal
 import target.array.peer
 import target.array.reload
 import target.iscsi.transport
-import target.runtime.memory_tuning
 from storage_model.errors import UserError
 from storage_model.options.address import Address
 from storage_model.pair.dirty_bitmap import REGION_BYTES
@@ -108,7 +107,6 @@ def substituted(random: Random) -> Iterator[None]:
         (target.array.peer, "read_boot_id", _boot_id),
         (target.array.reload, "load_witness", lambda config, peer_host: _NEW_WITNESS.get()),
         (initiator_shim.portal, "SplicePipe", _no_splice),
-        (target.runtime.memory_tuning.MallocTrimmer, "schedule_trim", lambda self: None),
         (HealthMonitor, "start", lambda self: None),  # its thread would measure the real file system
         (VerifySchedule, "start", lambda self: None),  # it needs the health facts
         (EventHistory, "open", lambda self, state_dir, site: None),  # its files would be real

@@ -7,7 +7,6 @@ from pathlib import Path
 
 from storage_model.errors import PairvolError
 from target.api.client import ApiClient
-from target.harness.site import SiteProcess
 from target.model.api import JsonObject
 from target.model.health.report import Health
 from tests.chaos.pairs.journal import Journal
@@ -26,7 +25,6 @@ VOLUMES = {"db": "--active-active --group shop", "data": "--active-passive --gro
 """The volumes to which both hosts write, with their options. The quorum disk is in the group ``cluster``."""
 VOLUME_MIB = len(HOSTS) * RING_BYTES >> 20
 _API_SECONDS = 30.0
-_TRIM_SECONDS = 1.5
 
 
 class CommandFailed(PairvolError):
@@ -75,12 +73,6 @@ class Installation:
 
     async def fetch_health(self, machine: str) -> Health:
         return Health.from_json(await self.query(machine, "health"))
-
-    async def release_free_memory(self) -> None:
-        """Make the arrays return the memory that malloc retains, which they do a second after an iSCSI session ends."""
-        for site in self.arrays:
-            (await SiteProcess(self.directory, site).admin_session()).close()
-        await asyncio.sleep(_TRIM_SECONDS)
 
     async def find_file(self, site: str, volume: str) -> Path:
         """Return the backing store of a volume at a site. Raises UserError."""

@@ -66,8 +66,7 @@ class ResourceHistory:
 
 
 async def measure(installation: Installation) -> dict[str, dict[str, float]]:
-    """Return the current value of each quantity, by machine. Memory is that in use, without malloc's reserve."""
-    await installation.release_free_memory()
+    """Return the current value of each quantity, by machine."""
     (witness_state,) = (path for path in installation.directory.glob("witness-*") if path.is_dir())
     values = {"witness": _measure_process(installation.witness.pid) | _measure_directory(witness_state)}
     for site, machine in installation.arrays.items():

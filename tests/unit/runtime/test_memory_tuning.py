@@ -1,72 +1,78 @@
-"""Tuning of malloc and the garbage collector. Sessions that end within a second share one malloc_trim() call."""
+"""Tuning of malloc and the garbage collector, and the periodic reclaim of memory."""
 
 import asyncio
 import gc
 import weakref
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from target.harness.waiting import wait_until
 from target.runtime import memory_tuning
-from target.runtime.memory_tuning import MallocTrimmer
+from target.runtime.memory_tuning import reclaiming_memory
 
 
-class Library:
+class Cycle:
     def __init__(self) -> None:
-        self.trims = 0
-
-    def malloc_trim(self, pad: int) -> int:
-        self.trims += 1
-        return 1
+        self.itself = self
 
 
-async def test_sessions_that_end_together_cost_one_trim(monkeypatch: pytest.MonkeyPatch) -> None:
-    library = Library()
-    monkeypatch.setattr(memory_tuning, "_libc", lambda: library)
-    monkeypatch.setattr(memory_tuning, "_TRIM_DELAY_SECONDS", 0.01)
-    trimmer = MallocTrimmer()
-    for _ in range(3):
-        trimmer.schedule_trim()
-    await wait_until(lambda: library.trims)
-    trimmer.schedule_trim()
-    await wait_until(lambda: library.trims > 1)
-    assert library.trims == 2
-    trimmer.schedule_trim()
-    trimmer.stop()
-    await asyncio.sleep(0)
-    assert library.trims == 2
+@pytest.fixture(autouse=True)
+def frequent_reclaims(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(memory_tuning, "_MIN_RECLAIM_INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr(memory_tuning, "_MAX_RECLAIM_CPU_SHARE", 1)
 
 
-async def test_c_library_without_mallopt_and_malloc_trim_is_left_alone(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(memory_tuning, "_libc", object)
-    memory_tuning.tune_malloc()
-    MallocTrimmer()._trim()
+@pytest.mark.parametrize("has_glibc", [True, False])
+async def test_old_reference_cycles_are_reclaimed(monkeypatch: pytest.MonkeyPatch, has_glibc: bool) -> None:
+    if not has_glibc:
+        monkeypatch.setattr(memory_tuning, "_libc", object)
+        memory_tuning.tune_malloc()
+    cycles = weakref.WeakSet[Cycle]()
+    async with reclaiming_memory():
+        for _ in range(2):
+            cycle = Cycle()
+            cycles.add(cycle)
+            gc.collect(1)  # moves it to the oldest generation
+            del cycle
+            await wait_until(lambda: not cycles, what="the collection of the cycle")
+
+
+async def test_slow_reclaim_delays_the_next_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    delays: list[float] = []
+    is_waiting = asyncio.Event()
+
+    async def sleep(seconds: float) -> None:
+        delays.append(seconds)
+        if len(delays) == 2:
+            is_waiting.set()
+            await asyncio.Future()
+
+    monkeypatch.setattr(memory_tuning, "asyncio", SimpleNamespace(sleep=sleep, create_task=asyncio.create_task))
+    monkeypatch.setattr(memory_tuning, "time", SimpleNamespace(thread_time=iter([1.0, 1.5]).__next__))
+    monkeypatch.setattr(memory_tuning, "_MAX_RECLAIM_CPU_SHARE", 0.01)
+    async with reclaiming_memory():
+        await is_waiting.wait()
+    assert delays == [0.01, 50]
 
 
 @pytest.mark.system  # needs glibc
-async def test_trim_returns_freed_memory_to_the_kernel(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_reclaim_returns_freed_memory_to_the_kernel() -> None:
     """The blocks are transfer-sized. Every second one stays allocated, so that the heap cannot shrink by itself."""
-    monkeypatch.setattr(memory_tuning, "_TRIM_DELAY_SECONDS", 0.01)
     memory_tuning.tune_malloc()
     blocks = [bytearray(b"x" * (256 << 10)) for _ in range(256)]
     kept = blocks[::2]
     del blocks
     before = _resident_bytes()
-    trimmer = MallocTrimmer()
-    trimmer.schedule_trim()
-    await wait_until(lambda: before - _resident_bytes() > 16 << 20, what="a smaller process")
+    async with reclaiming_memory():
+        await wait_until(lambda: before - _resident_bytes() > 16 << 20, what="a smaller process")
     assert len(kept) == 128
 
 
 def _resident_bytes() -> int:
     fields = Path("/proc/self/statm").read_text().split()
     return int(fields[1]) * 4096
-
-
-class Cycle:
-    def __init__(self) -> None:
-        self.itself = self
 
 
 def test_tuned_gc_collects_cycles_but_less_often() -> None:
