@@ -155,10 +155,8 @@ class AccessConfig(ChapConfig, frozen=True, kw_only=True):
     """Whether these hosts are at this array's site. If so, ALUA makes them prefer this site's paths to active/active
     volumes."""
     shim: Annotated[bool | None, FILE_ONLY] = None
-    """Whether the host needs its own [shim](security.md#shims) to reserve an active/passive quorum disk, as after
-    `pairvol host add`; the rule then admits that shim too. With `false`, the host needs
-    [no shim](quorum-disk.md#hand-written-configurations); if you omit the key, it needs a shim that was started without
-    a token."""
+    """Which [shim](security.md#shims) the host must use to reserve an active/passive quorum disk. See
+    [the values of `shim`](#values-of-shim)."""
 
     def check(self) -> None:
         if self.luns is not None and self.volumes is not None:
