@@ -60,7 +60,7 @@ def is_witness_dir(path: Path) -> bool:
 
 
 def has_site_record(path: Path) -> bool:
-    """Return True if ``init``, ``join`` or ``volume add`` has stored settings in the state directory ``path``."""
+    """Return True if ``init``, ``join`` or an array has stored settings in the state directory ``path``."""
     return os.path.exists(path / SECRETS_DIRECTORY / SITE_RECORD_FILE)
 
 

@@ -28,7 +28,7 @@ from target.array.served_volume import ServedVolume
 from target.array.volumes import ServedVolumes
 from target.configuration.config import ArrayConfig
 from target.configuration.credentials import Secrets, changed_secrets, load_secrets, load_witness
-from target.configuration.derivation import Sources
+from target.configuration.derivation import Sources, is_closed
 from target.configuration.lun_history import LunHistory, update_history
 from target.configuration.pairs import PairConfig
 from target.configuration.portals import all_portal_groups
@@ -98,6 +98,8 @@ class Reloader:
             self._files = SiteFiles(Path(array.config.state_dir))
             self.sources = Sources(self.sources.file, self._files.load_record(), self._files.load_catalog().catalog)
             self.lun_history = self._files.read_lun_history()
+        self._is_record_unsaved = False
+        self._note_access_rules(was_closed=False)
 
     @property
     def config(self) -> ArrayConfig:
@@ -254,9 +256,37 @@ class Reloader:
             if undo is not None:
                 await undo()
             raise
+        was_closed = is_closed(self._config)
         self.sources = new
         self._config = config
+        self._note_access_rules(was_closed=was_closed)
+        await self._try_save_record()
         await self.record_luns()
+
+    def _note_access_rules(self, *, was_closed: bool) -> None:
+        """Note in the record in memory that the array has had an access rule, or log that its last rule is gone."""
+        if self._config.access and not self.record.requires_rule:
+            self.sources = replace(self.sources, record=replace(self.record, has_had_rules=True))
+            self._is_record_unsaved = self._files is not None
+        if self.record.has_had_rules and is_closed(self._config) and not was_closed:
+            log.warning(
+                "access rules: the last rule was removed, so no initiator can log in; add a rule or run pairvol host"
+                ' add, or admit every initiator with the rule initiator = "*"'
+            )
+
+    async def record_access_rules(self) -> None:
+        """Persist that the array has started with access rules. A reload does that by itself."""
+        async with self._lock:
+            await self._try_save_record()
+
+    async def _try_save_record(self) -> None:
+        """Persist ``has_had_rules``, with the lock held. A failure is only logged, so that the rule applies."""
+        try:
+            if self._is_record_unsaved:
+                await self._threads.run(partial(self.files.save_record, self.record))
+                self._is_record_unsaved = False
+        except UserError as error:
+            log.warning("%s; until a reload can write it, a restart without access rules admits every initiator", error)
 
     def _keep_grown_volumes(self, old: SiteRecord, new: SiteRecord, sizes: Mapping[str, int]) -> SiteRecord:
         """Return ``old`` with the volumes that have outgrown ``sizes``, because they cannot open with those again."""

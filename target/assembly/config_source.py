@@ -12,7 +12,7 @@ from typing import Self
 from storage_model.errors import UserError
 from storage_model.process.locations import default_state_dir, is_witness_dir
 from target.configuration.config import ArrayConfig, assign_default_files, parse_toml, read_document
-from target.configuration.derivation import Sources, derive_config
+from target.configuration.derivation import Sources, derive_config, keep_closed
 from target.configuration.device_profiles.files import attach_device_profile
 from target.configuration.lun_history import LunRecord, assign_numbers
 from target.configuration.options import apply_options
@@ -59,7 +59,7 @@ class ConfigSource:
         written = self._parse_file(sources, state_dir)
         config = derive_config(written, sources.record, sources.catalog)
         config.check()
-        return self.override(config)
+        return keep_closed(self.override(config), sources.record)
 
     def read_file(self) -> Document:
         """Return the parsed ``config_file``, or an empty configuration. Raises UserError."""

@@ -80,6 +80,7 @@ async def running_array(
     async with AsyncExitStack() as services:
         services.push_async_callback(lambda: running.array.stop(gracefully=running.stops_gracefully))
         services.callback(running.reloader.close)
+        await running.reloader.record_access_rules()
         tasks = RunningTasks()
         services.push_async_callback(tasks.stop)
         tasks.add(asyncio.create_task(running.reloader.reopen_late_stores()))

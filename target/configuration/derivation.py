@@ -49,9 +49,19 @@ def derive_config(written: ArrayConfig, record: SiteRecord, catalog: Catalog) ->
     config = written if record.setup is None else _add_setup(written, record.setup)
     config = _add_web_ui(_add_volumes(config, record), record)
     access = (*derive_access_rules(catalog, config.serial), *config.access)
-    if not access and (record.setup is not None or record.has_had_hosts):
-        access = (AccessConfig(initiator=NOBODY, volumes=()),)
     return replace(config, access=access, api=record.api, witness=config.witness or derive_witness(catalog.witness))
+
+
+def keep_closed(config: ArrayConfig, record: SiteRecord) -> ArrayConfig:
+    """Return the final ``config``, with a rule that admits nobody if it has none and the array must not be open."""
+    if config.access or not record.requires_rule:
+        return config
+    return replace(config, access=(AccessConfig(initiator=NOBODY, volumes=()),))
+
+
+def is_closed(config: ArrayConfig) -> bool:
+    """Return True if ``config`` has only the rule from :func:`keep_closed`."""
+    return [rule.initiator for rule in config.access] == [NOBODY]
 
 
 def check_catalog(catalog: Catalog) -> None:

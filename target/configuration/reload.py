@@ -8,6 +8,7 @@ from storage_model.errors import UserError
 from storage_model.options.sizes import check_whole_blocks
 from storage_model.standards.scsi_target_port_groups import AccessState
 from target.configuration.config import ArrayConfig, config_document
+from target.configuration.derivation import is_closed
 from target.configuration.pairs import PairConfig
 from target.configuration.portals import PortalGroupConfig, all_portal_groups
 from target.configuration.schema import Document, list_fixed_changes
@@ -171,8 +172,8 @@ def check_new_size(config: VolumeConfig, size_bytes: int, file_bytes: int, sourc
 
 def describe_changes(old: ArrayConfig, new: ArrayConfig) -> list[str]:
     """Return one line for each added or removed section and each changed key, such as ``volume db: added``."""
-    before = dict(_label_tables(config_document(old)))
-    after = dict(_label_tables(config_document(new)))
+    before = dict(_label_tables(_make_document(old)))
+    after = dict(_label_tables(_make_document(new)))
     lines = [f"{label}: removed" for label in before if label not in after]
     for label, table in after.items():
         if label not in before:
@@ -182,9 +183,16 @@ def describe_changes(old: ArrayConfig, new: ArrayConfig) -> list[str]:
             values = [json.dumps(each[key]) if key in each else "unset" for each in (before[label], table)]
             if values[0] != values[1]:
                 lines.append(f"{label}: {key}: {values[0]} -> {values[1]}")
+    if is_closed(new) and not is_closed(old):
+        lines.append("access rules: none is left, so no initiator can log in")
     if not lines and old.access != new.access:
         lines.append("access rules: reordered")
     return lines
+
+
+def _make_document(config: ArrayConfig) -> Document:
+    """Return the tables of ``config``, without the rule that only keeps the array closed."""
+    return config_document(replace(config, access=()) if is_closed(config) else config)
 
 
 def _label_tables(document: Document) -> Iterator[tuple[str, Document]]:

@@ -133,11 +133,18 @@ class SiteRecord(Stored, frozen=True):
 
     setup: Setup | None = None
     has_had_hosts: bool = False
-    """True once a host was added. The array then stays closed to other initiators, even if the catalog is lost."""
+    """True once ``host add`` has put a host in the catalog. An empty catalog then means that its file was lost."""
+    has_had_rules: bool = False
+    """True once an array without ``setup`` has had an access rule, from any source."""
     web_address: Address | None = None
     api: ApiListener | None = None
     default_store: DefaultStore = DefaultStore()
     volumes: dict[str, VolumeRecord] = field(default_factory=dict)
+
+    @property
+    def requires_rule(self) -> bool:
+        """True if the array admits only initiators that match an access rule, even while it has no rule."""
+        return self.setup is not None or self.has_had_rules
 
     def with_volume(self, name: str, volume: VolumeRecord | None) -> "SiteRecord":
         """Add or replace the volume ``name``, or remove it if ``volume`` is None."""

@@ -22,7 +22,6 @@ from storage_model.protocol.pair_status import HostService, PairStatus, StatusFl
 from target.assembly.config_source import ConfigSource
 from target.configuration.access import AccessConfig
 from target.configuration.config import ArrayConfig
-from target.configuration.derivation import NOBODY
 from target.management.setup.commands import SiteOptions, init, join
 from target.model.management.catalog import Mode
 from target.model.management.volumes import VOLUME_ADD, VolumeAddRequest
@@ -123,11 +122,10 @@ class TwoSites(ABC):
 
     def _override(self, site: str, config: ArrayConfig) -> ArrayConfig:
         """Apply all differences from a real site: faults, access without an account, and the proxy in the link."""
-        hosts = [rule for rule in config.access if rule.initiator != NOBODY]
         link = config.remote_copy
         if link is not None and link.peer == self.link.target:
             link = replace(link, peer=self.link.address)
-        config = replace(config, allow_faults=True, access=(*hosts, *self._access), remote_copy=link)
+        config = replace(config, allow_faults=True, access=(*config.access, *self._access), remote_copy=link)
         return self._configure(site, config)
 
     def _start_witness(self) -> WitnessSettings | None:

@@ -113,7 +113,7 @@ def add_array_arguments(parser: argparse.ArgumentParser) -> None:
         action="append",
         metavar="SETTING[,...]",
         help="add an access rule; see the settings below; repeatable, and the first matching rule applies"
-        " (default: every initiator may use every LUN)",
+        " (default: every initiator may use every LUN, unless the array has had a rule before)",
     )
     parser.add_argument(
         "--login", action="append", metavar="KEY=VALUE", help="set a login key of the target; see below; repeatable"

@@ -254,7 +254,7 @@ class Context:
 
     @property
     def record(self) -> SiteRecord:
-        """The site record in effect, which is empty without a state directory."""
+        """The site record in effect, which has no settings without a state directory."""
         return self.reloader.record
 
     @property

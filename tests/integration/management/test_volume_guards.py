@@ -18,7 +18,7 @@ from storage_model.nexus import ITNexus
 from target.array.array import Array
 from target.array.reload import Reloader
 from target.configuration.config import ArrayConfig, read_document
-from target.configuration.derivation import NOBODY, Sources, derive_config
+from target.configuration.derivation import NOBODY, Sources, derive_config, keep_closed
 from target.configuration.schema import Document
 from target.management.commands.table import COMMANDS
 from target.management.commands.volume.facts import open_volume
@@ -50,7 +50,7 @@ class Site:
     def _build_config(self, sources: Sources) -> ArrayConfig:
         config = derive_config(read_document(sources.file, "site.toml"), sources.record, sources.catalog)
         config.check()
-        return config
+        return keep_closed(config, sources.record)
 
     async def restart(self) -> None:
         await self.stop()
