@@ -12,7 +12,7 @@ from storage_model.protocol.pair_json import (
     format_repair_command,
     sides_needing_force,
 )
-from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
 from target.model.health.facts import CauseKind, DiskState, Service, VolumeVerb
 from target.model.health.group_advice import awaits_choice, format_recreation, list_resync_choices
 from target.model.health.report import Finding, Fix, Kind
@@ -254,6 +254,8 @@ def _check_suspension(view: VolumeView, status: PairStatus) -> Iterator[Finding]
             text = f"superseded: {current} took over without the replica at {stale}"
             if outlook and not is_connected:
                 outlook += f", unless it has writes that {current} lacks"
+        elif outlook and not (is_connected or is_stale_here) and status.host_service is HostService.NONE:
+            outlook = f"if {stale} has taken over, you must choose the data to keep when the replicas reconnect"
         fixes = suggest_resync(view, _IF_SUSPENDED, current) if can_resync else ()
         yield view.report(Kind.STALE, text, outlook, *fixes, site=stale, since=since)
     elif status.state is PairState.PSUE and (is_connected or view.volume.service is Service.READ_WRITE):

@@ -5,7 +5,8 @@ writes alone, or has taken over by force. The peer then records what the link wo
 
 - Its S-VOL lacks those writes. A takeover there needs ``--incomplete``, and changes the WWID. A quorum disk is exempt,
   because its owner writes all the time, and its cluster must not lose it.
-- Its P-VOL has been superseded under the same WWID, and stops serving hosts.
+- Its P-VOL has been superseded, and stops serving hosts. It does so even if the takeover has changed the WWID, because
+  each further write would be one more that a resync must discard. Its data stays, and can still be the resync source.
 
 No write waits for the witness, and no replica is promoted. A missing notice therefore proves nothing.
 
@@ -38,8 +39,7 @@ class StalenessEntry(Message, frozen=True):
     epoch: int
     """The latest epoch in which the peer's replica is stale."""
     has_writes: bool = False
-    taken_wwid: str | None = None
-    """The WWID that the P-VOL serves after a forced takeover."""
+    has_taken_over: bool = False
 
 
 class StalenessNotice(Message, frozen=True):
@@ -138,8 +138,7 @@ def _make_entry(replica: Replica) -> StalenessEntry | None:
     has_taken_over = record.committed.superseded == identity.peer_serial
     if replica.role is not PairRole.P_VOL or not (has_writes or has_taken_over):
         return None
-    taken_wwid = replica.wwid if has_taken_over else None
-    return StalenessEntry(identity.name, _last_stale_epoch(record), has_writes, taken_wwid)
+    return StalenessEntry(identity.name, _last_stale_epoch(record), has_writes, has_taken_over)
 
 
 def _last_stale_epoch(record: PairRecord) -> int:
@@ -158,11 +157,11 @@ def _lacks_writes(replica: Replica, entry: StalenessEntry) -> bool:
 
 
 def _is_superseded(replica: Replica, entry: StalenessEntry) -> bool:
-    """Return True if the local P-VOL serves a WWID that the peer has taken over. Two takeovers are a split brain."""
+    """Return True if ``entry`` is news of a takeover from the local P-VOL. Two takeovers are a split brain."""
     committed = replica.record.committed
     if replica.role is not PairRole.P_VOL or replica.is_fenced or committed.superseded:
         return False
-    return entry.epoch > committed.epoch and entry.taken_wwid == replica.wwid
+    return entry.has_taken_over and entry.epoch > committed.epoch
 
 
 def _notice_key(identity: str) -> str:

@@ -18,6 +18,8 @@ from tests.simulation.management.invocations import NODE
 from tests.simulation.management.restore_scenarios import (
     _BAD,
     _GOOD,
+    _NEW,
+    _SETTLE_SECONDS,
     Scenario,
     _back_up,
     _expect_loss,
@@ -133,6 +135,42 @@ async def takeover_with_a_new_wwid_prints_the_steps_and_health_names_a_refused_h
     assert command in await _list_advice(world)
     await world.must(command.removeprefix("pairvol "))
     assert command not in await _list_advice(world)
+
+
+async def _take_over_from_running_berlin(world: World) -> None:
+    """Cut the link, and let berlin write to the active/passive volume log. Then take over at paris, with a new WWID."""
+    world.set_connected("berlin", "paris", is_connected=False)
+    await asyncio.sleep(_SETTLE_SECONDS)
+    await _fill(world, "log", _NEW)
+    await asyncio.sleep(START_SECONDS)  # until the witness has shown paris that it is stale
+    await world.must("pair takeover log --force --incomplete", "paris")
+    await asyncio.sleep(START_SECONDS)
+    assert _read_wwid(world, "log") != _read_wwid(world, "log", "paris")
+    assert await _has(world, "log", None)
+
+
+@scenario
+async def primary_stops_after_a_takeover_with_a_new_wwid_and_can_be_the_resync_source(world: World) -> None:
+    await _take_over_from_running_berlin(world)
+    await _fill(world, "log", _BAD, "paris")
+    health = (await world.pairvol("health")).output
+    assert "if paris has taken over, you must choose the data to keep" in health and "paris resyncs" not in health
+    world.set_connected("berlin", "paris", is_connected=True)
+    await asyncio.sleep(_SETTLE_SECONDS)
+    assert "pairvol pair resync log --from berlin --force" in await _list_advice(world)
+    await world.must("pair resync log --from berlin --force --wait")
+    assert await _has(world, "log", _NEW) and await _has(world, "log", _NEW, "paris")
+
+
+@scenario
+async def primary_that_a_takeover_has_stopped_serves_its_wwid_again_after_its_own_takeover(world: World) -> None:
+    wwid = _read_wwid(world, "log")
+    await _take_over_from_running_berlin(world)
+    await _kill(world, "paris")
+    assert "pairvol pair takeover log --force" in await _list_advice(world)
+    await world.must("pair takeover log --force")
+    await asyncio.sleep(_SETTLE_SECONDS)  # the witness still has the notice of paris
+    assert await _has(world, "log", _NEW) and _read_wwid(world, "log") == wwid
 
 
 @scenario

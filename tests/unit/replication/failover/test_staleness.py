@@ -45,8 +45,8 @@ async def test_s_vol_is_stale_only_by_a_current_notice_of_a_data_volume(situatio
         assert pair.b.replica.record.is_known_stale(pair.b.serial) is (situation == "current")
 
 
-@pytest.mark.parametrize(("later", "suffix", "is_fenced"), [(1, "", True), (0, "", False), (1, "new", False)])
-async def test_p_vol_is_fenced_only_by_a_later_takeover_of_its_wwid(later: int, suffix: str, is_fenced: bool) -> None:
+@pytest.mark.parametrize(("later", "is_takeover", "is_fenced"), [(1, True, True), (0, True, False), (1, False, False)])
+async def test_p_vol_is_fenced_only_by_a_later_takeover(later: int, is_takeover: bool, is_fenced: bool) -> None:
     store = Store()
     async with Pair(quorum=False) as pair:
         await pair.mirror()
@@ -54,7 +54,7 @@ async def test_p_vol_is_fenced_only_by_a_later_takeover_of_its_wwid(later: int, 
         replica = pair.a.replica
         await wait_until(lambda: replica.state is PairState.PSUE, what="the suspension")
         epoch = replica.record.committed.epoch + later
-        entry = StalenessEntry(replica.identity.name, epoch, taken_wwid=replica.wwid + suffix)
+        entry = StalenessEntry(replica.identity.name, epoch, has_writes=True, has_taken_over=is_takeover)
         store.data[f"pairvol/stale/{pair.b.serial}"] = StalenessNotice(1, (entry,)).encode().decode()
         await exchange(store, replica, Generation())
         assert replica.is_fenced is is_fenced
