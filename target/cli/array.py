@@ -123,6 +123,7 @@ def _raise_descriptor_limit() -> None:
 
 def serve(options: argparse.Namespace) -> int:
     """Run the array until a signal stops it, and return the exit status."""
+    tune_malloc()
     with non_blocking_streams():
         status = OK
         try:
@@ -130,7 +131,6 @@ def serve(options: argparse.Namespace) -> int:
             config = source.build()
             configure_logging(options.log_level)
             _raise_descriptor_limit()
-            tune_malloc()
             with asyncio.Runner(loop_factory=new_event_loop) as runner:
                 runner.run(_serve(source, config, parse_fault_control(options, config.allow_faults)))
         except (UserError, VolumeError, OSError) as error:  # including backing store errors at start or stop

@@ -40,7 +40,11 @@ def _libc() -> Any:
 
 
 def tune_malloc() -> None:
-    """Set glibc's malloc thresholds and arena limit. Call once at startup."""
+    """Set glibc's malloc thresholds and arena limit.
+
+    Call this before the first thread starts. The limit does not remove existing arenas, and malloc_trim(3) cannot
+    shrink the top of any arena but the first.
+    """
     mallopt: Callable[[int, int], int] | None = getattr(_libc(), "mallopt", None)
     if mallopt is not None:
         mallopt(_M_TRIM_THRESHOLD, _TRIM_THRESHOLD_BYTES)
