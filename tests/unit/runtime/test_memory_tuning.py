@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import re
 import weakref
 from pathlib import Path
 from types import SimpleNamespace
@@ -11,6 +12,7 @@ import pytest
 from target.harness.waiting import wait_until
 from target.runtime import memory_tuning
 from target.runtime.memory_tuning import reclaiming_memory
+from tests.support.array_process import running_array
 
 
 class Cycle:
@@ -68,6 +70,16 @@ async def test_reclaim_returns_freed_memory_to_the_kernel() -> None:
     async with reclaiming_memory():
         await wait_until(lambda: before - _resident_bytes() > 16 << 20, what="a smaller process")
     assert len(kept) == 128
+
+
+@pytest.mark.system  # needs glibc
+async def test_array_process_has_only_the_main_arena(tmp_path: Path) -> None:
+    """Each further arena reserves 64 MiB of addresses, which stay inaccessible until they are used."""
+    async with running_array(tmp_path, "--volume", "1MiB") as array:
+        await array.assert_serving()
+        maps = Path(f"/proc/{array.process.pid}/maps").read_text()
+    reserved = [int(end, 16) - int(start, 16) for start, end in re.findall(r"(\w+)-(\w+) ---p", maps)]
+    assert max(reserved) < 32 << 20
 
 
 def _resident_bytes() -> int:
