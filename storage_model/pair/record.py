@@ -155,19 +155,21 @@ class PairEpoch(Stored, frozen=True):
             return self.wwid
         if not self.wwid or self.wwid != volume_id:
             return volume_id
-        return derive_wwid(volume_id, self.epoch)
+        return derive_wwid(volume_id, self.epoch, serial)
 
     def is_owned_by(self, serial: str, nexus: ITNexus | None) -> bool:
         """Return True if the recorded owner is exactly ``nexus`` at the array ``serial``."""
         return self.owner is not None and self.owner.serial == serial and self.owner.nexus == nexus
 
 
-def derive_wwid(wwid: str, number: int) -> str:
-    """Return a new WWID, hashed from the old ``wwid`` and the epoch ``number``.
+def derive_wwid(wwid: str, number: int, serial: str) -> str:
+    """Return a new WWID, hashed from the old ``wwid``, the epoch ``number`` and an array's ``serial``.
 
-    It is used when hosts must treat a volume as a different disk, for example a former S-VOL after a delete.
+    It is used when hosts must treat a volume as a different disk, for example a former S-VOL after a delete. The array
+    is that of the P-VOL, or of the unpaired volume. Partitioned arrays can use the same epoch number, so without
+    ``serial`` they would give one WWID to different data.
     """
-    return sha256(f"{wwid} {number}".encode()).hexdigest()[:32]
+    return sha256(f"{wwid} {number} {serial}".encode()).hexdigest()[:32]
 
 
 class PendingRestore(Stored, frozen=True):

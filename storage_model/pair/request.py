@@ -213,7 +213,7 @@ def needs_new_wwid_without(record: PairRecord, serial: str) -> bool:
 
 
 def _with_new_wwid(value: PairEpoch) -> PairEpoch:
-    return replace(value, wwid=value.wwid and derive_wwid(value.wwid, value.epoch))
+    return replace(value, wwid=value.wwid and derive_wwid(value.wwid, value.epoch, value.p_serial))
 
 
 def _check_owner(record: PairRecord, request: PairRequest, *, is_swap: bool) -> None:
@@ -390,9 +390,8 @@ def make_takeover_epoch(
     if not (is_up_to_date or restores or request.force):
         raise PairRefused(Refusal.STALE)
     keeps_wwid = is_up_to_date or (not restores and _hands_split_disk_to_rival(record, request))
-    number = next_unused_epoch(record)
-    return PairEpoch(
-        number,
+    value = PairEpoch(
+        next_unused_epoch(record),
         request.serial,
         PairState.PSUE,
         Side.P_VOL,
@@ -400,7 +399,7 @@ def make_takeover_epoch(
         owner=owner if request.claim is None else Owner(request.serial, request.claim),
         should_arm=is_quorum and owner is None and request.claim is None and _is_in_service(record, request),
         superseded=other_serial,
-        wwid=committed.wwid if keeps_wwid or not committed.wwid else derive_wwid(committed.wwid, number),
+        wwid=committed.wwid,
         empty_at=committed.empty_at,
         should_rebuild=committed.should_rebuild,
         size_bytes=record.required_bytes,
@@ -408,6 +407,7 @@ def make_takeover_epoch(
         has_new_wwid=not keeps_wwid or committed.has_new_wwid,
         settings=committed.settings,
     )
+    return value if keeps_wwid else _with_new_wwid(value)
 
 
 def _hands_split_disk_to_rival(record: PairRecord, request: PairRequest) -> bool:

@@ -481,7 +481,7 @@ class BackupJob(_Job[BackupSchedule]):
         present = describe_data(self._array, self.name, members)
         present = replace(present, line=secrets.token_hex(8), restored_at=self.schedule.restored_at)
         mark = observe(self._marks.get(self.name), members)
-        return continue_line(points, mark, present, list_source_epochs(members))
+        return continue_line(points, mark, present, list_source_epochs(members), self._array.config.serial)
 
     def find_newer(self, inventory: Inventory) -> NewerPoint | None:
         """Return the last point of ``inventory`` that may have data which the volumes at this site lack."""

@@ -95,11 +95,16 @@ def _has_data(point: RecoveryPoint, mark: Mark, here: Sender) -> bool:
 
 
 def continue_line(
-    points: Sequence[RecoveryPoint], mark: Mark, present: Provenance, source_epochs: Mapping[str, Collection[int]]
+    points: Sequence[RecoveryPoint],
+    mark: Mark,
+    present: Provenance,
+    source_epochs: Mapping[str, Collection[int]],
+    serial: str,
 ) -> tuple[Provenance, Mark]:
     """Return ``present`` with its place among ``points``, and the mark that makes this decision final.
 
     ``present.line`` must be unused. ``source_epochs`` has, by volume, epochs that have kept the local replica's data.
+    ``serial`` is the local array's.
     """
     newest = next((each for each in reversed(points) if each.volumes), None)
     if newest is None:
@@ -112,7 +117,7 @@ def continue_line(
     for volume in last.wwids.keys() & present.wwids.keys():
         old = last.wwids[volume]
         new = present.wwids[volume]
-        is_renewed = any(derive_wwid(old, epoch) == new for epoch in source_epochs.get(volume, ()))
+        is_renewed = any(derive_wwid(old, epoch, serial) == new for epoch in source_epochs.get(volume, ()))
         is_unpaired = IntactStore(new, old) in mark.intact.values()
         had_data = (
             last.sender.is_mirrored or last.sender.identity == present.sender.identity

@@ -16,6 +16,7 @@ from target.model.backup.retention import Retention
 
 RESTORED = make_restored_wwid("5" * 32)
 EPOCH = 7
+SERIAL = "30096"
 _ids = map(str, count())
 
 
@@ -27,7 +28,7 @@ class Site:
 
     def place(self, points: list[RecoveryPoint]) -> Provenance:
         present = Provenance(next(_ids), wwids={"db": self.wwid}, sender=self.sender)
-        provenance, self.mark = continue_line(points, self.mark, present, {"db": [EPOCH]})
+        provenance, self.mark = continue_line(points, self.mark, present, {"db": [EPOCH]}, SERIAL)
         return provenance
 
 
@@ -156,17 +157,17 @@ def test_takeover_that_is_stale_without_knowing_it_is_a_break_also_after_a_recon
 
 def test_takeover_that_is_known_to_be_stale_is_a_break(history: History) -> None:
     send_alone(history)
-    history.paris = Site(replace(history.paris.sender, peer_generation=11), derive_wwid("w", EPOCH))
+    history.paris = Site(replace(history.paris.sender, peer_generation=11), derive_wwid("w", EPOCH, SERIAL))
     history.expect_break(history.paris, "alone")
 
 
 def test_takeover_that_loses_only_writes_after_the_last_point_is_no_break(history: History) -> None:
-    history.paris.wwid = derive_wwid("w", EPOCH)
+    history.paris.wwid = derive_wwid("w", EPOCH, SERIAL)
     history.expect_no_break(history.paris)
 
 
 def test_takeover_of_a_damaged_replica_is_a_break(history: History) -> None:
-    history.paris = Site(history.paris.sender, derive_wwid("w", EPOCH), Mark(doubted=frozenset("w")))
+    history.paris = Site(history.paris.sender, derive_wwid("w", EPOCH, SERIAL), Mark(doubted=frozenset("w")))
     history.expect_break(history.paris, "good")
 
 
