@@ -7,6 +7,7 @@ writes alone, or has taken over by force. The peer then records what the link wo
   because its owner writes all the time, and its cluster must not lose it.
 - Its P-VOL has been superseded, and stops serving hosts. It does so even if the takeover has changed the WWID, because
   each further write would be one more that a resync must discard. Its data stays, and can still be the resync source.
+  If the new P-VOL has acknowledged writes, the first rule applies to the superseded one too.
 
 No write waits for the witness, and no replica is promoted. A missing notice therefore proves nothing.
 
@@ -115,12 +116,12 @@ class StalenessExchange:
         async with replica.change_lock:  # orders the saves with a handshake, and with a forced takeover
             if self._is_void(notice) or not _is_suspended_passive(replica):
                 return
+            if _is_superseded(replica, entry) and not replica.is_fenced:
+                log.warning("pair %s: self-fencing: the witness shows a forced takeover by %s", name, peer)
+                await replica.save_fenced()
             if _lacks_writes(replica, entry):
                 log.warning("pair %s: this replica is stale: the witness shows writes that only %s has", name, peer)
                 await replica.save_ahead(replica.identity.peer_serial)
-            elif _is_superseded(replica, entry):
-                log.warning("pair %s: self-fencing: the witness shows a forced takeover by %s", name, peer)
-                await replica.save_fenced()
 
     def _is_void(self, notice: StalenessNotice) -> bool:
         return self._peer.is_linked or notice.generation < self._peer.generation.peer
@@ -148,18 +149,18 @@ def _last_stale_epoch(record: PairRecord) -> int:
 
 
 def _lacks_writes(replica: Replica, entry: StalenessEntry) -> bool:
-    """Return True if ``entry`` is news that the local S-VOL lacks acknowledged writes."""
+    """Return True if ``entry`` is news that the local S-VOL, or superseded P-VOL, lacks acknowledged writes."""
     record = replica.record
-    if replica.role is not PairRole.S_VOL or replica.identity.is_quorum:
+    if replica.identity.is_quorum or not (replica.role is PairRole.S_VOL or _is_superseded(replica, entry)):
         return False
     is_current = entry.epoch >= record.committed.epoch
     return entry.has_writes and is_current and not record.is_known_stale(replica.identity.serial)
 
 
 def _is_superseded(replica: Replica, entry: StalenessEntry) -> bool:
-    """Return True if ``entry`` is news of a takeover from the local P-VOL. Two takeovers are a split brain."""
+    """Return True if ``entry`` shows a takeover from the local P-VOL. Two takeovers are a split brain."""
     committed = replica.record.committed
-    if replica.role is not PairRole.P_VOL or replica.is_fenced or committed.superseded:
+    if replica.role is not PairRole.P_VOL or committed.superseded:
         return False
     return entry.has_taken_over and entry.epoch > committed.epoch
 

@@ -174,6 +174,28 @@ async def primary_that_a_takeover_has_stopped_serves_its_wwid_again_after_its_ow
 
 
 @scenario
+async def takeovers_at_both_sites_give_different_wwids(world: World) -> None:
+    original = _read_wwid(world, "log")
+    await _take_over_from_running_berlin(world)
+    await world.must("pair takeover log --force --incomplete")
+    assert len({original, _read_wwid(world, "log"), _read_wwid(world, "log", "paris")}) == 3
+
+
+@scenario
+async def former_primary_that_lacks_later_writes_takes_over_only_with_a_new_wwid(world: World) -> None:
+    original = _read_wwid(world, "log")
+    world.set_connected("berlin", "paris", is_connected=False)
+    await asyncio.sleep(_SETTLE_SECONDS)
+    await world.must("pair takeover log --force", "paris")
+    await _fill(world, "log", _NEW, "paris")
+    await asyncio.sleep(START_SECONDS)  # until the witness has shown berlin that it is stale
+    assert (await world.pairvol("pair takeover log --force")).status != 0
+    assert "pairvol pair takeover log --force --incomplete" in await _list_advice(world)
+    await world.must("pair takeover log --force --incomplete")
+    assert _read_wwid(world, "log") != original
+
+
+@scenario
 async def secondary_without_the_restored_wwid_fails_its_paths_until_the_resync(world: World) -> None:
     await _back_up(world, "db")
     await world.must("pair swap db --to paris")
