@@ -25,12 +25,11 @@ from target.configuration.schema import Document, Origin, Table
 from target.configuration.site_record import Setup, SiteRecord, VolumeRecord
 from target.configuration.volumes import MAX_LUN, VolumeConfig, check_name
 from target.configuration.witness import WitnessConfig, parse_endpoint
+from target.iscsi.access import NOBODY
 from target.model.management.catalog import Account, Catalog, Mode, VolumeSettings
 from target.model.management.witness import WitnessSettings
 from target.network.key_pair import KeyPair
 
-NOBODY = "iqn.2026-11.org.pairvol:nobody"
-"""The initiator of a rule without volumes, which stands in for the hosts, because an array without rules is open."""
 _SAME_VERSION = "use the same version of pairvol at both sites"
 WEB_PASSWORD = "http.token"  # noqa: S105 - a file in the directory of secrets
 

@@ -16,6 +16,9 @@ from target.scsi.unit.lun_mask import LunMask
 
 Network = IPv4Network | IPv6Network
 
+NOBODY = "iqn.2026-11.org.pairvol:nobody"
+"""The initiator of a rule that matches no name. It stands in for the hosts, because an array without rules is open."""
+
 
 @dataclass(frozen=True, slots=True)
 class AccessRule:
@@ -43,6 +46,8 @@ class AccessRule:
         return not self.addresses or any(address is not None and address in network for network in self.addresses)
 
     def matches_name(self, name: str) -> bool:
+        if self.initiator == NOBODY:
+            return False
         name = normalise_name(name)
         return fnmatchcase(name, normalise_name(self.initiator)) or (bool(name) and name == self.shim)
 

@@ -16,8 +16,7 @@ from target.array.portals import list_portals
 from target.array.snapshots.exports import make_export_identity
 from target.array.snapshots.operations import find_snapshot
 from target.configuration.config import check_iqn
-from target.configuration.derivation import NOBODY
-from target.iscsi.access import ALLOW_ALL, AccessRule
+from target.iscsi.access import ALLOW_ALL, NOBODY, AccessRule
 from target.management.commands.snapshots import execute_at_site, list_space_needs
 from target.management.execution.context import Context, handles, step
 from target.model.management.exports import (

@@ -13,7 +13,8 @@ from pathlib import Path
 from storage_model.errors import ErrorCode, UserError
 from storage_model.options.secret import SecretSource
 from storage_model.process.locations import SECRETS_DIRECTORY
-from target.configuration.derivation import NOBODY, WEB_PASSWORD
+from target.configuration.derivation import WEB_PASSWORD
+from target.iscsi.access import NOBODY
 from target.management.execution.context import Context, PeerUnavailable, handles, step
 from target.management.setup.greeting import format_fingerprint
 from target.management.setup.site_directory import SiteDirectory

@@ -21,9 +21,8 @@ from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name, 
 from target.array.portals import list_portals
 from target.configuration.access import check_chap_user, parse_network
 from target.configuration.config import check_iqn
-from target.configuration.derivation import NOBODY
 from target.events.history import select_events
-from target.iscsi.access import AccessRule
+from target.iscsi.access import NOBODY, AccessRule
 from target.iscsi.transport import PortalConnection
 from target.management.commands.catalog_change import CatalogChange, changing_catalog
 from target.management.execution.context import Context, PeerUnavailable, handles, step

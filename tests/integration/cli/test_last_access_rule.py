@@ -7,6 +7,7 @@ import pytest
 
 from initiator_shim.initiator.session_errors import LoginRefused
 from target.harness.waiting import wait_until
+from target.iscsi.access import NOBODY
 from tests.support.array_process import HOST, ArrayProcess, reload_by_signal, running_array
 from tests.support.array_reload import ARRAY, VOLUME
 from tests.support.management import manage
@@ -27,7 +28,7 @@ def serve(directory: Path, *options: str, rules: str = "") -> AbstractAsyncConte
 
 
 async def assert_closed(array: ArrayProcess) -> None:
-    for name in (HOST, "iqn.2026-11.org.example:stranger"):
+    for name in (HOST, NOBODY, "iqn.2026-11.org.example:stranger"):
         with pytest.raises(LoginRefused, match="authorization failure"):
             await array.connect(name)
     await wait_until(lambda: ADVICE in array.log, what="the advice in the log")
