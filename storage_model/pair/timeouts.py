@@ -148,8 +148,8 @@ ARBITER_MAX_FAILED_POLLS: Final = 10
 """Number of arbiter checks for which a newly synchronized pair waits until both arrays reach the witness. After that,
 the P-VOL's array becomes the arbiter, and the pair does not survive the loss of that array automatically."""
 FIRST_CONTACT_SECONDS: Final = 3.0
-"""Time for which an array with a new state directory waits for its peer before it serves volumes that are configured
-for a pair. If the site was rebuilt, the peer or the witness reports in this time that the pairs exist."""
+"""Time for which host commands wait while a starting array tries to reach its peer, which would reveal a rollback. The
+array then serves its replicas. If its state directory is new, it instead rejects commands until the peer answers."""
 ROLLBACK_LINK_WAIT_SECONDS: Final = 4.0
 """Time for which a starting array waits for the link if the witness shows that it was rolled back. Without the link, it
 then marks its replicas as rolled back, which only a full resync or a forced takeover ends."""

@@ -308,11 +308,7 @@ class Peer:
         """Start the hold before the first contact, and bind the link's address. Raises UserError."""
         self._failover.start()
         is_active_active = any(replica.identity.is_active_active for replica in self.replicas)
-        self.first_contact.start(
-            knows_peer=self._peer_identity is not None,
-            uses_witness=is_active_active,
-            must_wait=self._config.waits_for_peer,
-        )
+        self.first_contact.start(knows_peer=self._peer_identity is not None, uses_witness=is_active_active)
         await self.link.bind(self._config.listen)
 
     async def start(self) -> None:

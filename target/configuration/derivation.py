@@ -115,7 +115,6 @@ def _derive_link(setup: Setup) -> RemoteCopyConfig | None:
         second_peer=peer.second_address,
         peer_site=peer.site,
         peer_serial=setup.peer_serial,
-        waits_for_peer=True,
         key_pair=setup.key_pair,
         trusted="".join(peer.certificates),
     )

@@ -2,7 +2,7 @@
 
 from typing import Annotated, NamedTuple
 
-from msgspec import Meta, field
+from msgspec import Meta
 
 from storage_model.errors import UserError
 from storage_model.options.address import Address
@@ -37,10 +37,6 @@ class RemoteCopyConfig(Table, frozen=True, kw_only=True):
     """The name of the peer's site."""
     peer_serial: Annotated[str, _PEER_SERIAL, RecordedAs("peer_serial")]
     """The peer's `serial`."""
-    waits_for_peer: bool = field(name="wait_for_peer", default=False)
-    """Whether the array, after a restart, waits up to 3 s for its peer before it serves replicated volumes. The peer
-    can then detect that this machine was [rolled back](recovery.md#a-machine-was-rolled-back); sites from `pairvol
-    join` always wait."""
     certificate_file: OptionalPath = None
     """This array's PEM certificate, with subjectAltName `URI:urn:pairvol:array:SERIAL`. TLS needs this key and the next
     two."""

@@ -91,16 +91,17 @@ class FirstContact:
             f" configured for a pair reject host I/O until {self._sites.of(self._sites.peer_serial)} is reachable"
         )
 
-    def start(self, *, knows_peer: bool, uses_witness: bool, must_wait: bool = False) -> None:
+    def start(self, *, knows_peer: bool, uses_witness: bool) -> None:
         """Start the hold. ``knows_peer`` is True if the arrays have ever connected.
 
-        Only the peer can end the hold of a new array. With ``must_wait``, any other array waits for :meth:`on_checked`.
+        Only the peer can end the hold of a new array. That of any other array also ends with :meth:`on_checked`, or
+        after ``FIRST_CONTACT_SECONDS``.
         """
         self._has_contact = knows_peer
         if not knows_peer:
             self._set(Hold.STARTING)
             self._tasks.add(create_task(self._expire(Hold.REQUIRED)))
-        elif must_wait:
+        else:
             self._set(Hold.RESTARTING)
             self._tasks.add(create_task(self._expire(Hold.NONE)))
         if uses_witness:

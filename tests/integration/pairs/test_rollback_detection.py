@@ -1,7 +1,9 @@
 """Detection of restored backups, replaced or truncated volume files, and edited pair configuration."""
 
+import asyncio
 import os
 import shutil
+import signal
 import sqlite3
 from contextlib import closing
 from pathlib import Path
@@ -30,8 +32,8 @@ def stored_generation(state: Path, whose: str) -> int:
         return int(metadata.execute(f"SELECT generation FROM {whose}").fetchone()[0])  # noqa: S608 (a constant)
 
 
-async def roll_back(arrays: PairOfArrays, array: ArrayUnderTest, *, missing: str = "") -> None:
-    """Restore the array's state directory from a backup that lacks one replicated write with no dirty bit.
+async def restore_backup(arrays: PairOfArrays, array: ArrayUnderTest, *, missing: str = "") -> None:
+    """Kill the array, and restore its state directory from a backup that lacks one replicated write with no dirty bit.
 
     The file of the volume ``missing`` is not restored.
     """
@@ -52,6 +54,11 @@ async def roll_back(arrays: PairOfArrays, array: ArrayUnderTest, *, missing: str
     await array.kill()
     shutil.rmtree(array.state)
     shutil.copytree(backup, array.state, ignore=shutil.ignore_patterns(f"{missing}.vol", f"{missing}.img"))
+
+
+async def roll_back(arrays: PairOfArrays, array: ArrayUnderTest, *, missing: str = "") -> None:
+    """Call :func:`restore_backup`, start the array, and wait for the link."""
+    await restore_backup(arrays, array, missing=missing)
     await array.start()
     if missing != "data":
         await arrays.linked()
@@ -91,6 +98,21 @@ async def test_rollback_invalidates_the_snapshots_of_an_offline_volume(tmp_path:
         await wait_until(
             lambda: f"snapshot s of volume {name}: valid -> invalid: the state" in arrays.b.log, what="log"
         )
+
+
+async def test_restored_p_vol_does_not_serve_a_host_that_is_faster_than_the_peer(arrays: PairOfArrays) -> None:
+    await arrays.create()
+    await restore_backup(arrays, arrays.a)
+    os.kill(arrays.b.process.pid, signal.SIGSTOP)
+    try:
+        await arrays.a.start()
+        reading = asyncio.create_task(arrays.a.read(0, 8))
+        await asyncio.wait([reading], timeout=0.2)  # time for a wrong answer
+    finally:
+        os.kill(arrays.b.process.pid, signal.SIGCONT)
+    outcome = await reading
+    assert outcome.status != 0
+    assert sense_of(outcome) == MANUAL_INTERVENTION_REQUIRED
 
 
 async def test_p_vol_restored_from_a_backup_rejects_io_until_resynced_from_the_s_vol(arrays: PairOfArrays) -> None:
