@@ -1,12 +1,13 @@
 """Output that changes while a command waits. [IO]"""
 
+import os
 import shutil
 from collections.abc import Sequence
 from typing import TextIO
 
 
 class LiveOutput:
-    """Lines that are redrawn in place on a terminal. Any other stream gets only the lines that are new."""
+    """Lines that are redrawn in place on a terminal. A dumb terminal or any other stream gets only the new lines."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
@@ -16,7 +17,7 @@ class LiveOutput:
         """Replace the previous lines with ``lines``."""
         if not (lines or self._shown):
             return
-        if self._stream.isatty():
+        if self._stream.isatty() and os.environ.get("TERM") != "dumb":
             lines = fit_to_terminal(lines, *shutil.get_terminal_size())
             self._stream.write(redraw(lines, len(self._shown)))
         else:

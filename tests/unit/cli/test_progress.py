@@ -8,7 +8,7 @@ import pytest
 
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.states import PairState
-from target.cli.live_output import fit_to_terminal, redraw
+from target.cli.live_output import LiveOutput, fit_to_terminal, redraw
 from target.cli.progress_view import ProgressView, RateEstimator, format_progress
 from target.model.management.progress import Progress
 from target.pair_control.progress import measure_progress
@@ -43,11 +43,20 @@ def test_progress_of_a_group_is_the_sum_of_its_copies() -> None:
     assert measure_progress([P_VOL]) == Progress("quorum is armed")
 
 
-async def test_terminal_erases_progress_but_no_note(monkeypatch: pytest.MonkeyPatch) -> None:
-    class Terminal(io.StringIO):
-        def isatty(self) -> bool:
-            return True
+class Terminal(io.StringIO):
+    def isatty(self) -> bool:
+        return True
 
+
+def test_dumb_terminal_gets_no_escape_codes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TERM", "dumb")
+    terminal = Terminal()
+    LiveOutput(terminal).show(["one"])
+    assert terminal.getvalue() == "one\n"
+
+
+async def test_terminal_erases_progress_but_no_note(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TERM", "xterm")
     terminal = Terminal()
     monkeypatch.setattr(sys, "stderr", terminal)
     view = ProgressView()
