@@ -234,10 +234,12 @@ def _format_added(result: BackupRestoreResult, point: str) -> str:
         *(f"  volume {each.name}: LUN {each.lun}, WWID {each.wwid}" for each in result.added),
         *(f"note: {each}" for each in result.notes),
         f"Give them to a host with: pairvol host add HOST {options}",
+        "If you keep them, replicate them with:",
     ]
     if not result.has_second_site:
-        lines.append("Add a second site with: pairvol site token, and then pairvol witness set TOKEN")
-    lines += ["Replicate them with:", *(f"  {each}" for each in result.replicate_commands)]
+        lines.append("  pairvol site token  # prints the command that joins a second site")
+        lines.append("  pairvol witness set WITNESS_TOKEN")
+    lines += [f"  {each}" for each in result.replicate_commands]
     if result.needs_backup:
         lines.append("Health warns while they have no backup. Add one with: pairvol backup add NAME TOKEN")
     return "\n".join(lines)
