@@ -49,12 +49,15 @@ _AREAS = {
     r"target\.(backup\.packs|model\.backup\.(records|policy\.(Policy|RestoreHold)$))": ("vault",),
     r"target\.model\.backup\.protocol\.(BeginRequest|Provenance|Sender|VolumeShape)$": ("link", "vault"),
     r"storage_model\.pair\.request": ("link",),
-    r"storage_model\.(pair|reservations|nexus|release|management\.catalog)": ("state", "link"),
+    r"storage_model\.(pair|reservations|nexus|release)": ("state", "link"),
     r"target\.(replication\.witness\.key_file|management\.setup\.witness_service)": ("witness",),
-    r"storage_model\.(protocol|health|management|options\.token)|target\.replication": ("link",),
+    r"storage_model\.(protocol|options\.token)|target\.replication": ("link",),
     r"": ("state",),
 }
-"""The areas of a declaration, by its qualified name. The first match counts, but a ``Message`` is never only state."""
+"""The areas of a declaration, by its qualified name. The first match counts, but a ``Message`` is never only state.
+
+A record also belongs to the areas of each record that contains it.
+"""
 _CONSTANTS = re.compile(
     r".*\.(_MAGIC|\w+_XATTR|\w+_FEATURE)|.*\.dirty_bitmap\.(\w+_TAG|REGION_BYTES|PAGE_BYTES)"
     r"|target\.snapshots\.\w+\.(SECTOR_BYTES|_DATA|_ZEROS|_PRESENT)"
@@ -169,7 +172,7 @@ def _format_default(value: object) -> str:
 
 
 def _format_type(kind: Any, facts: list[Fact]) -> str:
-    """Return the notation for a type, and add the facts of its enums and of its records that are not formats."""
+    """Return the notation for a type, and add the facts of the enums and records that it contains."""
     match kind:
         case inspect.Metadata():
             return _format_type(kind.type, facts)
@@ -178,7 +181,7 @@ def _format_type(kind: Any, facts: list[Fact]) -> str:
         case inspect.EnumType():
             facts += _describe_enum(kind.cls)
         case inspect.StructType() | inspect.DataclassType() | inspect.NamedTupleType():
-            facts += () if issubclass(kind.cls, Stored | Message) else describe_record(kind.cls)
+            facts += describe_record(kind.cls)
         case inspect.CustomType():
             pass
         case inspect.Type():

@@ -52,6 +52,12 @@ def test_removed_declaration_is_a_change_of_its_area_only(area: str) -> None:
         assert find_changes(frozen, current, each) == ([f"- {removed}"] if each == area else [])
 
 
+@pytest.mark.parametrize("area", ["state", "link"])
+def test_each_record_of_the_catalog_is_frozen_both_as_stored_and_as_sent(area: str) -> None:
+    owners = {fact.owner for line, fact in describe_formats().items() if line.startswith(f"{area} ")}
+    assert {"Catalog", "Host", "VolumeSettings", "WitnessSettings"} - owners == set()
+
+
 def test_each_record_in_the_files_of_a_vault_is_frozen_under_the_number_of_the_vault() -> None:
     """A copy of the vault's directory is read without a state directory or a link, so only that number protects it."""
     _, records = msgspec.json.schema_components([Manifest, DamageRecord, Policy])
