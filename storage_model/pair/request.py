@@ -103,15 +103,8 @@ def next_epoch(
     ``renews_wwid``, a resync gives the pair a new WWID (:func:`needs_new_wwid`). ``settings`` are the configured
     ones, which CREATE and CONFIGURE bring into force. Raises PairRefused.
     """
+    _check_preconditions(record, request, is_quorum=quorum)
     committed = record.basis
-    if request.expected_epoch and request.expected_epoch != committed.epoch:
-        raise PairRefused(
-            Refusal.EPOCH_CHANGED, f"expected epoch {request.expected_epoch}, current epoch {committed.epoch}"
-        )
-    if request.claim is not None and not quorum:
-        raise PairRefused(Refusal.NOT_QUORUM)
-    if record.is_restoring and not (request.force or request.verb is PairVerb.TAKEOVER):
-        raise PairRefused(Refusal.RESTORING)
     if is_swap_in_pair(record, request):
         swapped = replace(committed, epoch=committed.epoch + 1, state=record.state, p_serial=request.serial)
         return replace(swapped, group="", is_forced=False)
@@ -151,7 +144,21 @@ def next_epoch(
         return _release_epoch(base, record, request)
     assert request.verb in _RESYNC_VERBS, f"unhandled verb {request.verb}"
     _check_owner(record, request, is_swap=new_role is not role)
-    return _resync_epoch(_with_new_wwid(base) if renews_wwid else base, record, request, new_role, p_vol_written)
+    value = _resync_epoch(base, record, request, new_role, p_vol_written)
+    return _with_new_wwid(value) if renews_wwid else value
+
+
+def _check_preconditions(record: PairRecord, request: PairRequest, *, is_quorum: bool) -> None:
+    """Raise PairRefused if ``request`` is invalid whatever the role and the state of the replica are."""
+    committed = record.basis
+    if request.expected_epoch and request.expected_epoch != committed.epoch:
+        raise PairRefused(
+            Refusal.EPOCH_CHANGED, f"expected epoch {request.expected_epoch}, current epoch {committed.epoch}"
+        )
+    if request.claim is not None and not is_quorum:
+        raise PairRefused(Refusal.NOT_QUORUM)
+    if record.is_restoring and not (request.force or request.verb is PairVerb.TAKEOVER):
+        raise PairRefused(Refusal.RESTORING)
 
 
 def _should_arm(record: PairRecord, request: PairRequest) -> bool:

@@ -9,6 +9,8 @@ import os
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.transport import IscsiSession
 from storage_model.nexus import ITNexus
+from storage_model.pair.request import PairRequest
+from storage_model.pair.states import PairVerb, Side
 from storage_model.process.locations import ISCSI_SOCKET
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.standards.scsi_task import ScsiStatus
@@ -193,6 +195,22 @@ async def former_primary_that_lacks_later_writes_takes_over_only_with_a_new_wwid
     assert "pairvol pair takeover log --force --incomplete" in await _list_advice(world)
     await world.must("pair takeover log --force --incomplete")
     assert _read_wwid(world, "log") != original
+
+
+@scenario
+async def backups_continue_after_a_resync_that_changes_the_primary_and_the_wwid(world: World) -> None:
+    original = _read_wwid(world, "log")
+    await _back_up(world, "log")
+    await world.must("pair split log")
+    await _fill(world, "log", _BAD)
+    await asyncio.sleep(_SETTLE_SECONDS)
+    control = world.sites["paris"].array.volumes["log"].control
+    assert control is not None
+    await control.request(PairRequest(PairVerb.SWAP_RECOVER, control.serial, good_side=Side.S_VOL, force=True))
+    await asyncio.sleep(_SETTLE_SECONDS)
+    await world.must("backup run log", "paris")
+    assert _read_wwid(world, "log", "paris") != original
+    assert "newer data" not in (await world.pairvol("health", "paris")).output
 
 
 @scenario
