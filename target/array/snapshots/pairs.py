@@ -73,6 +73,8 @@ class RestoredPairs:
                     await self._request(control, verb, as_group=PairState.PSUE not in states)
                     continue
                 except PairRefused as refused:
+                    if _is_suspended_p_vol(replica):  # a fault has suspended it meanwhile
+                        continue
                     reason = refused.describe(replica.sites)
                     problem = f"pair {replica.identity.name} cannot be suspended for the restore: {reason}"
                     if refused.refusal not in _TRANSIENT_REFUSALS:

@@ -19,6 +19,7 @@ from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.transport import IscsiSession
 from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.request import PairRequest
 from storage_model.pair.restored_wwid import is_restored_wwid
 from storage_model.process.locations import ISCSI_SOCKET
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
@@ -938,3 +939,22 @@ async def _restore_until(world: World, name: str, step: int) -> bool:
     await asyncio.sleep(START_SECONDS)
     assert reply.status == 0 or not world.sites["berlin"].is_running, (step, reply)
     return world.sites["berlin"].is_running
+
+
+@scenario
+async def restore_continues_if_a_link_loss_suspends_the_pair_first(world: World) -> None:
+    await _fill(world, "log", _GOOD)
+    await world.must("snapshot create log good")
+    await _fill(world, "log", _BAD)
+    control = world.sites["berlin"].array.volumes["log"].control
+    assert control is not None
+    execute = control.request
+
+    async def execute_after_link_loss(request: PairRequest) -> object:
+        world.set_connected("berlin", "paris", is_connected=False)
+        await asyncio.sleep(_SETTLE_SECONDS)
+        return await execute(request)
+
+    with patch.object(control, "request", execute_after_link_loss):
+        await world.must("snapshot restore log good --force")
+    assert await _has(world, "log", _GOOD)
