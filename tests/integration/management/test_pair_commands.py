@@ -78,6 +78,15 @@ class Sites(PairOfArrays):
     async def states(self, site: str) -> list[PairState]:
         return [(await self.at(site).status(lun)).state for lun in LUNS]
 
+    async def cut(self) -> None:
+        """Cut the link, and wait until both sites have saved the suspension, which follows the link's loss."""
+        await super().cut()
+
+        async def is_suspended() -> bool:
+            return all([PairState.PAIR not in await self.states(site) for site in SITES])
+
+        await wait_until(is_suspended, what="the suspension at both sites")
+
     async def split_brain(self) -> None:
         """Make paris the primary by a takeover, and let each site acknowledge a write that the other lacks."""
         await self.cut()
