@@ -128,6 +128,11 @@ class PairEpoch(Stored, frozen=True):
     """True from a takeover that has changed the WWID until the next resync."""
     settings: PairSettings | None = None
     """The settings in force, or None in SMPL. ``fence`` differs from theirs only if the CREATE named another level."""
+    overruled_epoch: Uint32 = 0
+    """After a takeover, the epoch of the superseded array's own takeover, if that was known at the time; otherwise 0.
+
+    Partitioned arrays number their epochs independently, so only this shows which of two takeovers is the later one.
+    """
 
     @property
     def effective_fence(self) -> FenceLevel:
@@ -266,6 +271,8 @@ class PairRecord(Stored, frozen=True):
     """Set at the P-VOL from the start of an operator's restore of a snapshot until the resync starts."""
     grown_bytes: Annotated[int, Meta(ge=0, le=MAX_PAIRED_BYTES)] = 0
     """The size to which one array has enlarged the suspended pair alone, until an epoch has that size; otherwise 0."""
+    peer_takeover_epoch: Uint32 = 0
+    """The epoch of the latest takeover that the peer's staleness notice has shown, or 0."""
 
     def validate(self) -> None:
         force_setattr(self, "mismatches", check_extents(self.mismatches))

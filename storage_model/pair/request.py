@@ -397,6 +397,7 @@ def make_takeover_epoch(
     if not (is_up_to_date or restores or request.force):
         raise PairRefused(Refusal.STALE)
     keeps_wwid = is_up_to_date or (not restores and _hands_split_disk_to_rival(record, request))
+    known_takeover_epoch = committed.epoch if committed.superseded == request.serial else committed.overruled_epoch
     value = PairEpoch(
         next_unused_epoch(record),
         request.serial,
@@ -413,6 +414,7 @@ def make_takeover_epoch(
         is_restored=restores or record.has_restored(request.serial),
         has_new_wwid=not keeps_wwid or committed.has_new_wwid,
         settings=committed.settings,
+        overruled_epoch=max(known_takeover_epoch, record.peer_takeover_epoch),
     )
     return value if keeps_wwid else _with_new_wwid(value)
 

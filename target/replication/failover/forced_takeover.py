@@ -154,28 +154,29 @@ class ForcedTakeover:
                 replica.peer.on_takeover_published(0)  # the log is outdated, so publish again before it counts
                 return
             if entries and entries[-1].partition(" ")[0] == replica.identity.peer_serial:
-                await self._self_fence(replica)
+                await yield_to_takeover(replica)
                 return
 
-    async def _self_fence(self, replica: Replica) -> None:
-        """Stop serving hosts from ``replica``, because an operator has forced a takeover at the peer.
 
-        If this array had taken over too, the replica is saved as rolled back, so it stays offline until an operator
-        names the resync source. Otherwise it is assumed stale. If the replica keeps serving because the save failed,
-        the next poll of the witness retries.
-        """
-        log.warning(
-            "pair %s: self-fencing: the witness shows a forced takeover by %s; this replica stops serving hosts",
-            replica.identity.name,
-            replica.identity.peer_name,
-        )
-        try:
-            if replica.record.committed.superseded:
-                await replica.save_rolled_back({replica.identity.serial})
-            else:
-                await replica.save_fenced()
-        except VolumeError as error:
-            log.warning("pair %s: self-fencing: cannot save the pair record: %s", replica.identity.name, error)
+async def yield_to_takeover(replica: Replica) -> None:
+    """Stop serving hosts from ``replica``, because an operator has forced a takeover at the peer.
+
+    If this array had taken over too, the replica is saved as rolled back, so it stays offline until an operator
+    names the resync source. Otherwise it is assumed stale. If the replica keeps serving because the save failed,
+    the next poll of the witness retries.
+    """
+    log.warning(
+        "pair %s: self-fencing: the witness shows a forced takeover by %s; this replica stops serving hosts",
+        replica.identity.name,
+        replica.identity.peer_name,
+    )
+    try:
+        if replica.record.committed.superseded:
+            await replica.save_rolled_back({replica.identity.serial})
+        else:
+            await replica.save_fenced()
+    except VolumeError as error:
+        log.warning("pair %s: self-fencing: cannot save the pair record: %s", replica.identity.name, error)
 
 
 def _serves_alone(replica: Replica) -> bool:

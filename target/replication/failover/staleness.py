@@ -8,6 +8,8 @@ writes alone, or has taken over by force. The peer then records what the link wo
 - Its P-VOL has been superseded, and stops serving hosts. It does so even if the takeover has changed the WWID, because
   each further write would be one more that a resync must discard. Its data stays, and can still be the resync source.
   If the new P-VOL has acknowledged writes, the first rule applies to the superseded one too.
+- Its own takeover has been overruled by one that was made with knowledge of it, so it stops serving hosts too. If
+  neither array knew of the other's takeover, both continue, because the stale one must not stop the live one.
 
 No write waits for the witness, and no replica is promoted. A missing notice therefore proves nothing.
 
@@ -26,6 +28,7 @@ from storage_model.pair.generation import Generation
 from storage_model.pair.record import SUSPENDED_STATES, PairRecord
 from storage_model.pair.states import PairRole, PairState
 from storage_model.pair.timeouts import STALENESS_POLL_SECONDS
+from target.replication.failover.forced_takeover import yield_to_takeover
 from target.replication.replica.replica import Replica
 from target.replication.witness.signed_store import SignedStore
 from target.replication.witness.store import StoreUnreachable
@@ -41,6 +44,8 @@ class StalenessEntry(Message, frozen=True):
     """The latest epoch in which the peer's replica is stale."""
     has_writes: bool = False
     has_taken_over: bool = False
+    overruled_epoch: int = 0
+    """The epoch of the peer's takeover that this one has overruled, or 0."""
 
 
 class StalenessNotice(Message, frozen=True):
@@ -116,12 +121,13 @@ class StalenessExchange:
         async with replica.change_lock:  # orders the saves with a handshake, and with a forced takeover
             if self._is_void(notice) or not _is_suspended_passive(replica):
                 return
-            if _is_superseded(replica, entry) and not replica.is_fenced:
-                log.warning("pair %s: self-fencing: the witness shows a forced takeover by %s", name, peer)
-                await replica.save_fenced()
+            if (_is_superseded(replica, entry) and not replica.is_fenced) or _is_overruled(replica, entry):
+                await yield_to_takeover(replica)
             if _lacks_writes(replica, entry):
                 log.warning("pair %s: this replica is stale: the witness shows writes that only %s has", name, peer)
                 await replica.save_ahead(replica.identity.peer_serial)
+            if entry.has_taken_over and entry.epoch > replica.record.peer_takeover_epoch:
+                await replica.save_peer_takeover(entry.epoch)
 
     def _is_void(self, notice: StalenessNotice) -> bool:
         return self._peer.is_linked or notice.generation < self._peer.generation.peer
@@ -139,7 +145,8 @@ def _make_entry(replica: Replica) -> StalenessEntry | None:
     has_taken_over = record.committed.superseded == identity.peer_serial
     if replica.role is not PairRole.P_VOL or not (has_writes or has_taken_over):
         return None
-    return StalenessEntry(identity.name, _last_stale_epoch(record), has_writes, has_taken_over)
+    epoch = _last_stale_epoch(record)
+    return StalenessEntry(identity.name, epoch, has_writes, has_taken_over, record.committed.overruled_epoch)
 
 
 def _last_stale_epoch(record: PairRecord) -> int:
@@ -158,11 +165,19 @@ def _lacks_writes(replica: Replica, entry: StalenessEntry) -> bool:
 
 
 def _is_superseded(replica: Replica, entry: StalenessEntry) -> bool:
-    """Return True if ``entry`` shows a takeover from the local P-VOL. Two takeovers are a split brain."""
+    """Return True if ``entry`` shows a takeover from the local P-VOL, which has not taken over itself."""
     committed = replica.record.committed
     if replica.role is not PairRole.P_VOL or committed.superseded:
         return False
     return entry.has_taken_over and entry.epoch > committed.epoch
+
+
+def _is_overruled(replica: Replica, entry: StalenessEntry) -> bool:
+    """Return True if ``entry`` is news that the peer has taken over after it had learned of the local takeover."""
+    committed = replica.record.committed
+    if committed.superseded != replica.identity.peer_serial or replica.is_rolled_back:
+        return False
+    return entry.has_taken_over and entry.overruled_epoch >= committed.epoch
 
 
 def _notice_key(identity: str) -> str:

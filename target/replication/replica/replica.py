@@ -758,6 +758,10 @@ class Replica:
         """Stop serving hosts from a suspended P-VOL, because an operator has forced the peer to continue alone."""
         await self._save(lambda record: fence_record(record, self.identity.peer_serial), must_be_durable=False)
 
+    async def save_peer_takeover(self, epoch: int) -> None:
+        """Record that the peer has taken over in ``epoch``, so that a takeover at this array overrules it."""
+        await self._save(lambda record: replace(record, peer_takeover_epoch=epoch), must_be_durable=False)
+
     async def save_repaired(self, serial: str) -> None:
         """Record that hosts have rewritten all blocks that the disk of the array ``serial`` had lost."""
         if serial in self.record.disk_failed:

@@ -14,6 +14,7 @@ from storage_model.pair.states import PairVerb, Side
 from storage_model.process.locations import ISCSI_SOCKET
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.standards.scsi_task import ScsiStatus
+from target.model.health.group_advice import format_recreation
 from target.model.management.hosts import format_reattach
 from tests.simulation.event_loop import Process
 from tests.simulation.management.invocations import NODE
@@ -173,6 +174,33 @@ async def primary_that_a_takeover_has_stopped_serves_its_wwid_again_after_its_ow
     await world.must("pair takeover log --force")
     await asyncio.sleep(_SETTLE_SECONDS)  # the witness still has the notice of paris
     assert await _has(world, "log", _NEW) and _read_wwid(world, "log") == wwid
+
+
+@scenario
+async def each_further_takeover_stops_the_other_site(world: World) -> None:
+    await _take_over_from_running_berlin(world)
+    await _fill(world, "log", _BAD, "paris")
+    for site, data, other in [("berlin", _NEW, "paris"), ("paris", _BAD, "berlin")] * 2:
+        await world.must("pair takeover log --force --incomplete", site)
+        await asyncio.sleep(START_SECONDS)
+        assert await _has(world, "log", data, site) and await _has(world, "log", None, other)
+
+
+@scenario
+async def site_that_a_second_takeover_has_stopped_can_be_the_source_of_the_new_pair(world: World) -> None:
+    await _take_over_from_running_berlin(world)
+    await _fill(world, "log", _BAD, "paris")
+    await world.must("pair takeover log --force --incomplete")
+    await asyncio.sleep(START_SECONDS)
+    assert "fenced: paris had taken over" in (await world.pairvol("health", "paris")).output
+    world.set_connected("berlin", "paris", is_connected=True)
+    await asyncio.sleep(_SETTLE_SECONDS)
+    assert await _has(world, "log", _NEW) and await _has(world, "log", None, "paris")
+    assert format_recreation("log") in await _list_advice(world, "paris")
+    for command in format_recreation("log").split(" && "):
+        await world.must(command.removeprefix("pairvol "), "paris")
+    await asyncio.sleep(START_SECONDS)
+    assert await _has(world, "log", _BAD) and await _has(world, "log", _BAD, "paris")
 
 
 @scenario

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import pytest
 
 from storage_model.pair.generation import Generation
-from storage_model.pair.states import FenceLevel, PairState
+from storage_model.pair.states import FenceLevel, PairState, PairVerb
 from target.harness.waiting import wait_until
 from target.replication.failover.staleness import StalenessEntry, StalenessExchange, StalenessNotice
 from target.replication.replica.replica import Replica
@@ -58,3 +58,30 @@ async def test_p_vol_is_fenced_only_by_a_later_takeover(later: int, is_takeover:
         store.data[f"pairvol/stale/{pair.b.serial}"] = StalenessNotice(1, (entry,)).encode().decode()
         await exchange(store, replica, Generation())
         assert replica.is_fenced is is_fenced
+
+
+@pytest.mark.parametrize("order", ["ab", "ba"])
+@pytest.mark.parametrize("learned_from", ["witness", "link", None])
+async def test_takeover_stops_the_peer_only_if_it_knew_of_the_peers(order: str, learned_from: str | None) -> None:
+    async with Pair(quorum=False, fence=FenceLevel.DATA) as pair:
+        pair.has_split_brain = True
+        first, second = map(pair.site, order)
+        await pair.mirror()
+        await pair.disconnect()
+        await wait_until(lambda: first.replica.state is second.replica.state is PairState.PSUE, what="the suspension")
+        await first.do(PairVerb.TAKEOVER)
+        if learned_from == "witness":
+            store = Store()
+            await exchange(store, first.replica, Generation())
+            await exchange(store, second.replica, Generation())
+        elif learned_from == "link":
+            await pair.connect()
+            await pair.quiet()
+            await pair.disconnect()
+        await second.do(PairVerb.TAKEOVER, force=True)
+
+        emptied = Store()
+        for site in (second, first) * 2:  # the earlier takeover is published last
+            await exchange(emptied, site.replica, Generation())
+        assert first.replica.is_rolled_back is (learned_from is not None)
+        assert await write(second, 1, "a")
