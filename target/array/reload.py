@@ -98,8 +98,7 @@ class Reloader:
             self._files = SiteFiles(Path(array.config.state_dir))
             self.sources = Sources(self.sources.file, self._files.load_record(), self._files.load_catalog().catalog)
             self.lun_history = self._files.read_lun_history()
-        self._is_record_unsaved = False
-        self._note_access_rules(was_closed=False)
+        self._warn_if_closed()
 
     @property
     def config(self) -> ArrayConfig:
@@ -241,6 +240,7 @@ class Reloader:
             await prepare(config)
         sizes = {name: volume.size_bytes for name, volume in self._array.volumes.items()}
         without_moved = config if new.record == old.record else omit_moved_volumes(self._array.config, config)
+        new = _note_access_rules(new, config)
         try:
             await self._save_record(new.record, old.record)
             await self._notify_followers(config)
@@ -259,34 +259,23 @@ class Reloader:
         was_closed = is_closed(self._config)
         self.sources = new
         self._config = config
-        self._note_access_rules(was_closed=was_closed)
-        await self._try_save_record()
+        if not was_closed:
+            self._warn_if_closed()
         await self.record_luns()
 
-    def _note_access_rules(self, *, was_closed: bool) -> None:
-        """Note in the record in memory that the array has had an access rule, or log that its last rule is gone."""
-        if self._config.access and not self.record.requires_rule:
-            self.sources = replace(self.sources, record=replace(self.record, has_had_rules=True))
-            self._is_record_unsaved = self._files is not None
-        if self.record.has_had_rules and is_closed(self._config) and not was_closed:
+    def _warn_if_closed(self) -> None:
+        if self.record.has_had_rules and is_closed(self._config):
             log.warning(
                 "access rules: the last rule was removed, so no initiator can log in; add a rule or run pairvol host"
                 ' add, or admit every initiator with the rule initiator = "*"'
             )
 
     async def record_access_rules(self) -> None:
-        """Persist that the array has started with access rules. A reload does that by itself."""
+        """Persist that the array has started with access rules. A reload does that by itself. Raises UserError."""
         async with self._lock:
-            await self._try_save_record()
-
-    async def _try_save_record(self) -> None:
-        """Persist ``has_had_rules``, with the lock held. A failure is only logged, so that the rule applies."""
-        try:
-            if self._is_record_unsaved:
-                await self._threads.run(partial(self.files.save_record, self.record))
-                self._is_record_unsaved = False
-        except UserError as error:
-            log.warning("%s; until a reload can write it, a restart without access rules admits every initiator", error)
+            noted = _note_access_rules(self.sources, self._config)
+            await self._save_record(noted.record, self.record)
+            self.sources = noted
 
     def _keep_grown_volumes(self, old: SiteRecord, new: SiteRecord, sizes: Mapping[str, int]) -> SiteRecord:
         """Return ``old`` with the volumes that have outgrown ``sizes``, because they cannot open with those again."""
@@ -296,8 +285,8 @@ class Reloader:
         return old
 
     async def _save_record(self, record: SiteRecord, previous: SiteRecord) -> None:
-        if record != previous:
-            await self._threads.run(partial(self.files.save_record, record))
+        if record != previous and self._files is not None:
+            await self._threads.run(partial(self._files.save_record, record))
 
     async def _notify_followers(self, config: ArrayConfig) -> None:
         for follow in list(self._followers):
@@ -312,6 +301,13 @@ class Reloader:
                 self.lun_history = history
             except UserError as error:
                 log.warning("%s; volumes without a lun key may be renumbered when an earlier one is removed", error)
+
+
+def _note_access_rules(sources: Sources, config: ArrayConfig) -> Sources:
+    """Return ``sources`` with a record that keeps the array closed after the last access rule of ``config`` is gone."""
+    if not config.access or sources.record.requires_rule:
+        return sources
+    return replace(sources, record=replace(sources.record, has_had_rules=True))
 
 
 async def _reload_array(array: Array, config: ArrayConfig, *, should_retry_ceph: bool = False) -> None:

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.initiator.session_errors import LoginRefused
+from target.harness.processes import ProcessFailed
 from target.harness.waiting import wait_until
 from target.iscsi.access import NOBODY
 from tests.support.array_process import HOST, ArrayProcess, reload_by_signal, running_array
@@ -14,6 +15,7 @@ from tests.support.management import manage
 
 NO_RULES = ARRAY + VOLUME.format(0, 1)
 HOST_RULE = f'[[access]]\ninitiator = "{HOST}"\n'
+NEW_RECORD = "secrets/.site.json.new"
 ADVICE = "the last rule was removed, so no initiator can log in; add a rule"
 
 
@@ -66,18 +68,22 @@ async def test_array_without_a_state_directory_stays_closed_after_a_reload(tmp_p
         await assert_closed(array)
 
 
-async def test_rule_applies_although_it_cannot_be_recorded_and_the_next_reload_records_it(tmp_path: Path) -> None:
-    obstacle = tmp_path / "secrets/.site.json.new"
-    obstacle.mkdir(parents=True)
-    async with serve(tmp_path, rules=HOST_RULE) as array:
-        await wait_until(lambda: "a restart without access rules admits every" in array.log, what="the warning")
-        write_config(tmp_path)
-        await manage(tmp_path, "config reload")
-        await assert_closed(array)
-        obstacle.rmdir()
+async def test_reload_refuses_a_first_rule_until_it_can_be_recorded(tmp_path: Path) -> None:
+    async with serve(tmp_path) as array:
+        (tmp_path / NEW_RECORD).mkdir(parents=True)
+        write_config(tmp_path, HOST_RULE)
+        assert "not reloaded" in await reload_by_signal(array)
+        (tmp_path / NEW_RECORD).rmdir()
         await manage(tmp_path, "config reload")
     async with serve(tmp_path) as array:
         await assert_closed(array)
+
+
+async def test_array_does_not_start_with_a_first_rule_that_it_cannot_record(tmp_path: Path) -> None:
+    (tmp_path / NEW_RECORD).mkdir(parents=True)
+    with pytest.raises(ProcessFailed, match=r"site\.json"):
+        async with serve(tmp_path, rules=HOST_RULE):
+            pass
 
 
 async def test_rule_that_never_took_effect_leaves_the_array_open(tmp_path: Path) -> None:
