@@ -105,7 +105,7 @@ class Intents:
                     await self._save(key, None)
             except UserError as error:
                 if error.problem != problem:
-                    log.warning("%s: the interrupted command has not ended: %s; retrying", key, error.problem)
+                    log.warning("%s: its remaining steps cannot run yet: %s; retrying", key, error.problem)
                 problem = error.problem
                 await asyncio.sleep(delay_seconds)
                 delay_seconds = min(2 * delay_seconds, MAX_RETRY_SECONDS)

@@ -314,7 +314,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         peer = self._owner.sites.peer
         if self._tls is not None and not self._has_received:
             # TLS 1.3 verifies the client certificate last, and the resulting alert may be lost in a reset.
-            self._close_reason = _describe_tls_close(self._owner.sites)
+            self._close_reason = f"TLS: {peer} closed the connection in the handshake; if this repeats, check its log"
         elif error is not None:
             self._close_reason = describe_network_error(error, self._owner.sites)
         if self._owner.is_dialer and self._owner.tls is None and not self._has_received:
@@ -634,11 +634,7 @@ def _describe_tls_error(error: Exception, sites: SiteNames) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"TLS: {sites.peer}'s certificate was rejected: {error.verify_message}"
     if isinstance(error, ConnectionError | ssl.SSLZeroReturnError):
-        return _describe_tls_close(sites)
+        return f"TLS: {sites.peer} closed the connection"
     if isinstance(error, ssl.SSLError) and error.reason:
         return f"TLS: {error.reason.replace('_', ' ').lower()}"
     return f"TLS: {str(error) or type(error).__name__}"
-
-
-def _describe_tls_close(sites: SiteNames) -> str:
-    return f"TLS: {sites.peer} closed the connection; check its log for a certificate error"
