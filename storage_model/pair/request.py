@@ -349,9 +349,8 @@ def _resync_epoch(
     p_serial = request.serial if new_role is PairRole.P_VOL else committed.p_serial
     base = replace(base, p_serial=p_serial, source=good, owner=owner, is_forced=request.force)
     base = replace(base, is_restored=False, has_new_wwid=False, is_survivor_stale=False, size_bytes=record.size_bytes)
-    return replace(
-        base, s_vol_writable=False, superseded="", is_repair=request.is_repair, empty_at="", should_rebuild=False
-    )
+    base = replace(base, superseded="", overruled_epoch=0)
+    return replace(base, s_vol_writable=False, is_repair=request.is_repair, empty_at="", should_rebuild=False)
 
 
 def _check_resync_source(record: PairRecord, request: PairRequest, good: Side, p_vol_written: bool) -> None:

@@ -6,6 +6,9 @@ from dataclasses import dataclass
 import pytest
 
 from storage_model.pair.generation import Generation
+from storage_model.pair.record import PairEpoch, PairRecord
+from storage_model.pair.replacement import with_empty_peer
+from storage_model.pair.request import PairRequest, next_epoch
 from storage_model.pair.states import FenceLevel, PairState, PairVerb
 from target.harness.waiting import wait_until
 from target.replication.failover.staleness import StalenessEntry, StalenessExchange, StalenessNotice
@@ -85,3 +88,13 @@ async def test_takeover_stops_the_peer_only_if_it_knew_of_the_peers(order: str, 
             await exchange(emptied, site.replica, Generation())
         assert first.replica.is_rolled_back is (learned_from is not None)
         assert await write(second, 1, "a")
+
+
+def test_peers_takeover_is_forgotten_after_a_resync_and_after_its_replacement() -> None:
+    """Its number can exceed the local epoch, so it would overrule a future takeover."""
+    takeover = PairEpoch(2, "a", PairState.PSUE, superseded="b", overruled_epoch=5)
+    record = PairRecord(takeover, PairState.PSUE, was_in_sync=True, peer_takeover_epoch=5)
+    resync = PairRequest(verb=PairVerb.RECOVER, serial="a")
+    assert next_epoch(record, resync, other_serial="b", quorum=False, p_vol_written=False).overruled_epoch == 0
+    replaced = with_empty_peer(record, ("a", "b"), rebuild=True)
+    assert replaced.committed.overruled_epoch == replaced.peer_takeover_epoch == 0
