@@ -381,7 +381,7 @@ _ACTIVE_ACTIVE = (
                Budget(writes=1, cuts=1), 16, commands=("write at B",), in_turn=False),
     _active_active("active-active-flapping", "the link breaks twice", Budget(cuts=2)),
     _active_active("active-active-swap-blind", "the roles are swapped while there is no witness, and the link breaks",
-               Budget(swaps=1, cuts=1), before="blind"),
+               Budget(swaps=1, cuts=1), before="blind", operated=True),
     _active_active("active-active-slow-read", "a host at A writes, the link breaks, and B's disk reads slowly",
                Budget(writes=1, reads=1, cuts=1), 56, commands=("write at A", "read at B"), slow=True),
     _active_active("active-active-lease", "an array has a lease, and the link breaks",
