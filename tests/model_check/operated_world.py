@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from itertools import combinations
 
+from storage_model.pair.record import PairEpoch, PairRecord
 from storage_model.pair.states import PairState
 from tests.model_check.active_active_invariants import ActiveActiveChecker
 from tests.model_check.active_active_world import ActiveActiveWorld
@@ -149,6 +150,16 @@ class _OperatedLiveness(LivenessChecker):
             raise InvariantViolated(f"W2: both arrays keep serving a WWID after a forced command: {self._words(end)}")
 
 
+def _find_decided_epoch(own: PairRecord, peer: PairRecord) -> PairEpoch:
+    """Return the committed epoch of ``own``, or its prepared change of settings if the peer has committed that.
+
+    The peer's commit takes the pair out of its group. This array learns of it in a handshake of that pair alone.
+    """
+    if own.prepared is not None and own.prepared_settings is not None and own.prepared_settings == peer.settings:
+        return own.prepared
+    return own.committed
+
+
 class OperatedChecker(ActiveActiveChecker):
     """Invariant checker that adds one history per WWID, and one site per group."""
 
@@ -169,7 +180,8 @@ class OperatedChecker(ActiveActiveChecker):
     def _check_groups(self, state: State) -> None:
         """Check that the members of a group have one role at each array, and that no two groups share an arbiter."""
         for site in (0, 1):
-            epochs = [record.committed for record in self._world.view(state, site).image.records]
+            own, peer = (self._world.view(state, each).image.records for each in (site, 1 - site))
+            epochs = map(_find_decided_epoch, own, peer)
             for one, other in combinations(epochs, 2):
                 is_same_group = (one.settings and one.settings.group) == (other.settings and other.settings.group)
                 are_members = is_same_group and not (one.is_joining or other.is_joining)
