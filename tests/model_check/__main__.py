@@ -29,7 +29,7 @@ def _arguments() -> argparse.ArgumentParser:
         "hosts' shims. Events include deliveries, link loss, crashes, timeouts, splits, releases, writes, restores "
         "from backup and disk failures. It runs the product code with simulated disks, sockets and clocks. Each scope "
         "limits the number of faults and, if necessary, the depth. The search is exhaustive within these bounds and "
-        "takes about 15 minutes on two processors. A violated invariant is reported with its shortest trace.",
+        "takes hours on two processors. A violated invariant is reported with its shortest trace.",
         epilog="exit status: 0 no violation (with --variants: all mutants caught), 1 otherwise, 2 invalid arguments, "
         "130 interrupted. A search takes about half a kilobyte of memory for each state.",
     )
@@ -95,7 +95,9 @@ def _explore(options: argparse.Namespace) -> int:
 
 
 def _describe_outcome(outcome: Outcome) -> str:
-    if outcome.complete:
+    if outcome.violation is not None:
+        how = "stopped by a violation"
+    elif outcome.complete:
         how = "complete to its bound"
     else:
         how = f"incomplete, {outcome.frontier:,} states not yet expanded"
