@@ -160,6 +160,10 @@ def _find_decided_epoch(own: PairRecord, peer: PairRecord) -> PairEpoch:
     return own.committed
 
 
+def _is_same_group(one: PairEpoch, other: PairEpoch) -> bool:
+    return (one.settings and one.settings.group) == (other.settings and other.settings.group)
+
+
 class OperatedChecker(ActiveActiveChecker):
     """Invariant checker that adds one history per WWID, and one site per group."""
 
@@ -181,14 +185,13 @@ class OperatedChecker(ActiveActiveChecker):
         """Check that the members of a group have one role at each array, and that no two groups share an arbiter."""
         for site in (0, 1):
             own, peer = (self._world.view(state, each).image.records for each in (site, 1 - site))
-            epochs = map(_find_decided_epoch, own, peer)
-            for one, other in combinations(epochs, 2):
-                is_same_group = (one.settings and one.settings.group) == (other.settings and other.settings.group)
-                are_members = is_same_group and not (one.is_joining or other.is_joining)
+            for one, other in combinations(map(_find_decided_epoch, own, peer), 2):
+                are_members = _is_same_group(one, other) and not (one.is_joining or other.is_joining)
                 if are_members and one.role_at(SERIALS[site]) is not other.role_at(SERIALS[site]):
                     raise InvariantViolated(f"I9: the pairs of the group have different roles at array {'AB'[site]}")
+            for one, other in combinations((record.committed for record in own), 2):
                 is_shared = one.state is other.state is PairState.PAIR and one.arbiter == other.arbiter != ""
-                if is_shared and not is_same_group:
+                if is_shared and not _is_same_group(one, other):
                     raise InvariantViolated(f"I9: two groups have the same arbiter at array {'AB'[site]}")
 
     def _check_durable(self, state: State) -> None:
