@@ -8,8 +8,8 @@ writes alone, or has taken over by force. The peer then records what the link wo
 - Its P-VOL has been superseded, and stops serving hosts. It does so even if the takeover has changed the WWID, because
   each further write would be one more that a resync must discard. Its data stays, and can still be the resync source.
   If the new P-VOL has acknowledged writes, the first rule applies to the superseded one too.
-- Its own takeover has been overruled by one that was made with knowledge of it, so it stops serving hosts too. If
-  neither array knew of the other's takeover, both continue, because the stale one must not stop the live one.
+- Its takeover has been overruled: the notice's author learned of that takeover, and then took over too. The overruled
+  P-VOL stops serving hosts. If neither array knew of the other's takeover, their order is unknown, and both continue.
 
 No write waits for the witness, and no replica is promoted. A missing notice therefore proves nothing.
 
