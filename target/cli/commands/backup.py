@@ -229,9 +229,11 @@ def _format_volumes(result: BackupRestoreResult) -> str:
 
 def _format_added(result: BackupRestoreResult, point: str) -> str:
     options = " ".join(f"--volume {each.name}" for each in result.added)
-    lines = [
-        f"{point} {'is promoted, and served' if result.is_promotion else 'restored'} as local volumes:",
-        *(f"  volume {each.name}: LUN {each.lun}, WWID {each.wwid}" for each in result.added),
+    lines = [f"{point} {'is promoted, and served' if result.is_promotion else 'restored'} as local volumes:"]
+    for volume in result.added:
+        lines.append(f"  volume {volume.name}: LUN {volume.lun}, WWID {volume.wwid}")
+        lines += [f"    {url}" for site in volume.sites for url in site.urls]
+    lines += [
         *(f"note: {each}" for each in result.notes),
         f"Give them to a host with: pairvol host add HOST {options}",
         "If you keep them, replicate them with:",

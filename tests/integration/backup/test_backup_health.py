@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
@@ -126,6 +127,15 @@ async def test_site_knows_damage_after_its_verify_and_the_repair_after_its_run(
     assert await get_damaged_point() == first["point"]
     await site.manage("backup run", name="shop")
     assert not await get_damaged_point()
+
+
+async def test_rehearsal_prints_the_urls_of_its_volumes_and_asks_for_no_backup(installation: Installation) -> None:
+    _ = await installation.add_backup()
+    output = (await installation.oslo.cli("backup", "promote", "shop", "--as", "drill")).output
+    luns = re.findall(r"volume \S+: LUN (\d+)", output)
+    assert len(luns) == 2
+    assert re.findall(r"iscsi://\S+/(\d+)", output) == luns
+    assert "pairvol backup add" not in output
 
 
 async def test_promoted_volumes_are_at_risk_until_the_operator_declines_a_backup(installation: Installation) -> None:
