@@ -322,5 +322,11 @@ _ALL = (
         lambda: [(Replica, "save_lost_writes", _nothing_is_saved)],
     ),
     Mutant("group-by-halves", "a group commits pair by pair instead of atomically", _GROUP, _committed_pair_by_pair),
+    Mutant(
+        "failover-by-halves",
+        "an active/active group fails over pair by pair",
+        SCOPES["regroup-cut"],
+        _committed_pair_by_pair,
+    ),
 )
 MUTANTS = {mutant.name: mutant for mutant in (*_ALL, *ARMING, *STALENESS, *SUSPECT, *ACTIVE_ACTIVE)}

@@ -62,10 +62,18 @@ def test_first_600_states_of_active_passive_scope_have_no_violation(name: str) -
         *("planned-swap", "planned-stop", "split-swap", "forced-split", "forced-group", "bad-saves-swap"),
     ],
 )
-def test_small_scope_of_a_active_active_pair_is_explored_to_the_end(name: str) -> None:
+def test_small_scope_of_an_active_active_pair_is_explored_to_the_end(name: str) -> None:
     outcome = run_search(SCOPES[name], Limits(audits=5))
     assert outcome.violation is None, describe_outcome(outcome)
     assert outcome.complete and outcome.states > 300
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["regroup-cut", "regroup-crash", "active-active-swap-blind"])
+def test_change_of_an_active_active_pair_during_a_fault_has_no_violation(name: str) -> None:
+    outcome = run_search(SCOPES[name], Limits(audits=0))
+    assert outcome.violation is None, describe_outcome(outcome)
+    assert outcome.complete
 
 
 @pytest.mark.slow
@@ -83,7 +91,7 @@ def describe_outcome(outcome: Outcome) -> str:
 QUICK_MUTANTS = frozenset(
     "goes-on-without-asking silence-is-refusal forwarded-twice gate-held younger-each-time "
     "renewal-ignored last-mark-missing promise-broken promises-forgotten read-then-put swap-through-copy "
-    "unsaved-promise loser-keeps-the-wwid forgery-counts retired-while-connected".split()
+    "unsaved-promise loser-keeps-the-wwid forgery-counts retired-while-connected failover-by-halves".split()
 )
 """The active-active-pair mutants that are caught quickly. ``scripts/explore --variants`` checks the others too."""
 
