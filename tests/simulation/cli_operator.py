@@ -11,6 +11,7 @@ from unittest.mock import patch
 
 from storage_model.errors import PairvolError
 from target.cli.arguments import parse_arguments
+from target.cli.live_output import LiveOutput
 from target.cli.portal_command import run_with_cdbs
 from target.cli.table import load_commands
 from target.model.management.pair import PAIR_RESYNC, PAIR_SPLIT
@@ -92,6 +93,7 @@ class CliOperator:
         with ExitStack() as patches:
             for module in _PRINTING_MODULES:
                 patches.enter_context(patch.object(module, "print", collect, create=True))
+            patches.enter_context(patch.object(LiveOutput, "show"))  # progress lines would reach the real terminal
             status = await self._sites.operator.start(main())
         self._journal.note("operator", array.name, f"pairvol {command}: exit status {status}")
         self._journal.outcomes[f"pairvol {_parse(array.name, command).verb}"] += 1
