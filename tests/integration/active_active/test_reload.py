@@ -64,7 +64,7 @@ async def hosts_write(*arrays: ArrayUnderTest) -> AsyncIterator[None]:
         await asyncio.gather(*tasks)
 
 
-async def test_reload_adds_and_removes_a_active_active_pair(arrays: PairOfArrays) -> None:
+async def test_reload_adds_and_removes_an_active_active_pair(arrays: PairOfArrays) -> None:
     a = arrays.a
     b = arrays.b
     await reload_both(arrays, VOLUME.format(2))

@@ -102,7 +102,7 @@ async def until_protected(sites: ManagedSites) -> None:
     await wait_until(is_protected, within=60, what="protection")
 
 
-async def test_restore_of_a_active_active_group_survives_a_kill_and_admits_no_write(sites: ManagedSites) -> None:
+async def test_restore_of_an_active_active_group_survives_a_kill_and_admits_no_write(sites: ManagedSites) -> None:
     berlin = sites.berlin
     paris = sites.paris
     await add_group(sites, "active/active")

@@ -575,7 +575,7 @@ def test_rollback_invalidates_the_snapshots_unless_the_backup_was_of_a_stopped_a
     assert record.state is (SnapshotState.VALID if was_stopped else SnapshotState.INVALID)
 
 
-def test_health_reports_no_service_at_the_s_vol_during_the_restore_of_a_active_active_pair(
+def test_health_reports_no_service_at_the_s_vol_during_the_restore_of_an_active_active_pair(
     active_active_pair: ActiveActivePair, pause: Pause
 ) -> None:
     take_snapshot(active_active_pair.a)

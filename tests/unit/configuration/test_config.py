@@ -489,7 +489,7 @@ def test_invalid_copy_rate_is_rejected(rate: str) -> None:
         parse_config(GOOD.replace('volume = "quorum"', f'volume = "quorum"\ncopy_rate = "{rate}"', 1), "f")
 
 
-def test_read_lease_requires_a_active_active_pair() -> None:
+def test_read_lease_requires_an_active_active_pair() -> None:
     active_active = GOOD.replace('volume = "data-70"\n\n[events]', 'volume = "data-70"\n{}\n\n[events]')
     witness = '[witness]\nendpoints = ["http://127.0.0.1:2379"]\n'
     (_, pair) = parse_config(active_active.format('active_active = true\nreads = "lease"') + witness, "f").pairs

@@ -103,7 +103,7 @@ async def decide(
     return await arbitrate(array, HOST, LUN, deadline or Countdown(), is_wanted)
 
 
-async def test_reserve_of_a_active_active_quorum_volume_passes_through() -> None:
+async def test_reserve_of_an_active_active_quorum_volume_passes_through() -> None:
     array = ScriptedArray([replace(status(state=PairState.PAIR), is_active_active=True)])
     decision = await decide(array)
     assert decision.has_won and not decision.is_arbitrated and array.log == [("REPORT", 0)]
