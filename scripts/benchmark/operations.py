@@ -26,7 +26,7 @@ from target.harness.waiting import wait_until
 
 _LUN = 0
 _COPY_SECONDS = 600.0
-_COPIED = re.compile(r"copied \d+ regions, (\d+) bytes sent, (\d+) fetched, in ([\d.]+) s")
+_COPIED = re.compile(r"(\d+) bytes sent, (\d+) fetched, in ([\d.]+) s")
 _RESERVE = b"\x16" + bytes(5)
 _RELEASE = b"\x17" + bytes(5)
 _TEST_UNIT_READY = bytes(6)

@@ -83,7 +83,7 @@ def _epoch_cause(before: PairRecord, new: PairEpoch, sites: SiteNames) -> str:
         kind = "resync" if new.p_serial == old.p_serial else "swap resync"
         return f"{'forced ' if new.is_forced else ''}{kind} from the {new.source.label}"
     if new.state is PairState.PSUE and (before.state is PairState.PAIR or is_handover(old, new)):
-        return f"handover to {sites.of(new.p_serial)}, because its peer is stopping or has a failed disk"
+        return f"handover to {sites.of(new.p_serial)}, because of a stop, a failed disk or a volume move at its peer"
     if new.state is PairState.PSUS:
         return "the pair was split"
     if new.should_arm and not old.should_arm:

@@ -198,8 +198,8 @@ class CopyProgress:
         """Return the counters as text for the log."""
         compared = f"; compared {self.compared_regions * REGION_BYTES} bytes by {self.digest_bytes} bytes of checksums"
         return (
-            f"copied {self.copied_regions} regions, {self.sent_bytes} bytes sent, {self.fetched_bytes} fetched,"
-            f" in {now - self.started_at:.3f} s ({self.hole_regions} regions were holes)"
+            f"{self.sent_bytes} bytes sent, {self.fetched_bytes} fetched, in {now - self.started_at:.3f} s,"
+            f" for {self.copied_regions} regions ({self.hole_regions} were empty)"
             f"{compared if self.compared_regions else ''}"
         )
 

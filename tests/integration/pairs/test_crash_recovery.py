@@ -162,8 +162,8 @@ async def test_crash_during_resync_resumes_from_the_last_checkpoint(tmp_path: Pa
         await arrays.linked()
         await arrays.mirroring()
         assert arrays.equal()
-        copies = re.findall(r"copied (\d+) regions, (\d+) bytes sent", arrays.a.log)
-        repeated, sent = (int(figure) for figure in copies[-1])
+        copies = re.findall(r"(\d+) bytes sent, .* for (\d+) regions", arrays.a.log)
+        sent, repeated = (int(figure) for figure in copies[-1])
         assert 0 < repeated <= regions - 1024
         assert sent == repeated * (64 << 10)
 

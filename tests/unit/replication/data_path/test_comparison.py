@@ -126,7 +126,7 @@ async def test_only_differing_blocks_and_checksums_cross_the_link(
     digest_bytes = (REGIONS + 3 * REGION_BYTES // BLOCK_BYTES) * DIGEST_BYTES
     assert (copied_bytes(progress), progress.digest_bytes) == (len(SCATTERED) * BLOCK_BYTES, digest_bytes)
     assert sum(len(frame.payload) for frame in pair.wire.delivered) < 1.2 * len(SCATTERED) * BLOCK_BYTES
-    assert "copy ended: copied 3 regions" in caplog.text
+    assert "for 3 regions (0 were empty)" in caplog.text
     assert f"compared {SIZE} bytes by {digest_bytes} bytes of checksums" in caplog.text
 
 

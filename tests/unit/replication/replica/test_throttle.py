@@ -76,9 +76,7 @@ def test_progress_reports_percent_rate_and_summary() -> None:
     assert progress.percent(100) == 50
     assert progress.percent(1) == 99 and progress.percent(0) == 100
     assert progress.rate(12.0) == 3000 and progress.rate(10.0) == 0
-    assert (
-        progress.summary(12.5) == "copied 100 regions, 4000 bytes sent, 2000 fetched, in 2.500 s (7 regions were holes)"
-    )
+    assert progress.summary(12.5) == "4000 bytes sent, 2000 fetched, in 2.500 s, for 100 regions (7 were empty)"
 
 
 async def test_acquire_returns_false_once_throttle_is_no_longer_wanted() -> None:

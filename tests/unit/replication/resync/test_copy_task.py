@@ -239,7 +239,7 @@ async def test_completed_copy_logs_regions_bytes_and_duration(pair: Pair, caplog
     await pair.a.do(PairVerb.RESYNC)
     await pair.until(PairState.PAIR)
     assert re.search(
-        r"pair quorum0: copy ended: copied 1 regions, 65536 bytes sent, 0 fetched, in 0\.0\d\d s", caplog.text
+        r"pair quorum0: copy ended: 65536 bytes sent, 0 fetched, in 0\.0\d\d s, for 1 regions", caplog.text
     )
 
 
