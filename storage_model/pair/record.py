@@ -537,13 +537,15 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
     )
 
 
-def stays_suspect(record: PairRecord, value: PairEpoch, serial: str) -> bool:
+def stays_suspect(record: PairRecord, value: PairEpoch, serial: str, *, was_in_doubt: bool) -> bool:
     """Return True if ``value`` starts a resync from the suspect replica at ``serial``, which no operator accepted.
 
-    Such an epoch was prepared before the store went missing. It must commit, but its copy must not run.
+    Such an epoch was prepared before the store went missing. It must commit, but its copy must not run. An
+    operator's acceptance expires once the epoch is in doubt, because the store may have gone missing again.
     """
     is_source = (value.p_serial == serial) is (value.source is Side.P_VOL)
-    return record.is_suspect and value.state is PairState.COPY and is_source and not value.accepts_suspect
+    is_accepted = value.accepts_suspect and not was_in_doubt
+    return record.is_suspect and value.state is PairState.COPY and is_source and not is_accepted
 
 
 def is_transparent(old: PairEpoch, new: PairEpoch) -> bool:

@@ -76,7 +76,7 @@ class FrameType(IntEnum):
     """
     PROPOSE = 20
     """The prepare message of a two-phase commit of the next epochs of one or more pairs. ``pair`` is any of them.
-    Payload: ``proposal_frames``.
+    ``flags``: :class:`ProposeFlag`. Payload: ``proposal_frames``.
     """
     STATE = 21
     """A change of ``pair_state`` within an epoch, sent by the P-VOL's array. ``flags``: :class:`StateFlag`.
@@ -201,6 +201,14 @@ class WriteFlag(IntFlag):
     """With ZEROS: write zeros, which take space, instead of unmapping the range."""
     PRESERVED = 64
     """Of a READ for the S-VOL's snapshots: the P-VOL repairs nothing, and refuses unless the range is in sync."""
+
+
+class ProposeFlag(IntFlag):
+    """Flags of PROPOSE."""
+
+    NONE = 0
+    IN_DOUBT = 1
+    """The sender repeats a proposal whose outcome it does not know. Either array may have restarted meanwhile."""
 
 
 class StateFlag(IntFlag):

@@ -62,9 +62,9 @@ def _resync_is_a_no_op() -> Patches:
 def _good_before_the_peers_vote() -> Patches:
     original = Votes.propose
 
-    async def propose(self: Votes, values: EpochsByPair) -> None:
+    async def propose(self: Votes, values: EpochsByPair, **options: bool) -> None:
         for name in values:
-            self._pairs[name].tasks.add(create_task(original(self, values)))
+            self._pairs[name].tasks.add(create_task(original(self, values, **options)))
         await self.apply(values, {})
 
     return [(Votes, "propose", propose)]

@@ -15,7 +15,7 @@ SUSPECT = (
     Mutant("suspect-serves", "a suspect P-VOL accepts writes", SCOPES["suspect"],
            lambda: [(host_access, "_serves_own_store", lambda _: False)]),
     Mutant("suspect-is-source", "an automatic resync copies from a suspect replica", SCOPES["suspect"],
-           lambda: [(pair, "is_suspect", lambda *_, **__: False), (votes, "stays_suspect", lambda *_: False)]),
+           lambda: [(pair, "is_suspect", lambda *_, **__: False), (votes, "stays_suspect", lambda *_, **__: False)]),
     Mutant("suspect-not-compared", "the comparison of a suspect replica finds no difference", SCOPES["suspect"],
            lambda: [(SuspectCheck, "_find_differences", _find_nothing)]),
 )  # fmt: skip

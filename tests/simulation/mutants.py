@@ -93,8 +93,8 @@ def _first_of_a_burst(original: Method) -> Method:
 
 
 def _decided_alone(original: Method) -> Method:
-    async def propose(self: Any, values: Any) -> None:
-        _background.append(asyncio.ensure_future(original(self, values)))
+    async def propose(self: Any, values: Any, **options: bool) -> None:
+        _background.append(asyncio.ensure_future(original(self, values, **options)))
         await self.apply(values, {})
 
     return propose

@@ -29,7 +29,7 @@ from storage_model.pair.record import (
     with_rolled_back,
 )
 from storage_model.pair.states import PairRole, PairState, Refusal
-from storage_model.protocol.link_frames import Answer, Frame, FrameType
+from storage_model.protocol.link_frames import Answer, Frame, FrameType, ProposeFlag
 from storage_model.protocol.proposal_frames import Proposal, decode_dirty_bitmaps, encode_dirty_bitmaps
 from target.replication.control.pair import Pair
 from target.replication.link.interface import LinkDown
@@ -122,7 +122,7 @@ class Votes:
         with self._track_pending(epochs):
             await self._replicas.save(prepared, epochs)
 
-    async def propose(self, epochs: EpochsByPair) -> None:
+    async def propose(self, epochs: EpochsByPair, *, was_in_doubt: bool = False) -> None:
         """Phase 2: send the prepared epochs to the peer, and apply them once it has committed. Raises PairRefused."""
         replicas = [self._replicas[name] for name in epochs]
         peer = replicas[0].peer.pair
@@ -131,15 +131,17 @@ class Votes:
         previous = {name: self._replicas[name].record.committed for name in epochs}
         proposal = Proposal(epochs, previous, self._compress_bitmaps(epochs))
         epoch = max(value.epoch for value in epochs.values())
+        flags = ProposeFlag.IN_DOUBT if was_in_doubt else ProposeFlag.NONE
         try:
             reply = await replicas[0].link.request(
-                Frame(FrameType.PROPOSE, peer.ldev, epoch=epoch, payload=proposal.encode())
+                Frame(FrameType.PROPOSE, peer.ldev, flags=flags, epoch=epoch, payload=proposal.encode())
             )
         except LinkDown as error:
             raise PairRefused(Refusal.NO_VOTE, str(error)) from None
         if reply.flags != Answer.DONE:
             raise PairRefused(Refusal.NO_VOTE, f"{self._replicas.sites.peer} rejected the proposal")
-        await self.apply(epochs, decode_dirty_bitmaps(reply.payload, epochs), has_peer_kept_cache=reply.has_kept_cache)
+        bitmaps = decode_dirty_bitmaps(reply.payload, epochs)
+        await self.apply(epochs, bitmaps, has_peer_kept_cache=reply.has_kept_cache, was_in_doubt=was_in_doubt)
 
     async def retry_proposal(self, epochs: EpochsByPair) -> None:
         """Send a prepared pair change whose outcome is unknown to the peer again, and apply it if the peer commits it.
@@ -148,7 +150,7 @@ class Votes:
         """
         with self.make_irrevocable():
             try:
-                await self.propose(epochs)
+                await self.propose(epochs, was_in_doubt=True)
             except PairRefused as refused:
                 raise PairRefused(Refusal.IN_DOUBT, refused.describe(self._replicas.sites)) from None
 
@@ -160,12 +162,14 @@ class Votes:
         *,
         has_peer_kept_cache: bool = False,
         still_rolled_back: Collection[str] = (),
+        was_in_doubt: bool = False,
     ) -> None:
         """Apply committed epochs: persist the dirty bitmaps, save all records in one transaction, start the copies.
 
         ``peer_bitmaps`` are the peer's compressed dirty bitmaps, by pair name. ``aborted`` names further pairs whose
         prepared epoch can never commit and is dropped. ``has_peer_kept_cache`` is passed to ``Resync.prepare``.
         The local replicas of the pairs ``still_rolled_back`` keep that mark, unless their pairs are deleted.
+        ``was_in_doubt`` is True if the first attempt to commit the epochs was interrupted.
         """
         if not epochs:
             return
@@ -177,7 +181,7 @@ class Votes:
                 if applied[name].state is not PairState.SMPL:
                     applied[name] = with_rolled_back(applied[name], self._replicas[name].identity.serial)
             for name, value in epochs.items():
-                if stays_suspect(records[name], value, self._replicas[name].identity.serial):
+                if stays_suspect(records[name], value, self._replicas[name].identity.serial, was_in_doubt=was_in_doubt):
                     applied[name] = replace(applied[name], is_suspect=True)
             return dropped | applied
 
@@ -224,7 +228,7 @@ class Votes:
             if not proposal.epochs.keys() <= self._pairs.keys():
                 return refused  # a pair has left the group meanwhile
             local_bitmaps = self._compress_bitmaps(proposal.epochs)
-            voted = await self._vote_for(proposal)
+            voted = await self._vote_for(proposal, was_in_doubt=bool(frame.flags & ProposeFlag.IN_DOUBT))
             for name in proposal.epochs:
                 replica = self._replicas[name]
                 if (
@@ -248,7 +252,7 @@ class Votes:
         replicas = [(self._replicas[name], value) for name, value in epochs.items()]
         return any(replica.is_leader and value.epoch <= replica.record.committed.epoch for replica, value in replicas)
 
-    async def _vote_for(self, proposal: Proposal) -> bool:
+    async def _vote_for(self, proposal: Proposal, *, was_in_doubt: bool) -> bool:
         """Validate the pair change that the peer proposes, and commit it if it is valid.
 
         Return True if it is committed, now or earlier.
@@ -274,7 +278,7 @@ class Votes:
                 return False
             if any(self._replicas[name].volume.size_bytes < value.size_bytes for name, value in epochs.items()):
                 return False
-            await self.apply(epochs, proposal.dirty_bitmaps)
+            await self.apply(epochs, proposal.dirty_bitmaps, was_in_doubt=was_in_doubt)
         return reply is not ProposalVerdict.REJECT
 
     def _compress_bitmaps(self, epochs: EpochsByPair) -> dict[str, bytes]:

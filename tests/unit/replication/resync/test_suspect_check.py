@@ -236,3 +236,25 @@ async def test_confirmation_from_before_the_store_went_missing_does_not_clear_a_
     assert [each.state for each in pair.replicas] == [PairState.PSUE, PairState.PSUE]
     await pair.a.do(PairVerb.RECOVER, good_side=side, **{confirmation: True})
     await pair.until(PairState.PAIR)
+
+
+@pytest.mark.parametrize(
+    ("name", "side", "is_delivered"), [("a", Side.P_VOL, False), ("a", Side.P_VOL, True), ("b", Side.S_VOL, False)]
+)
+async def test_accepted_source_stays_suspect_if_it_goes_missing_again_while_the_resync_is_in_doubt(
+    pair: Pair, name: str, side: Side, is_delivered: bool
+) -> None:
+    source = pair.site(name)
+    await pair.split()
+    await return_late(source, "accepted")
+    await pair.connect()
+    await wait_until(lambda: source.replica.has_proved_different, what="the comparison")
+    pair.wire.cut_at(lambda frame: frame.type is FrameType.PROPOSE, delivered=is_delivered)
+    assert await refusal(pair.a.do(PairVerb.RESYNC, good_side=side, force=True)) is Refusal.NO_VOTE
+    await return_late(source, "never accepted")
+    await pair.connect()
+    await pair.quiet()
+    assert source.replica.record.is_suspect
+    assert [each.state for each in pair.replicas] == [PairState.PSUE, PairState.PSUE]
+    await pair.a.do(PairVerb.RECOVER, good_side=side, force=True)
+    await pair.until(PairState.PAIR)
