@@ -10,7 +10,7 @@ from functools import partial
 from typing import NamedTuple, cast
 
 from storage_model.pair.replica_state import ReadMode
-from storage_model.pair.states import PairRole
+from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.forward_frames import MAX_CONFIRM_EXTENTS
 from storage_model.volume import BatchVolume, Buffer, DirectVolume, NotStarted
 from target.replication.data_path.atomic_writes import AtomicWrites
@@ -20,13 +20,12 @@ from target.runtime.background_tasks import BackgroundTasks
 
 
 class _Batch(NamedTuple):
-    """The reads of one ``submit`` call, with the epoch and the read mode in which they began."""
+    """The reads of one ``submit`` call, with the epoch, the pair state and the read mode in which they began."""
 
     extents: Sequence[tuple[int, int]]
     results: list[Buffer | None]
     done: Callable[[Sequence[Buffer] | Exception], None]
-    epoch: int
-    mode: ReadMode
+    began_in: tuple[int, PairState, ReadMode]
 
 
 class ReadBatches:
@@ -58,11 +57,16 @@ class ReadBatches:
             return False
         read_now = self._direct.read_now
         results = [read_now(offset, length) for offset, length in extents]
-        batch = _Batch(extents, results, done, replica.record.committed.epoch, replica.current.read)
+        batch = _Batch(extents, results, done, self._get_phase())
         if missing := [index for index, data in enumerate(results) if data is None]:
             return self._read_uncached(batch, missing)
         self._confirm(batch)
         return True
+
+    def _get_phase(self) -> tuple[int, PairState, ReadMode]:
+        """Return what must not change during a read. The read mode alone can change and return within an epoch."""
+        replica = self._replica
+        return replica.record.committed.epoch, replica.state, replica.current.read
 
     def _is_disk_readable(self) -> bool:
         replica = self._replica
@@ -97,9 +101,7 @@ class ReadBatches:
         return True
 
     def _on_disk_read(self, batch: _Batch, missing: list[int], result: Sequence[Buffer] | Exception) -> None:
-        replica = self._replica
-        is_unchanged = replica.record.committed.epoch == batch.epoch and replica.current.read is batch.mode
-        if not (is_unchanged and self._is_disk_readable()):
+        if batch.began_in != self._get_phase() or not self._is_disk_readable():
             self._retry(batch)
         elif isinstance(result, NotStarted):
             batch.done(result)

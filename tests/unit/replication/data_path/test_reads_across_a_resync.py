@@ -8,6 +8,7 @@ import pytest
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer, Extent
+from target.replication.failover.forced_takeover import yield_to_takeover
 from target.replication.replica.disk_health import DiskWatchdog
 from target.scsi.unit.task import TaskOutcome
 from tests.support.fake_disk import FakeDisk
@@ -129,6 +130,26 @@ async def test_read_does_not_return_a_later_write_that_a_takeover_has_discarded(
     assert (pair.a.stored(LBA), await read(pair.b, LBA)) == ("new", "")
     get_disk(pair).is_ready.set()
     assert (await reading).status is ScsiStatus.CHECK_CONDITION
+
+
+@COMMANDS
+async def test_read_does_not_return_a_write_that_a_forced_takeover_has_discarded(pair: ActiveActive, cdb: str) -> None:
+    """Without the witness, the pair passes from COPY through PAIR to PSUE in one epoch."""
+    pair.witness.set_reachable_from()
+    reading = await start_read_and_end_resync(pair, cdb)
+    await pair.quiet()
+    with pair.wire.delay_frames_from("a"):
+        writing = asyncio.create_task(execute(pair.a, f"2a00{LBA:08x}00000100", block("new")))
+        await pair.quiet()
+        pair.wire.cut()
+    await pair.until(PairState.PSUE)
+    pair.has_split_brain = True
+    await pair.b.do(PairVerb.TAKEOVER, force=True)
+    await yield_to_takeover(pair.a.replica)
+    assert (pair.a.stored(LBA), pair.b.stored(LBA)) == ("new", "")
+    get_disk(pair).is_ready.set()
+    assert (await reading).status is ScsiStatus.CHECK_CONDITION
+    await writing
 
 
 async def test_read_is_not_sent_zero_copy(pair: ActiveActive) -> None:
