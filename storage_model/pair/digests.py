@@ -73,5 +73,10 @@ def find_unreadable(units: Sequence[int], local: bytes, peer: bytes) -> list[int
     return [unit for unit, *both in zip(units, _split(local), _split(peer), strict=True) if UNREADABLE in both]
 
 
+def count_dirty(local: bytes, peer: bytes) -> int:
+    """Return the number of units that are dirty at either replica, and so are not compared."""
+    return sum(DIRTY in both for both in zip(_split(local), _split(peer), strict=True))
+
+
 def _split(digests: bytes) -> list[bytes]:
     return [digests[at : at + DIGEST_BYTES] for at in range(0, len(digests), DIGEST_BYTES)]

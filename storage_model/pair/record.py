@@ -99,7 +99,7 @@ class PairEpoch(Stored, frozen=True):
     is_repair: bool = False
     """True if this resync also copies the regions in which a verify has found different data."""
     accepts_suspect: bool = False
-    """True if an operator has confirmed this resync while its source was suspect."""
+    """True if an operator has confirmed this resync while its source was suspect. See :func:`stays_suspect`."""
     empty_at: str = ""
     """The serial number of the array that has replaced a lost one, until the resync to it starts; otherwise "".
 
@@ -540,8 +540,8 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
 def stays_suspect(record: PairRecord, value: PairEpoch, serial: str, *, was_in_doubt: bool) -> bool:
     """Return True if ``value`` starts a resync from the suspect replica at ``serial``, which no operator accepted.
 
-    Such an epoch was prepared before the store went missing. It must commit, but its copy must not run. An
-    operator's acceptance expires once the epoch is in doubt, because the store may have gone missing again.
+    Such an epoch is already prepared, so it must commit, but its copy must not run. An operator's acceptance expires
+    once the epoch is in doubt, because the store may have gone missing again.
     """
     is_source = (value.p_serial == serial) is (value.source is Side.P_VOL)
     is_accepted = value.accepts_suspect and not was_in_doubt

@@ -463,6 +463,7 @@ class HealthMonitor:
             mismatch=mismatch,
             is_suspect=control is not None and control.replica.record.is_suspect and not control.replica.is_rolled_back,
             differing_offset=None if control is None else control.replica.peer.differing_offset,
+            comparison_obstacle="" if control is None else control.replica.peer.comparison_obstacle,
             verification=self._volumes.verifications.get(pair),
             peer_size_bytes=advertised.size_bytes if advertised else None,
             growth_problem="" if control is None else control.growth.problem,

@@ -127,6 +127,8 @@ class VolumeFacts(Message, frozen=True):
     """True if the replica's store was missing, and has not been compared with the peer or accepted since."""
     differing_offset: int | None = None
     """The byte offset at which the comparison of a suspect replica has found a difference."""
+    comparison_obstacle: str = ""
+    """The reason why that comparison has ended without a result."""
     verification: Verification = Verification()
     peer_size_bytes: int | None = None
     """The size that the connected peer advertises for its volume."""

@@ -177,6 +177,9 @@ def _check_suspects(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
                 loss = f"{'the' if is_other_stale else 'any'} acknowledged writes that only {site} has"
             fixes = (*suggest_resync(view, source=other, loss=loss), *fixes)
         detail = f"it is not used until it has proved equal to an intact replica at {other}"
+        if volume.comparison_obstacle:
+            text += f", and cannot be compared with {other}"
+            detail = f"{volume.comparison_obstacle}, so you must decide (see recovery.md#suspect-replica)"
         yield view.report(Kind.SUSPECT, text, detail, *fixes, site=site)
 
 

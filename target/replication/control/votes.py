@@ -215,7 +215,7 @@ class Votes:
             if not replica.link.is_up:
                 await replica.handle_link_loss("the replication link went down during a pair change")
             elif replica.record.is_suspect and replica.state is PairState.COPY:
-                await replica.suspend("the source of the resync was missing, and must be compared first")
+                await replica.suspend("the source of the resync was missing, and must be compared or accepted first")
                 replica.send_status()
 
     async def handle_proposal(self, frame: Frame) -> Frame:

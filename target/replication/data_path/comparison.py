@@ -25,6 +25,7 @@ from storage_model.pair.digests import (
     UNREADABLE,
     ZEROS,
     compute_digests,
+    count_dirty,
     find_differing,
     find_unreadable,
     list_units,
@@ -79,6 +80,8 @@ class Differences(NamedTuple):
 
     differing: list[int]
     unreadable: list[int]
+    dirty_regions: int = 0
+    """The number of regions that the comparison of a suspended pair has skipped, because they are dirty."""
 
 
 async def compare_regions(replica: Replica, regions: Sequence[int], flags: DigestFlag) -> Differences:
@@ -105,7 +108,8 @@ async def compare_regions(replica: Replica, regions: Sequence[int], flags: Diges
         replica.copy.count_compared(digest_bytes=len(local))
     peer = bytes(reply.payload)
     differing = find_differing(units, local, peer)
-    return Differences(differing, find_unreadable(units, local, peer) if differing else [])
+    unreadable = find_unreadable(units, local, peer) if differing else []
+    return Differences(differing, unreadable, count_dirty(local, peer) if DigestFlag.SUSPENDED in flags else 0)
 
 
 async def copy_differences(

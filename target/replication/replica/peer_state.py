@@ -36,6 +36,8 @@ class PeerState:
         """The flags SUSPECT, DIRTY_MISMATCH and UNSHARED_WWID of the peer's last status, until a resync starts."""
         self.differing_offset: int | None = None
         """The byte offset of a region in which the local replica, while it was suspect, differed from the peer's."""
+        self.comparison_obstacle = ""
+        """The reason why the comparison of the suspect local replica has ended without a result, or ""."""
         self.lacks_image_room = False
         """True while the automatic resync waits, because the peer has no room for its resync image."""
         self.saw_split_brain = False
@@ -79,6 +81,10 @@ class PeerState:
     def note_difference(self, offset_bytes: int) -> None:
         """Record that the suspect local replica differs from the peer's, so that an operator must decide."""
         self.differing_offset = offset_bytes
+
+    def note_comparison_obstacle(self, obstacle: str) -> None:
+        """Record why the suspect local replica cannot be compared, so that an operator must decide."""
+        self.comparison_obstacle = obstacle
 
     def note_image_room(self, *, is_lacking: bool) -> None:
         """Record whether the automatic resync waits for space at the peer."""

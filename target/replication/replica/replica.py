@@ -105,8 +105,8 @@ class ReplicaHooks:
     """Called after :attr:`Replica.wwid` has changed."""
     on_data_lost: Callable[[str, bool], Awaitable[None]] = _ignore_data_loss
     """Awaited before the replica is marked as empty or rolled back, with the reason and whether it is a suspicion."""
-    on_suspect_overwritten: Callable[[], Awaitable[None]] = _do_nothing
-    """Awaited before a resync overwrites a suspect replica, which can then no longer be compared."""
+    mark_snapshots_suspect: Callable[[], Awaitable[None]] = _do_nothing
+    """Awaited before a resync overwrites a suspect replica, or before a partial comparison clears it."""
     on_damage_suspected: Callable[[], None] = lambda: None
     """Called for each record that ``has_sign_of_damage``."""
     is_doubted: Callable[[], bool] = lambda: False

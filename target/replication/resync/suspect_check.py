@@ -36,6 +36,8 @@ class SuspectCheck:
         self._replica = replica
         self._on_cleared = on_cleared
         self._unreadable_regions = 0
+        self._dirty_regions = 0
+        self._equal_regions = 0
 
     async def run(self) -> None:
         """Compare the replicas as soon as that is possible. Return with the result, or if the suspicion has ended."""
@@ -59,14 +61,32 @@ class SuspectCheck:
         """True if the peer is connected, and the replicas must be equal outside the dirty regions."""
         record = self._replica.record
         is_damaged = record.rolled_back or record.disk_failed
-        return self._replica.is_connected and record.state in SUSPENDED_STATES and not is_damaged
+        is_suspended = record.state in SUSPENDED_STATES and record.prepared is None
+        return self._replica.is_connected and is_suspended and not is_damaged
 
     @property
     def _is_inconclusive(self) -> bool:
         return self._unreadable_regions > min(MAX_UNREADABLE_REGIONS, self._replica.dirty.bitmap.region_count // 2)
 
+    @property
+    def _has_skipped_everything(self) -> bool:
+        return self._dirty_regions > 0 and self._equal_regions == 0
+
+    def _describe_obstacle(self) -> str:
+        """Return the reason why a comparison that has found no difference proves nothing, or ""."""
+        if self._is_inconclusive:
+            return "a disk has many bad blocks"
+        # A resync can mark everything dirty before it copies anything, while its target still has the only good data.
+        record = self._replica.record
+        is_peer_target = not (record.is_complete(self._replica.identity.peer_serial) or record.has_new_store)
+        if is_peer_target and self._has_skipped_everything:
+            return "an interrupted resync has marked all data as different"
+        return ""
+
     async def _compare(self) -> None:
         self._unreadable_regions = 0
+        self._dirty_regions = 0
+        self._equal_regions = 0
         replica = self._replica
         committed = replica.record.committed
         position = 0
@@ -80,10 +100,17 @@ class SuspectCheck:
             for low, high in find_gaps(holes, position, end):
                 differing = differing or await self._compare_range(low, high)
             position = end
+        if self._has_skipped_everything and not differing:  # holes count too, unless they are dirty; sample them
+            differing = await self._compare_range(max(0, position - SPAN_REGIONS * REGION_BYTES), position)
         if not replica.record.is_suspect:
             return
         if replica.record.committed != committed or not self._can_compare:
             raise LinkDown("the pair changed during the comparison")
+        await self._conclude(differing)
+
+    async def _conclude(self, differing: list[int]) -> None:
+        """Clear the replica, or log why it stays suspect. ``differing`` has the byte offsets of differing regions."""
+        replica = self._replica
         if differing:
             replica.peer.note_difference(differing[0])
             log.error(
@@ -93,13 +120,17 @@ class SuspectCheck:
                 differing[0],
             )
             return
-        if self._is_inconclusive:
+        if obstacle := self._describe_obstacle():
+            replica.peer.note_comparison_obstacle(obstacle)
             log.error(
-                "pair %s: the store that was missing cannot be compared with %s: many bad blocks; see pairvol health",
+                "pair %s: the store that was missing cannot be compared with %s: %s; see pairvol health",
                 replica.identity.name,
                 replica.sites.peer,
+                obstacle,
             )
             return
+        if self._dirty_regions:
+            await replica.hooks.mark_snapshots_suspect()
         await self.clear(f"it equals the replica at {replica.sites.peer}")
         if not (self._unreadable_regions or replica.record.mismatches):
             await replica.hooks.end_doubt()
@@ -123,6 +154,8 @@ class SuspectCheck:
     async def _find_differences(self, regions: range) -> list[int]:
         """Return the byte offsets of those ``regions`` that newly differ, and count the unreadable ones."""
         found = await compare_regions(self._replica, regions, DigestFlag.SUSPENDED)
+        self._dirty_regions += found.dirty_regions
+        self._equal_regions += len(regions) - found.dirty_regions - len(found.differing)
         differing = [each for each in found.differing if each not in found.unreadable]
         for offset in found.unreadable:  # one bad block fails the read of several regions
             if self._is_inconclusive:

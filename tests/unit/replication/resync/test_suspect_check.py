@@ -258,3 +258,70 @@ async def test_accepted_source_stays_suspect_if_it_goes_missing_again_while_the_
     assert [each.state for each in pair.replicas] == [PairState.PSUE, PairState.PSUE]
     await pair.a.do(PairVerb.RECOVER, good_side=side, force=True)
     await pair.until(PairState.PAIR)
+
+
+@pytest.mark.parametrize("cause", ["doubted", "rolled back"])
+@pytest.mark.parametrize(("names", "side"), [("ab", Side.P_VOL), ("ba", Side.S_VOL)])
+async def test_comparison_does_not_clear_a_source_whose_resync_has_marked_everything_dirty(
+    pair: Pair, names: str, side: Side, cause: str
+) -> None:
+    source, target = map(pair.site, names)
+    await pair.split()
+    pair.a.array.enable_auto_resync(no_delay)
+    if cause == "doubted":
+        target.replica.hooks = replace(target.replica.hooks, is_doubted=lambda: True)
+    else:
+        await target.replica.save_rolled_back({target.serial})
+        await target.replica.dirty.reset(marked=True)
+    pair.wire.cut_at(lambda frame: frame.type is FrameType.PROPOSE, delivered=False)
+    assert await refusal(pair.a.do(PairVerb.RESYNC, good_side=side, force=True)) is Refusal.NO_VOTE
+    await return_late(source, "older")
+    await pair.connect()
+    await pair.quiet()
+    await source.control.suspect_check.run()
+    assert source.replica.record.is_suspect
+    assert "interrupted resync" in source.replica.peer.comparison_obstacle
+    assert target.stored(LBA) == "good"
+
+
+@pytest.mark.parametrize("claimant", ["a", "b"])
+@pytest.mark.parametrize("has_clean_holes", [False, True])
+async def test_source_of_an_interrupted_claim_needs_an_operator_only_if_its_holes_are_dirty_too(
+    claimant: str, has_clean_holes: bool
+) -> None:
+    async with Pair() as pair:
+        await pair.arm()
+        assert await pair.a.write(LBA, "good")
+        if has_clean_holes:  # otherwise the crash marks the active extent, which is the whole disk
+            await pair.a.replica.dirty.save_exact()
+        pair.wire.cut_at(lambda frame: frame.type is FrameType.PROPOSE, delivered=False)
+        assert await refusal(pair.site(claimant).claim()) is not None
+        await return_late(pair.a, "good")
+        await pair.connect()
+        replica = pair.a.replica
+        await wait_until(lambda: replica.peer.comparison_obstacle or not replica.record.is_suspect, what="the result")
+        assert replica.record.is_suspect is not has_clean_holes
+
+
+async def test_source_of_an_unfinished_first_copy_needs_no_operator() -> None:
+    async with Pair(quorum=False) as pair:
+        await pair.a.disk.volume.write(LBA * BLOCK, block("good"))
+        pair.wire.cut_at(lambda frame: frame.type is FrameType.WRITE, delivered=False)
+        await pair.a.do(PairVerb.CREATE)
+        await pair.until(PairState.PSUE)
+        await return_late(pair.a, "good")
+        await pair.connect()
+        await pair.until(PairState.PAIR)
+        assert pair.b.stored(LBA) == "good"
+
+
+async def test_comparison_that_skips_a_dirty_region_marks_the_snapshots(pair: Pair) -> None:
+    volume = pair.b.identity.volume_name
+    await pair.b.array.snapshots.create([volume], volume, "before")
+    await pair.split()
+    assert await pair.a.write(LBA, "newer")
+    await return_late(pair.b, "older")
+    await pair.connect()
+    await wait_until(lambda: not pair.b.replica.record.is_suspect, what="the comparison")
+    (record,) = pair.b.array.catalog.records.values()
+    assert (record.state, record.is_suspect) == (SnapshotState.VALID, True)
