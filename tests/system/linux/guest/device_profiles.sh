@@ -85,3 +85,4 @@ for name in $order; do
     lun=$((lun + 1))
 done
 no_errors_in_kernel_log
+udevadm control --exit # later steps share the guest, and udev would probe their reserved disks
