@@ -65,7 +65,7 @@ class SuspectCheck:
         return self._replica.is_connected and is_suspended and not is_damaged
 
     @property
-    def _is_inconclusive(self) -> bool:
+    def _has_many_bad_blocks(self) -> bool:
         return self._unreadable_regions > min(MAX_UNREADABLE_REGIONS, self._replica.dirty.bitmap.region_count // 2)
 
     @property
@@ -74,7 +74,7 @@ class SuspectCheck:
 
     def _describe_obstacle(self) -> str:
         """Return the reason why a comparison that has found no difference proves nothing, or ""."""
-        if self._is_inconclusive:
+        if self._has_many_bad_blocks:
             return "a disk has many bad blocks"
         # A resync can mark everything dirty before it copies anything, while its target still has the only good data.
         record = self._replica.record
@@ -92,7 +92,9 @@ class SuspectCheck:
         position = 0
         differing: list[int] = []
         while (
-            replica.record.is_suspect and position < committed.size_bytes and not (differing or self._is_inconclusive)
+            replica.record.is_suspect
+            and position < committed.size_bytes
+            and not (differing or self._has_many_bad_blocks)
         ):
             holes, end = await find_common_holes(
                 replica, replica.volume, position, committed.size_bytes, DigestFlag.SUSPENDED
@@ -100,7 +102,8 @@ class SuspectCheck:
             for low, high in find_gaps(holes, position, end):
                 differing = differing or await self._compare_range(low, high)
             position = end
-        if self._has_skipped_everything and not differing:  # holes count too, unless they are dirty; sample them
+        if self._has_skipped_everything and not differing:
+            # A clean hole at both sites is an equal region too. The loop has skipped the holes, so check the last span.
             differing = await self._compare_range(max(0, position - SPAN_REGIONS * REGION_BYTES), position)
         if not replica.record.is_suspect:
             return
@@ -146,7 +149,7 @@ class SuspectCheck:
             regions = range(max(first, span), min(stop, span + SPAN_REGIONS))
             differing.extend(await self._find_differences(regions))
 
-        while spans and self._replica.record.is_suspect and not (differing or self._is_inconclusive):
+        while spans and self._replica.record.is_suspect and not (differing or self._has_many_bad_blocks):
             await gather_all(map(compare, spans[:MAX_COMPARISONS_IN_FLIGHT]))
             spans = spans[MAX_COMPARISONS_IN_FLIGHT:]
         return sorted(differing)
@@ -158,7 +161,7 @@ class SuspectCheck:
         self._equal_regions += len(regions) - found.dirty_regions - len(found.differing)
         differing = [each for each in found.differing if each not in found.unreadable]
         for offset in found.unreadable:  # one bad block fails the read of several regions
-            if self._is_inconclusive:
+            if self._has_many_bad_blocks:
                 break
             again = await compare_regions(self._replica, [offset // REGION_BYTES], DigestFlag.SUSPENDED)
             self._unreadable_regions += len(again.unreadable)
