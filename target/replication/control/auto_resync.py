@@ -211,7 +211,7 @@ class AutoResync:
             await self._sleep(RESYNC_RETRY_SECONDS)
         for pair in self._pairs.values():
             # Keep the flag in PAIR: that disk has only just failed, and its own recovery has not run yet.
-            if not (_needs_resync(pair.replica) or pair.replica.is_active_active):
+            if not (_needs_resync(pair.replica) or pair.replica.is_failover_mirror):
                 pair.replica.disk_health.clear_fault()
 
     def _find_due(self, to_bad_disk: bool) -> list[Replica]:

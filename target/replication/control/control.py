@@ -200,7 +200,7 @@ class PairControl:
     def local_access(self) -> tuple[bool, bool]:
         """Whether a read, and whether a write, may be able to complete without waiting."""
         replica = self.replica
-        can_read = not replica.is_active_active or replica.can_read_by_lease
+        can_read = not replica.is_failover_mirror or replica.can_read_by_lease
         return can_read, not (replica.is_mirror_source or replica.forwards_writes or replica.can_write_alone)
 
     def check_current(self, access: MediumAccess) -> None:
@@ -329,7 +329,7 @@ class PairControl:
         identity = self.replica.identity
         has_peer_replica = replica.is_connected and replica.role is not PairRole.SMPL
         if (
-            replica.is_active_active and has_peer_replica and near is not None
+            replica.is_failover_mirror and has_peer_replica and near is not None
             # Both arrays accept all I/O, so prefer the one at the host's site.
         ):
             best = AccessState.ACTIVE_OPTIMIZED

@@ -186,7 +186,7 @@ class PairGroup:
         One two-phase commit both moves the P-VOLs and ends mirroring, so the peer stays failover-ready until it has
         taken over. Returns False if no pair is in PAIR or the commit fails.
         """
-        replica = next((each for each in self.replicas.members if each.is_active_active), None)
+        replica = next((each for each in self.replicas.members if each.is_failover_mirror), None)
         if replica is None or not replica.is_connected:
             return False
         request = PairRequest(PairVerb.HAND_OVER, replica.identity.serial, group=True)

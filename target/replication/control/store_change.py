@@ -60,7 +60,7 @@ def has_own_writes(record: PairRecord, serial: str, replica: Replica | None) -> 
 async def hand_over_p_vol(control: PairControl) -> None:
     """Move the P-VOLs of an active/active group to the peer, if this array has them in PAIR. Raises UserError."""
     replica = control.replica
-    if replica.is_active_active and replica.role is PairRole.P_VOL and not await control.group.hand_over():
+    if replica.is_failover_mirror and replica.role is PairRole.P_VOL and not await control.group.hand_over():
         raise UserError(
             f"pair {replica.identity.name}: {replica.sites.peer} could not take over", fix="repeat the command"
         )

@@ -287,7 +287,7 @@ class PairedVolume:
         """
         replica = self._replica
         while True:
-            if replica.is_active_active:
+            if replica.is_failover_mirror:
                 found = await self._confirmed_reads.read(confirmed_source, offset_bytes, length_bytes)
                 if found is not None:
                     return found

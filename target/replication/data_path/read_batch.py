@@ -51,7 +51,7 @@ class ReadBatches:
         replica = self._replica
         if self._direct is None or len(extents) > MAX_CONFIRM_EXTENTS:
             return False
-        if not (replica.is_active_active or replica.can_read_locally) or not self._is_disk_readable():
+        if not (replica.is_failover_mirror or replica.can_read_locally) or not self._is_disk_readable():
             return False
         if self._needs_range_lock() and not replica.range_lock.is_free(extents):
             return False
@@ -74,7 +74,7 @@ class ReadBatches:
 
     def _needs_range_lock(self) -> bool:
         """Return True if the local replica can have data that the peer lacks, and that a takeover would discard."""
-        return self._replica.is_active_active and self._replica.role is PairRole.P_VOL
+        return self._replica.is_failover_mirror and self._replica.role is PairRole.P_VOL
 
     def _read_uncached(self, batch: _Batch, missing: list[int]) -> bool:
         """Start to read the ``missing`` extents from the disk, under the range lock and the disk watchdog."""

@@ -243,7 +243,8 @@ class Replica:
         )
         self.can_read_locally = now.read is ReadMode.LOCAL
         self.can_read_by_lease = now.read is ReadMode.LEASE
-        self.is_active_active = now.read in (ReadMode.LEASE, ReadMode.CONFIRM)
+        self.is_failover_mirror = now.read in (ReadMode.LEASE, ReadMode.CONFIRM)
+        """True in PAIR if the pair has automatic failover, even before its first arbiter is committed."""
         self.is_failover_ready = now.arbiter is not Arbiter.NONE
         self.is_mirror_source = now.write is WriteMode.MIRROR
         self.forwards_writes = now.write is WriteMode.FORWARD and self.is_failover_ready
@@ -621,7 +622,7 @@ class Replica:
         state = self.state
         serial = self.identity.serial
         is_new_loss = False
-        if self.is_active_active and self.role is PairRole.P_VOL:
+        if self.is_failover_mirror and self.role is PairRole.P_VOL:
             self.disk_health.set_fault()
         if self.has_lost_writes:
             if self.is_fetching:

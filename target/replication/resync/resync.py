@@ -202,7 +202,7 @@ class Resync:
 
         During the copy, hosts can read a write that the S-VOL still lacks. A later read there would return older data.
         """
-        if self._replica.is_active_active:
+        if self._replica.is_failover_mirror:
             await self._replica.host_gate.close()
             self._replica.host_gate.open()
 
