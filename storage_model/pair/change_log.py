@@ -74,10 +74,11 @@ def _epoch_cause(before: PairRecord, new: PairEpoch, sites: SiteNames) -> str:
         return f"the pair has grown from {old.size_bytes} to {new.size_bytes} bytes"
     if new.settings is not None and new.settings != old.settings:
         reads = "lease" if new.settings.uses_leases else "confirmed"
-        return f"the settings are now group {new.settings.group}, fence level {new.fence.name.lower()}, reads {reads}"
+        failover = "automatic failover" if new.settings.has_auto_failover else f"fence level {new.fence.name.lower()}"
+        return f"the settings are now group {new.settings.group}, {failover}, reads {reads}"
     if new.owner is not None and new.owner != old.owner:
         return "a host won the quorum volume"
-    if new.owner is None and old.owner is not None:
+    if new.owner is None and old.owner is not None and not is_handover(old, new):
         return "the owner released the quorum volume"
     if new.state is PairState.COPY:
         kind = "resync" if new.p_serial == old.p_serial else "swap resync"

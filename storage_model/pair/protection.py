@@ -1,4 +1,4 @@
-"""Whether an active/active pair would survive the loss of a site, and the reason if it would not."""
+"""Whether a pair with automatic failover would survive the loss of a site, and the reason if it would not."""
 
 from enum import IntEnum
 
@@ -7,7 +7,7 @@ class Protection(IntEnum):
     """The protection of a pair against a site loss. If several reasons apply, the first one listed is used."""
 
     NONE = 0
-    """The pair is not active/active, or does not exist (SMPL)."""
+    """The pair has no automatic failover, or does not exist (SMPL)."""
     PROTECTED = 1
     DISCONNECTED = 2
     NOT_IN_SYNC = 3
@@ -22,7 +22,7 @@ class Protection(IntEnum):
 
 
 _TEXTS = {
-    Protection.NONE: "the pair is not active/active, or not created",
+    Protection.NONE: "the pair has no automatic failover, or is not created",
     Protection.PROTECTED: "if either array is lost, the other takes over",
     Protection.DISCONNECTED: "the replicas are not connected",
     Protection.NOT_IN_SYNC: "the pair, or another pair of its group, is not in sync",

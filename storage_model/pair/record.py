@@ -61,6 +61,8 @@ class PairSettings(Stored, frozen=True):
     """The name of the consistency group."""
     fence: FenceLevel = FenceLevel.NEVER
     uses_leases: bool = False
+    has_auto_failover: bool = False
+    """True if an active/passive pair has an arbiter instead of a fence level. Active/active pairs leave it False."""
 
 
 class PairEpoch(Stored, frozen=True):
@@ -95,7 +97,7 @@ class PairEpoch(Stored, frozen=True):
     wwid_holder: str = ""
     """The serial number of the array whose volume keeps the pair's WWID after a delete: the one that had the P-VOL."""
     arbiter: str = ""
-    """The arbiter of an active/active pair, which selects a partition's survivor (``storage_model.pair.tiebreak``)."""
+    """The arbiter, which selects the survivor of a partition (``storage_model.pair.tiebreak``)."""
     is_repair: bool = False
     """True if this resync also copies the regions in which a verify has found different data."""
     accepts_suspect: bool = False
@@ -113,7 +115,7 @@ class PairEpoch(Stored, frozen=True):
     The resync then needs force. Only the survivor has recorded those writes, but the empty array may be the leader.
     """
     is_joining: bool = False
-    """True if this active/active pair was added to an existing consistency group, and has yet to become a member.
+    """True if the pair was added to a consistency group with automatic failover, and has yet to become a member.
 
     Until then, the group fails over without the pair, and a fault of the pair does not suspend the group.
     """
@@ -238,7 +240,7 @@ class PairRecord(Stored, frozen=True):
     suspended_at: int = 0
     """The Unix time, by this array's clock, at which a fault stopped mirroring. 0 if none did or if it is unknown."""
     is_clean: bool = False
-    """True for an active/active replica in PAIR whose disk has no unflushed writes, so that a power loss loses none."""
+    """True for a failover-ready replica whose disk has no unflushed writes, so that a power loss loses none."""
     is_peer_ahead_assumed: bool = False
     """True if the peer is in ``ahead`` only because it may continue alone. No write of the peer is known."""
     mismatches: Extents = ()

@@ -19,7 +19,7 @@ from storage_model.site_names import SiteNames
 class PairIdentity:
     """The configuration of a pair and of its local replica.
 
-    ``group``, ``fence`` and ``uses_leases`` are the desired :attr:`settings`. Those in force are in the pair's epoch.
+    The fields that make up :attr:`settings` are the desired values. Those in force are in the pair's epoch.
     """
 
     name: str
@@ -36,7 +36,7 @@ class PairIdentity:
     is_active_active: bool = False
     """True for an active/active pair, which hosts read and write through both arrays."""
     uses_leases: bool = False
-    """True if an array of an active/active pair may serve reads under a lease, without a round trip to the peer."""
+    """True if an array with automatic failover may serve reads under a lease, without a round trip to the peer."""
     is_thin: bool = True
     physical_block_length: int = 0
     """The physical block length that hosts see, in bytes; 0 if it equals the logical block length."""
@@ -44,11 +44,18 @@ class PairIdentity:
     """True if the local volume supports WRITE ATOMIC, which it then keeps while it is paired."""
     sites: SiteNames = field(default_factory=SiteNames, compare=False)
     """The names of both sites, for messages."""
+    has_auto_failover: bool = False
+    """True if an active/passive pair is configured with an arbiter instead of a fence level."""
 
     @property
     def settings(self) -> PairSettings:
         """The configured settings."""
-        return PairSettings(self.group, self.fence, self.uses_leases)
+        return PairSettings(self.group, self.fence, self.uses_leases, self.has_auto_failover)
+
+    @property
+    def needs_arbiter(self) -> bool:
+        """True if the pair is configured for automatic failover, in either mode."""
+        return self.is_active_active or self.has_auto_failover
 
     @property
     def peer_name(self) -> str:
@@ -131,6 +138,8 @@ class ReplicaState:
     read: ReadMode
     arbiter: Arbiter
     """The arbiter that selects the surviving array after a link loss. NONE if the pair is not failover-ready."""
+    has_auto_failover: bool
+    """True if the pair gets an arbiter whenever it is in sync: it is active/active, or that setting is in force."""
     is_leader: bool
     """True if this array orders the pair's requests and proposes its epochs."""
     wins_by_default: bool
@@ -154,11 +163,12 @@ def compute_replica_state(
     role = record.committed.role_at(serial)
     wins_by_default = role is PairRole.P_VOL and not record.is_role_in_doubt and registers_to_win(record, serial) == ()
     arbiter = _arbiter(record)
-    uses_leases = (record.settings or identity).uses_leases
+    settings = record.settings or identity.settings
+    has_auto_failover = identity.is_active_active or settings.has_auto_failover
     prepared_settings = record.prepared_settings
-    may_lease = uses_leases and arbiter is not Arbiter.NONE and record.prepared is None
+    may_lease = settings.uses_leases and arbiter is not Arbiter.NONE and record.prepared is None
 
-    if identity.is_active_active and record.state is PairState.PAIR:
+    if has_auto_failover and record.state is PairState.PAIR:
         read = ReadMode.LEASE if (may_lease or wins_by_default) and not has_lost_writes else ReadMode.CONFIRM
     elif identity.is_active_active and role is PairRole.S_VOL:
         read = ReadMode.FORWARD
@@ -173,9 +183,10 @@ def compute_replica_state(
         write=_write_mode(record, identity, role),
         read=read,
         arbiter=arbiter,
+        has_auto_failover=has_auto_failover,
         is_leader=leader_serial(record.committed, (serial, identity.peer_serial)) == serial,
         wins_by_default=wins_by_default,
-        may_use_leases=uses_leases or (prepared_settings is not None and prepared_settings.uses_leases),
+        may_use_leases=settings.uses_leases or (prepared_settings is not None and prepared_settings.uses_leases),
     )
 
 

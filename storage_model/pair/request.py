@@ -99,7 +99,7 @@ def next_epoch(
 
     ``other_serial`` is the peer of ``request.serial``. ``p_vol_written`` is True if the P-VOL has accepted writes since
     the split. ``volume_ids`` holds the unpaired WWIDs of both volumes by array serial number.
-    ``joins_group`` is True if a CREATE would add an active/active pair to a group that has other pairs. With
+    ``joins_group`` is True if a CREATE would add a pair with automatic failover to an existing group. With
     ``renews_wwid``, a resync gives the pair a new WWID (:func:`needs_new_wwid`). ``settings`` are the configured
     ones, which CREATE and CONFIGURE bring into force. Raises PairRefused.
     """
@@ -128,9 +128,7 @@ def next_epoch(
     if request.verb in _ADJUSTING_VERBS:
         return _adjusted_epoch(base, committed, request, settings, is_active_active=is_active_active)
     if request.verb is PairVerb.HAND_OVER:
-        if not record.can_hand_over(request.serial):
-            raise PairRefused(Refusal.SUSPENDED_BY_ERROR, "the peer may lack acknowledged writes")
-        return replace(base, p_serial=other_serial, source=Side.P_VOL)
+        return _handover_epoch(base, record, request, other_serial)
     if request.verb is PairVerb.CREATE:
         base = replace(base, is_joining=joins_group, settings=settings)
         return _create_epoch(base, committed, request, other_serial, volume_ids)
@@ -169,7 +167,7 @@ def _should_arm(record: PairRecord, request: PairRequest) -> bool:
         return False  # the late loser of this race would win too
     if record.committed.owner is not None:
         # After a resync, the owner can renew again.
-        return record.committed.should_arm and request.verb in (PairVerb.GROW, PairVerb.CONFIGURE)
+        return record.committed.should_arm and request.verb in _ADJUSTING_VERBS
     return _is_in_service(record, request)
 
 
@@ -236,14 +234,34 @@ def _check_owner(record: PairRecord, request: PairRequest, *, is_swap: bool) -> 
 
 
 def is_swap_in_pair(record: PairRecord, request: PairRequest) -> bool:
-    """Return True if ``request`` moves the P-VOL of a failover-ready pair to the requester without leaving PAIR.
+    """Return True if ``request`` moves the P-VOL of an active/active pair to the requester without leaving PAIR.
 
     The replicas are equal, so no copy is needed. The epoch keeps the arbiter, so a fault during the swap ends in an
     ordinary tiebreak. Figure 4 does not apply, because it knows no active/active pairs.
     """
     is_swap = request.verb is PairVerb.SWAP_RESYNC and request.claim is None
-    is_ready = record.state is PairState.PAIR and bool(record.committed.arbiter)
-    return is_swap and is_ready and record.committed.p_serial != request.serial
+    return is_swap and _is_ready_active_active(record) and record.committed.p_serial != request.serial
+
+
+def _is_ready_active_active(record: PairRecord) -> bool:
+    """Return True for a pair in PAIR that has an arbiter because of its mode, and not because of a setting."""
+    has_arbiter = record.state is PairState.PAIR and bool(record.committed.arbiter)
+    return has_arbiter and not _has_failover_setting(record.committed)
+
+
+def _has_failover_setting(epoch: PairEpoch) -> bool:
+    return epoch.settings is not None and epoch.settings.has_auto_failover
+
+
+def _handover_epoch(base: PairEpoch, record: PairRecord, request: PairRequest, other_serial: str) -> PairEpoch:
+    """Return the epoch that leaves the pair to the peer. A quorum disk keeps an owner there, and is otherwise armed."""
+    if not record.can_hand_over(request.serial):
+        raise PairRefused(Refusal.SUSPENDED_BY_ERROR, "the peer may lack acknowledged writes")
+
+    value = replace(base, p_serial=other_serial, source=Side.P_VOL)
+    if value.owner is not None and value.owner.serial != other_serial:
+        return replace(value, owner=None, should_arm=True)
+    return value
 
 
 def _check_can_delete(record: PairRecord) -> None:
@@ -288,8 +306,9 @@ def _adjusted_epoch(
     is_active_active: bool,
 ) -> PairEpoch:
     if request.verb is PairVerb.SELECT_ARBITER:
-        if not is_active_active:  # its P-VOL continues without a tiebreak, so its S-VOL must not be able to win one
-            raise PairRefused(Refusal.NOT_CONFIGURED, "only an active/active pair has an arbiter")
+        if not (is_active_active or _has_failover_setting(committed)):
+            # Its P-VOL continues without a tiebreak, so its S-VOL must not be able to win one.
+            raise PairRefused(Refusal.NOT_CONFIGURED, "only a pair with automatic failover has an arbiter")
         # Joining takes two epochs. If the first is in doubt at a failover, the group may move without the pair.
         return replace(base, is_joining=committed.is_joining and not committed.arbiter)
     base = replace(base, arbiter=committed.arbiter)  # like a swap in PAIR
@@ -300,10 +319,16 @@ def _adjusted_epoch(
 
 
 def _configure_epoch(base: PairEpoch, settings: PairSettings, *, is_active_active: bool) -> PairEpoch:
-    """Return ``base`` with new settings. An active/active pair leaves its arbiter to the old group."""
+    """Return ``base`` with new settings. A pair that changes its group leaves its arbiter to the old one."""
     old = base.settings or settings
-    value = replace(base, settings=settings, fence=base.fence if settings.fence is old.fence else settings.fence)
-    return replace(value, arbiter="", is_joining=True) if is_active_active and settings.group != old.group else value
+    keeps_fence = settings.fence is old.fence and not settings.has_auto_failover
+    value = replace(base, settings=settings, fence=base.fence if keeps_fence else settings.fence)
+
+    if not (is_active_active or settings.has_auto_failover):
+        return replace(value, arbiter="", is_joining=False)
+    if settings.group != old.group:
+        return replace(value, arbiter="", is_joining=True)
+    return value
 
 
 def _p_vol_lacks_data(record: PairRecord) -> bool:
@@ -459,7 +484,7 @@ def proposed_epochs(
             if _is_win(request) and record.committed.s_vol_writable:  # the swap would keep the S-VOL's own writes
                 raise PairRefused(Refusal.WRITABLE_SPLIT, f"pair {name}")
         if request.group or name != addressed or record.committed.is_joining or _is_planned_swap(request):
-            needs_split = record.state is PairState.PAIR and not record.committed.arbiter  # see is_swap_in_pair
+            needs_split = record.state is PairState.PAIR and not _is_ready_active_active(record)
             if request.verb in SWAP_VERBS and pair_request.claim is None and needs_split:
                 record = replace(record, state=PairState.PSUS)  # one epoch both splits and swaps
             if request.verb is PairVerb.RECOVER and not request.force and _is_copy_interrupted(record):
@@ -475,12 +500,45 @@ def proposed_epochs(
             raise PairRefused(
                 refused.refusal, f"pair {name} refused, so no pair of group {group} was changed"
             ) from None
-        if (_is_win(request) or _is_planned_swap(request)) and records[name].state is PairState.PAIR:
-            # The replicas are equal. In COPY, one would count as inconsistent if the other's site were lost.
-            values[name] = replace(values[name], state=PairState.PAIR, source=Side.P_VOL)
+        if records[name].state is PairState.PAIR and _keeps_mirroring(request):
+            # The replicas are equal. In COPY, one would count as inconsistent if the other's site were lost. The
+            # arbiter stays too, so that one register decides whether or not the peer has learned of this epoch.
+            arbiter = record.committed.arbiter
+            values[name] = replace(values[name], state=PairState.PAIR, source=Side.P_VOL, arbiter=arbiter)
     if len(values) > MAX_GROUP_PAIRS:
         raise PairRefused(Refusal.BUSY, f"{len(values)} pairs; at most {MAX_GROUP_PAIRS} can change together")
     return {name: replace(value, group=group) for name, value in values.items()} if len(values) > 1 else values
+
+
+def is_ownership_change(request: PairRequest) -> bool:
+    """Return True for a shim's claim of a quorum disk, the owner's release, and the automatic arming."""
+    is_arming = request.verb is PairVerb.SPLIT and request.should_arm
+    return _is_win(request) or request.verb is PairVerb.RELEASE or is_arming
+
+
+def make_ownership_epoch(record: PairRecord, request: PairRequest) -> PairEpoch:
+    """Return the epoch of a claim, a release or the arming of a quorum disk whose array continues alone.
+
+    The pair stays in PSUE, so ``should_arm`` takes the place of PSUS in Figure 4. Raises PairRefused.
+    """
+    _check_preconditions(record, request, is_quorum=True)
+    committed = record.basis
+    base = replace(committed, epoch=committed.epoch + 1, state=PairState.PSUE, group="", should_arm=True)
+
+    if request.claim is None:
+        return base
+    if request.verb is PairVerb.RELEASE:
+        return _release_epoch(base, record, request)
+
+    if committed.should_arm or committed.is_owned_by(request.serial, request.claim):
+        return replace(base, owner=Owner(request.serial, request.claim), should_arm=False)
+    if committed.owner is None:
+        raise PairRefused(Refusal.SUSPENDED_BY_ERROR)
+    raise PairRefused(Refusal.OWNED, committed.owner)
+
+
+def _keeps_mirroring(request: PairRequest) -> bool:
+    return is_ownership_change(request) or _is_planned_swap(request)
 
 
 def _is_win(request: PairRequest) -> bool:

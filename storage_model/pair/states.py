@@ -60,7 +60,7 @@ class FenceLevel(IntEnum):
 
 
 class Arbiter(IntEnum):
-    """The arbiter that selects the surviving array if an active/active pair is partitioned while it is in PAIR."""
+    """The arbiter that selects the surviving array if a pair is partitioned while it is in PAIR."""
 
     NONE = 0
     P_VOL = 1

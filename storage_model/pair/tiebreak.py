@@ -1,6 +1,6 @@
-"""The rules that select the surviving array when an active/active pair is partitioned.
+"""The rules that select the surviving array when a pair with automatic failover is partitioned.
 
-While an active/active pair is in PAIR, its epoch names an *arbiter* on which both arrays have agreed in advance.
+While such a pair is in PAIR, its epoch names an *arbiter* on which both arrays have agreed in advance.
 Normally the arbiter is a write-once register at the witness: the first array to store its serial number there
 (compare-and-set) takes over, and the other array fences itself. If both arrays had lost the witness before the
 partition, the arbiter is the P-VOL's array. An array never takes over merely because of its own view of the witness.
@@ -40,6 +40,9 @@ def possible_arbiters(record: PairRecord) -> dict[str, PairEpoch]:
 
     The arbiter of a prepared epoch is included, because the peer may have committed that epoch. A takeover epoch can
     name several arbiters, separated by spaces: all that were possible before the takeover.
+
+    If both epochs name one arbiter, it maps to the prepared epoch. A primary that is the arbiter therefore cannot
+    continue alone while a swap is in doubt.
     """
     values = (record.committed, record.prepared)
     return {arbiter: value for value in values if value is not None for arbiter in value.arbiter.split()}
@@ -105,12 +108,17 @@ def make_standalone_epoch(record: PairRecord, serial: str, other_serial: str, nu
       and acted on it.
     - A change that leaves PAIR: the epoch of that change itself, so that both arrays continue with the same epoch.
 
+    A quorum disk keeps an owner at this array, and is otherwise armed.
+
     In the first two cases, raises PairRefused if the local replica is not up to date.
     """
     if record.prepared is not None and record.prepared.state is not PairState.PAIR:
         return record.prepared
     newest = replace(record, committed=record.prepared or record.committed)
-    value = make_takeover_epoch(newest, PairRequest(PairVerb.TAKEOVER, serial), other_serial=other_serial)
+    is_quorum = newest.committed.should_arm or newest.committed.owner is not None
+    request = PairRequest(PairVerb.TAKEOVER, serial)
+    value = make_takeover_epoch(newest, request, other_serial=other_serial, is_quorum=is_quorum)
+
     # A pair that was leaving for another group is no member of it, because that group may continue at the peer.
     value = replace(value, is_joining=newest.committed.is_joining and not newest.committed.arbiter)
     return replace(value, epoch=number, is_forced=False, arbiter=" ".join(possible_arbiters(record)))

@@ -39,6 +39,7 @@ class AdvertisedPair(Message, omit_defaults=True, frozen=True):
     level. ``active_active`` means that hosts write at both arrays. ``leased`` means that reads are served under a
     lease, without confirmation from the peer. ``physical`` is the physical block length in bytes, or 0 if it equals
     ``block_length``. ``old_group`` is the group that has the pair, if its change to ``group`` is not complete.
+    ``auto_failover`` means that an active/passive pair has an arbiter instead of a fence level.
     """
 
     name: str
@@ -54,11 +55,17 @@ class AdvertisedPair(Message, omit_defaults=True, frozen=True):
     thin: bool = True
     physical: int = 0
     old_group: str | None = None
+    auto_failover: bool = False
+
+    @property
+    def needs_arbiter(self) -> bool:
+        """True if the pair is configured for automatic failover, in either mode."""
+        return self.active_active or self.auto_failover
 
     @property
     def settings(self) -> PairSettings:
         """The settings with which the sender is configured."""
-        return PairSettings(self.group, self.fence, self.leased)
+        return PairSettings(self.group, self.fence, self.leased, self.auto_failover)
 
     @property
     def present_group(self) -> str:

@@ -271,6 +271,11 @@ class PairStatus:
         return f"-d {self.pair_name}" if self.is_name_shared else self.pair_name
 
     @property
+    def has_auto_failover(self) -> bool:
+        """True if the pair has an arbiter whenever it is in sync, in either mode."""
+        return self.is_active_active or self.protection is not Protection.NONE
+
+    @property
     def is_won_by_claim(self) -> bool:
         """True for an active/passive quorum disk, whose owner is the host for which a shim's claim has committed."""
         return StatusFlag.QUORUM in self.flags and not self.is_active_active

@@ -281,7 +281,7 @@ class Peer:
         """
         replicas = (replica for replica in self.replicas if replica.group.name in groups)
         changed = {*changed, *(replica.identity.name for replica in replicas if not replica.is_connected)}
-        if any(replica.identity.is_active_active for replica in self.replicas):
+        if any(replica.identity.needs_arbiter for replica in self.replicas):
             self.first_contact.use_witness()
         self.link.advertise_pairs(changed)
         if self._peer_pairs is not None:
@@ -292,9 +292,9 @@ class Peer:
         return [group for group in self.groups if not group.replicas.keys().isdisjoint(pairs)]
 
     async def enable_failover(self) -> None:
-        """Enable automatic failover for newly added groups of active/active pairs.
+        """Start the failover tasks of new groups, and the polls of the witness if a pair needs them.
 
-        Call this after adding pairs of either mode and before starting them.
+        Call this after adding pairs and before starting them, and after changing their settings.
         """
         self._follow_witness_use()
         await self._failover.watch(self.groups, self._config.peer_serial)
@@ -307,8 +307,8 @@ class Peer:
     async def prepare(self) -> None:
         """Start the hold before the first contact, and bind the link's address. Raises UserError."""
         self._failover.start()
-        is_active_active = any(replica.identity.is_active_active for replica in self.replicas)
-        self.first_contact.start(knows_peer=self._peer_identity is not None, uses_witness=is_active_active)
+        uses_witness = any(replica.identity.needs_arbiter for replica in self.replicas)
+        self.first_contact.start(knows_peer=self._peer_identity is not None, uses_witness=uses_witness)
         await self.link.bind(self._config.listen)
 
     async def start(self) -> None:
@@ -364,11 +364,11 @@ class Peer:
         return self._registers.is_usable and self._registers.is_usable_by_peer
 
     def _follow_witness_use(self) -> None:
-        """Start or stop the polls of the witness. An active/active pair needs them also to report a missing one."""
+        """Start or stop the polls of the witness. Automatic failover needs them also to report a missing one."""
         if not self._is_running:
             return
         has_pairs = bool(self.controls or self.offline_pairs)
-        is_used = (self._has_witness and has_pairs) or any(each.identity.is_active_active for each in self.replicas)
+        is_used = (self._has_witness and has_pairs) or any(each.identity.needs_arbiter for each in self.replicas)
         if is_used and not self._witness_tasks:
             self._witness_tasks = tuple(
                 map(asyncio.create_task, (self._registers.poll_forever(), self._staleness.watch()))

@@ -92,6 +92,7 @@ def _make_identity(
         config.physical_block_length or 0,
         has_atomic_writes(volume),
         sites,
+        pair.settings.has_auto_failover,
     )
 
 
@@ -238,6 +239,7 @@ class ServedPair:
         if config.settings == before.settings:
             return
         control.settings.configure(config.settings)
+        await self.peer.enable_failover()
         is_unpaired = control.replica.role is PairRole.SMPL
         if is_unpaired:  # its handshake depends on the settings
             await control.settings.wait_for_move()

@@ -133,7 +133,7 @@ class VerifySchedule:
 
 def _can_verify(replica: Replica) -> bool:
     """Return True for a P-VOL that is in sync, and whose pair is not about to change."""
-    is_settled = replica.is_connected and (replica.is_failover_ready or not replica.identity.is_active_active)
+    is_settled = replica.is_connected and (replica.is_failover_ready or not replica.has_auto_failover)
     return replica.role is PairRole.P_VOL and replica.can_verify and is_settled
 
 

@@ -35,7 +35,7 @@ _READS = one_of({"confirmed": False, "lease": True})
 
 
 class PairConfig(Table, frozen=True, kw_only=True):
-    """One pair. A reload changes ``group``, ``fence``, ``reads`` and ``copy_rate`` while the pair is mirroring."""
+    """One pair. A reload changes all keys but ``name``, ``volume`` and ``active_active`` while it is mirroring."""
 
     name: Annotated[str, NAME]
     """The pair's name, the same at both arrays."""
@@ -54,24 +54,35 @@ class PairConfig(Table, frozen=True, kw_only=True):
     """Whether the pair is [active/active](active-active.md). It must be the same for all pairs of a group, and requires
     fence level `"never"`."""
     uses_read_lease: Annotated[bool, _READS] = field(name="reads", default=False)
-    """The [read mode](active-active.md#read-modes) of an active/active pair: `"confirmed"` or `"lease"`."""
+    """The [read mode](active-active.md#read-modes) of a pair with automatic failover: `"confirmed"` or `"lease"`."""
+    has_auto_failover: bool = field(name="auto_failover", default=False)
+    """Whether an active/passive pair fails over automatically, as an active/active pair always does. It requires fence
+    level `"never"`, and takes effect once all pairs of the group have it."""
+
+    @property
+    def needs_arbiter(self) -> bool:
+        """True if the pair has automatic failover, in either mode."""
+        return self.is_active_active or self.has_auto_failover
 
     @property
     def settings(self) -> PairSettings:
-        return PairSettings(self.group, self.fence, self.uses_read_lease)
+        return PairSettings(
+            self.group, self.fence, self.uses_read_lease, self.has_auto_failover and not self.is_active_active
+        )
 
     @classmethod
     def implicit_values(cls, values: Document, position: int) -> Document:
         return {"group": values.get("name")}
 
     def check(self) -> None:
-        if self.uses_read_lease and not self.is_active_active:
-            raise UserError(f"{self.origin.label('reads')} = 'lease' requires active_active = true")
-        if self.is_active_active and self.fence is not FenceLevel.NEVER:
-            fence = self.fence.name.lower()
+        if self.uses_read_lease and not self.needs_arbiter:
             raise UserError(
-                f"{self.origin.label('active_active')} = true is not possible with fence = {fence!r}", fix="omit fence"
+                f"{self.origin.label('reads')} = 'lease' requires active_active = true or auto_failover = true"
             )
+        if self.needs_arbiter and self.fence is not FenceLevel.NEVER:
+            key = "active_active" if self.is_active_active else "auto_failover"
+            fence = self.fence.name.lower()
+            raise UserError(f"{self.origin.label(key)} = true is not possible with fence = {fence!r}", fix="omit fence")
 
 
 def describe_member(volume: VolumeConfig, pair: PairConfig | None) -> Member:

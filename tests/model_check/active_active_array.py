@@ -276,6 +276,10 @@ class ActiveActiveArray(ArrayMachine):
         """Return False while the array cannot write to its state directory."""
         return True
 
+    @property
+    def is_configured(self) -> bool:
+        return True
+
     def new_register(self) -> str:
         """Return an unused register name. It contains the next epoch number, which increases with each vote."""
         return f"{self.replica.next_standalone_epoch}{'ab'[self.site]}"

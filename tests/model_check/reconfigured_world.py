@@ -36,6 +36,10 @@ class _GroupWitness:
     def is_usable_by_peer(self) -> bool:
         return self._array.is_usable_by_peer
 
+    @property
+    def is_configured(self) -> bool:
+        return True
+
     def new_register(self) -> str:
         epochs = [replica.next_standalone_epoch for replica in self._group.replicas.values()]
         return f"{self._group.name}-{max(epochs)}{'ab'[self._array.site]}"

@@ -30,6 +30,9 @@ class FakePair:
     async def confirm_rejection(self) -> None:
         pass
 
+    async def on_reserve(self, nexus: Any) -> None:
+        pass
+
     def is_acting_owner(self, nexus: Any) -> bool:
         return False
 

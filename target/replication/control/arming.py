@@ -11,6 +11,8 @@ leader commits it if a challenge has expired. The challenge/defence protocol is 
 3. A win or a renewal ends the challenge. No other change of the pair does, so it outlasts a link loss and the resync.
 4. After ``QUORUM_DEFENCE_SECONDS`` the challenge has expired, and the leader arms the disk.
 
+An array that has taken over follows the same steps in PSUE (``Replica.can_arbitrate_alone``).
+
 Arming keeps the owner. Only a committed claim replaces it, so the clock cannot cause two owners (I3).
 """
 
@@ -53,7 +55,8 @@ class Arming:
         """True if this array must arm the disk now."""
         replica = self._replica
         is_wanted = self._has_expired and not replica.record.committed.should_arm
-        return is_wanted and replica.is_leader and replica.is_connected and replica.state is PairState.PAIR
+        has_both_votes = replica.is_leader and replica.is_connected and replica.state is PairState.PAIR
+        return is_wanted and (has_both_votes or replica.can_arbitrate_alone)
 
     def challenge(self, epoch: int | None = None) -> None:
         """Challenge the owner of ``epoch``, by default the current one."""
@@ -112,10 +115,11 @@ class Arming:
         assert self._owner is not None
         log.warning(
             "pair %s: owner %s sent no RESERVE for %g s after a reset, a restart or the end of its session;"
-            " the quorum disk is armed as soon as both replicas are in sync",
+            " the quorum disk is armed%s",
             replica.identity.name,
             self._owner.describe(replica.sites),
             QUORUM_DEFENCE_SECONDS,
+            "" if replica.can_arbitrate_alone else " as soon as both replicas are in sync",
         )
         self._timer = None
         self._has_expired = True

@@ -328,10 +328,8 @@ class PairControl:
         replica = self.replica
         identity = self.replica.identity
         has_peer_replica = replica.is_connected and replica.role is not PairRole.SMPL
-        if (
-            replica.is_failover_mirror and has_peer_replica and near is not None
+        if identity.is_active_active and replica.is_failover_mirror and has_peer_replica and near is not None:
             # Both arrays accept all I/O, so prefer the one at the host's site.
-        ):
             best = AccessState.ACTIVE_OPTIMIZED
             other = AccessState.ACTIVE_NON_OPTIMIZED
             return (best, other) if near else (other, best)
@@ -362,6 +360,10 @@ class PairControl:
     async def wait_reserve_released(self) -> None:
         """Wait for the background release of a SCSI-2 reservation whose holder is gone, up to the commit timeout."""
         await self.pair.reserve_holder.wait_for_release()
+
+    async def on_reserve(self, nexus: ITNexus) -> None:
+        """Hold the RESERVE of an active/passive quorum disk until any tiebreak is decided."""
+        await self.quorum_owner.on_reserve(nexus)
 
     async def on_release(self, nexus: ITNexus) -> None:
         """Handle a successful SCSI-2 RELEASE: if ``nexus`` owns the quorum volume, end its ownership."""
@@ -463,6 +465,7 @@ class PairControl:
             identity.is_thin,
             identity.physical_block_length,
             None if self.group.name == identity.group else self.group.name,
+            identity.has_auto_failover,
         )
 
     def on_advertised(self, advertised: AdvertisedPair) -> None:

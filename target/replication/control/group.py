@@ -3,8 +3,8 @@
 An ungrouped pair is treated as a group of one.
 
 A group is identified by its name and its mode. The configuration has one mode for each name, but pairs change their
-groups one at a time, so a name can still be in force for pairs of the other mode. Those are a separate group, because a
-tiebreak must never decide for an active/passive pair.
+groups one at a time, so a name can still be in force for pairs of the other mode. Those are a separate group, because
+one tiebreak must never decide for pairs of both modes.
 """
 
 from asyncio import create_task
@@ -34,7 +34,7 @@ from target.snapshots.array_snapshots import ArraySnapshots
 
 
 class GroupTiebreak(Tiebreaker, Protocol):
-    """The interface of an active/active group's tiebreak, which selects the surviving array after a link loss."""
+    """The interface of a group's tiebreak, which selects the surviving array after a link loss."""
 
     @property
     def problem(self) -> str:
@@ -133,6 +133,8 @@ class PairGroup:
 
         if replica.identity.is_won_by_claim and replica.role is PairRole.P_VOL and replica.is_connected:
             self.requests.tasks.add(create_task(report()))
+        if replica.can_arbitrate_alone and replica.group is self.replicas:
+            self.pairs[replica.identity.name].update_quorum()  # a release or the arming may have waited for the peer
 
     def on_disk_recovered(self) -> None:
         """Notify the peer that the disk is usable again, and start a resync: either array may be waiting for it."""
@@ -181,10 +183,10 @@ class PairGroup:
         raise RemoteProtocolError(f"{frame.type.name} is not a valid frame type for a consistency group", 0)
 
     async def hand_over(self) -> bool:
-        """Let the peer continue alone with the P-VOLs of this active/active group, without the witness.
+        """Let the peer continue alone with the P-VOLs of this group, without the witness.
 
         One two-phase commit both moves the P-VOLs and ends mirroring, so the peer stays failover-ready until it has
-        taken over. Returns False if no pair is in PAIR or the commit fails.
+        taken over. Returns False if no pair is in PAIR with automatic failover, or if the commit fails.
         """
         replica = next((each for each in self.replicas.members if each.is_failover_mirror), None)
         if replica is None or not replica.is_connected:

@@ -100,6 +100,7 @@ class Handshake:
                 old_group=advertised.old_group,
                 fence=advertised.fence,
                 leased=advertised.leased,
+                auto_failover=advertised.auto_failover,
             )
 
     def on_link_down(self) -> None:
@@ -136,7 +137,7 @@ class Handshake:
     def volume_mismatch(self) -> str:
         """The first configuration key in which the peer's volume differs, with both values; empty if there is none.
 
-        Only a new pair needs equal sizes and read modes. Afterwards its epoch has both, and a volume may be larger.
+        Only a new pair needs equal sizes and settings. Afterwards its epoch has both, and a volume may be larger.
         """
         replica = self._replica
         peer = self.peer_pair
@@ -147,7 +148,9 @@ class Handshake:
         physical = identity.physical_block_length or volume.block_length
         required = replica.record.required_bytes
         sizes = (required, min(required, peer.size_bytes)) if required else (volume.size_bytes, peer.size_bytes)
-        leases = (identity.uses_leases, peer.leased) if replica.record.settings is None else (False, False)
+        is_new = replica.record.settings is None
+        leases = (identity.uses_leases, peer.leased) if is_new else (False, False)
+        failover = (identity.has_auto_failover, peer.auto_failover) if is_new else (False, False)
         for key, local, remote in (
             ("size", *sizes),
             ("block", volume.block_length, peer.block_length),
@@ -155,6 +158,7 @@ class Handshake:
             ("provisioning", *("thin" if each else "full" for each in (identity.is_thin, peer.thin))),
             ("quorum", identity.is_quorum, peer.quorum),
             ("active_active", identity.is_active_active, peer.active_active),
+            ("auto_failover", *failover),
             ("reads", *("lease" if each else "confirmed" for each in leases)),
         ):
             if local != remote:

@@ -2,6 +2,9 @@
 
 A claim can commit after its host has been refused or has released the volume. Withdrawn claims are therefore persisted,
 and the volume is released as soon as a nexus with a withdrawn claim turns out to be the owner.
+
+With automatic failover, the peer can take over and accept another owner. A renewal therefore needs the peer's
+confirmation or the won tiebreak, never a lease.
 """
 
 import logging
@@ -14,9 +17,11 @@ from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairState, PairVerb, Refusal
 from storage_model.pair.timeouts import COMMIT_TIMEOUT_SECONDS
+from storage_model.volume import VolumeError
 from target.replication.control.arming import Arming
 from target.replication.control.pair import Pair
 from target.replication.control.requests import PairRequester
+from target.replication.data_path.confirmed_reads import check_up_to_date
 from target.runtime.background_tasks import WaitWithTimeout
 
 log = logging.getLogger("pairvol.pair")
@@ -31,12 +36,30 @@ class QuorumOwner:
         self._submit = submit
         self._wait_for = wait_for
         self.arming = Arming(pair, submit)
+        self._renewing_owner: ITNexus | None = None
+        """With automatic failover, the local owner once it has repeated its RESERVE."""
         pair.update_quorum = self._update
+
+    async def on_reserve(self, nexus: ITNexus) -> None:
+        """Hold a host's RESERVE until the peer has answered or the tiebreak is decided.
+
+        A tiebreak can outlast the shim's deadline, but that starts only when this command ends. Errors are left to the
+        shim's claim, which repeats the check.
+        """
+        replica = self._replica
+        if not replica.has_auto_failover:
+            return
+
+        name = replica.owner.resolve(nexus)
+        if name is not None and self._is_owner(name):
+            self._begin_renewal(name)
+        with suppress(PairRefused, VolumeError):
+            await check_up_to_date(replica)
 
     async def claim(self, request: PairRequest) -> int:
         """Execute a resync, swap resync or takeover that makes ``request.claim`` the owner.
 
-        Returns the resulting epoch. Raises PairRefused, also on timeout.
+        Returns the resulting epoch. Raises PairRefused, also on timeout, or VolumeError.
         """
         replica = self._replica
         name = request.claim
@@ -46,14 +69,28 @@ class QuorumOwner:
             if name is None:
                 raise PairRefused(Refusal.OWNED, "the owner's host now uses another I_T nexus")
             request = replace(request, claim=name)
+
         is_renewal = self._is_owner(name)
         if is_renewal:
-            self.arming.on_renewed()  # first, to stop a split that is not prepared yet
-        epoch = await self._request(request)
+            self._begin_renewal(name)
+        epoch = await self._submit(request)
         if is_renewal:
             self.arming.on_renewed()  # on an armed disk, the owner has won a new epoch
         await replica.save_withdrawn()  # a stale withdrawal on disk would revoke the ownership after a restart
+
+        # Confirm last. If the claim waited before its request, it could undo a later withdrawal.
+        if is_renewal and replica.has_auto_failover:
+            await check_up_to_date(replica)
+            if not self._is_owner(name):
+                raise PairRefused(Refusal.EPOCH_CHANGED)
+        if replica.is_fenced:
+            raise PairRefused(Refusal.SUSPENDED_BY_ERROR, f"{replica.sites.peer} may have taken over")
         return epoch
+
+    def _begin_renewal(self, name: ITNexus) -> None:
+        self.arming.on_renewed()  # at once, to stop a split that is not prepared yet
+        if self._replica.has_auto_failover and name not in self._replica.saving.withdrawn_claims:
+            self._renewing_owner = name
 
     def is_acting_owner(self, nexus: ITNexus) -> bool:
         """Return True if ``nexus`` is the one session that acts for the owner, or succeeds its ended session now."""
@@ -93,9 +130,16 @@ class QuorumOwner:
 
         If the claim has committed, or commits later, the volume is released. The withdrawal is durable on return, or
         held in memory if it cannot be saved.
+
+        With automatic failover, a failed renewal only challenges the owner. It may have timed out in a tiebreak that
+        this array then wins, and a healthy owner renews again.
         """
         name = self._replica.owner.resolve(nexus)
-        if name is not None:  # None: the nexus belongs to an earlier session of the owner
+        if name is None:
+            return  # the nexus belongs to an earlier session of the owner
+        if name == self._renewing_owner:
+            self.arming.challenge()
+        else:
             await self._withdraw(name)
 
     def on_restart(self) -> None:
@@ -110,8 +154,12 @@ class QuorumOwner:
         claimant = prepared.owner if prepared is not None else None
         if claimant is not None and claimant != committed.owner and claimant.serial == replica.identity.serial:
             replica.saving.withdraw_claim(claimant.nexus)
+        if replica.can_arbitrate_alone:
+            self._release_if_withdrawn()  # no handshake may follow
 
     async def _withdraw(self, name: ITNexus) -> None:
+        if name == self._renewing_owner:
+            self._renewing_owner = None
         self._replica.saving.withdraw_claim(name)
         await self._replica.save_withdrawn(must_be_durable=False)
         await self._release(name)
@@ -121,7 +169,7 @@ class QuorumOwner:
         while self._is_owner(nexus) and nexus in replica.saving.withdrawn_claims:
             state = replica.state
             try:
-                await self._request(PairRequest(PairVerb.RELEASE, replica.identity.serial, claim=nexus))
+                await self._submit(PairRequest(PairVerb.RELEASE, replica.identity.serial, claim=nexus))
             except PairRefused as error:
                 if replica.state is not state:
                     continue  # a fault suspended the pair first; retry in the new state
@@ -137,6 +185,8 @@ class QuorumOwner:
                 return
 
     def _update(self) -> None:
+        if self._renewing_owner != self._replica.owner.recorded:
+            self._renewing_owner = None
         self._release_if_withdrawn()
         self.arming.update()
 
@@ -147,6 +197,3 @@ class QuorumOwner:
 
     def _is_owner(self, nexus: ITNexus) -> bool:
         return self._replica.record.committed.is_owned_by(self._replica.identity.serial, nexus)
-
-    async def _request(self, request: PairRequest) -> int:
-        return await self._submit(request)

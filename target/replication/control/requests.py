@@ -22,8 +22,10 @@ from storage_model.pair.request import (
     SWAP_VERBS,
     PairRequest,
     common_leader,
+    is_ownership_change,
     is_swap_in_pair,
     keeps_ownership,
+    make_ownership_epoch,
     next_epoch,
     proposed_epochs,
 )
@@ -139,6 +141,12 @@ class Requests:
         if claim is not None and _is_owner_renewal(replica, request):
             replica.saving.renew_claim(claim)
             return replica.record.committed.epoch
+
+        if _is_arbitrated_alone(replica, request):
+            if claim is not None:
+                replica.saving.renew_claim(claim)
+            return await self._lead(_Change(replica, request, {addressed: replica}, precondition=precondition))
+
         change = replace(self._make_change(replica, request), precondition=precondition)
         if claim is not None and _is_renewal_during_arming(replica, request):
             replica.saving.renew_claim(claim)
@@ -156,14 +164,14 @@ class Requests:
         """Determine the pairs that ``request`` affects: the pair of ``replica``, or its whole consistency group.
 
         The whole group is affected by a group request, and by a swap that claims the group's only quorum volume. So it
-        is by the swap of a failover-ready pair and by the takeover of an active/active pair, because one arbiter
-        decides for the group and its P-VOLs stay together. A takeover that restores a resync image affects all pairs of
-        that image.
+        is by the swap of a failover-ready pair and by the takeover of a pair with automatic failover, because one
+        arbiter decides for the group and its P-VOLs stay together. A takeover that restores a resync image affects all
+        pairs of that image.
         """
         quorum = [each for each in self._replicas.values() if each.identity.is_quorum]
         follow = request.claim is not None and request.verb in SWAP_VERBS and quorum == [replica]
-        follow = follow or is_swap_in_pair(replica.record, request)
-        follow = follow or (request.verb is PairVerb.TAKEOVER and replica.identity.is_active_active)
+        follow = follow or (request.verb is PairVerb.SWAP_RESYNC and replica.is_failover_ready)
+        follow = follow or (request.verb is PairVerb.TAKEOVER and replica.has_auto_failover)
         scope = self._replicas if request.group or follow else {replica.identity.name: replica}
         images = self._replicas.images
         number = replica.record.image
@@ -322,8 +330,8 @@ class Requests:
     async def _commit(self, change: _Change, led: Collection[str]) -> int:
         """Commit a pair change as the leader, and return the resulting epoch number of the addressed pair.
 
-        The caller has locked and quiesced the pairs ``led``. If the peer is disconnected, a standalone array deletes
-        alone. Otherwise a disconnected array accepts only a repeated claim by the quorum volume's current owner.
+        The caller has locked and quiesced the pairs ``led``. An array that has taken over deletes pairs and arbitrates
+        its quorum disk alone. Any other disconnected array accepts only a repeated claim by the current owner.
         """
         await self._resolve_in_doubt(led)
         self._check_in_group(change.replica)
@@ -335,22 +343,33 @@ class Requests:
         self._check_not_reserved(change, epochs)
         for name, value in epochs.items():
             _check_delete_confirmed(self._replicas[name], value, change.request)
+
+        is_standalone_delete = change.replica.is_standalone and change.request.verb is PairVerb.DELETE
+        if is_standalone_delete or _is_arbitrated_alone(change.replica, change.request):
+            return await self._commit_alone(change, epochs)
         if not all(self._replicas[name].is_connected for name in epochs):
-            if change.replica.is_standalone and change.request.verb is PairVerb.DELETE:
-                change.check_precondition()
-                alone = {name: _standalone_epoch(self._replicas[name], value) for name, value in epochs.items()}
-                with self._votes.make_irrevocable():
-                    await self._votes.apply(alone, {})
-                self._send_status()  # in a split brain the link may be up although the pair is disconnected
-            else:
-                await self._keep_ownership(change, epochs)
+            await self._keep_ownership(change, epochs)
             return change.replica.record.committed.epoch
+
         await self._check_new_pairs(epochs, is_forced=change.request.force)
         await self._votes.commit(epochs, partial(self._check_before_vote, change, epochs, names))
         return epochs[change.pair_name].epoch
 
+    async def _commit_alone(self, change: _Change, epochs: EpochsByPair) -> int:
+        """Commit a change at an array that has taken over. The arbiter's decision replaces the peer's vote."""
+        _check_not_superseded(change.replica, change.request)
+        change.check_precondition()
+
+        alone = {name: _standalone_epoch(self._replicas[name], value) for name, value in epochs.items()}
+        with self._votes.make_irrevocable():
+            await self._votes.apply(alone, {})
+        self._send_status()  # if the link is up, the peer catches up as in a handshake
+        return alone[change.pair_name].epoch
+
     def _next_epochs(self, change: _Change) -> dict[str, PairEpoch]:
         """Compute the epochs that the change would commit, by pair name. Raises PairRefused if it is not allowed."""
+        if _is_arbitrated_alone(change.replica, change.request):
+            return {change.pair_name: make_ownership_epoch(change.replica.record, change.request)}
 
         def value(name: str, record: PairRecord, asked: PairRequest) -> PairEpoch:
             replica = self._replicas[name]
@@ -366,7 +385,7 @@ class Requests:
                 quorum=identity.is_won_by_claim,
                 p_vol_written=replica.has_unsynced_data,
                 volume_ids=replica.volume_ids,
-                joins_group=identity.is_active_active and any(each.is_member for each in self._replicas.values()),
+                joins_group=identity.needs_arbiter and any(each.is_member for each in self._replicas.values()),
                 # The verbs of Figure 4 name no source, and a claim must not take the disk from its host.
                 renews_wwid=asked.good_side is not Side.NONE
                 and asked.claim is None
@@ -404,13 +423,12 @@ class Requests:
 
         Raises PairRefused for any other request. This is safe because no other host can win without this array's vote.
         The owner's new epoch is saved as prepared, which blocks any other vote, and commits after the reconnection.
+        A failover-ready pair is refused too, because its peer needs no vote to take over.
         """
         committed = change.replica.record.committed
         request = change.request
-        if (
-            not committed.is_owned_by(request.serial, request.claim)
-            or epochs[change.pair_name].owner != committed.owner
-        ):
+        is_owner = committed.is_owned_by(request.serial, request.claim)
+        if not is_owner or epochs[change.pair_name].owner != committed.owner or change.replica.is_failover_ready:
             self._check_connected(epochs)
         with self._votes.make_irrevocable():
             await self._votes.prepare(epochs)
@@ -471,7 +489,7 @@ class Requests:
         if change.request.serial != change.replica.identity.serial:
             self._check_connected(epochs)  # the peer assumes that requests from a closed connection are void
         for name, value in epochs.items():
-            is_swap = is_swap_in_pair(self._replicas[name].record, change.request)
+            is_swap = change.request.verb in SWAP_VERBS and self._replicas[name].is_failover_ready
             if self._replicas.is_partitioned and (is_swap or change.request.verb is PairVerb.GROW):
                 raise PairRefused(Refusal.BUSY, "a tiebreak is in progress, so the replicas may differ")
             if value.state in MIRRORED_STATES:
@@ -569,7 +587,16 @@ def _may_restore(request: PairRequest) -> bool:
     return request.verb is PairVerb.TAKEOVER and not request.force
 
 
+def _is_arbitrated_alone(replica: Replica, request: PairRequest) -> bool:
+    """Return True if this array decides a local host's claim or release, or the arming, without the peer."""
+    is_local = request.serial == replica.identity.serial and request.verb not in SWAP_VERBS
+    return is_local and is_ownership_change(request) and replica.can_arbitrate_alone
+
+
 def _is_owner_renewal(replica: Replica, request: PairRequest) -> bool:
+    """Return True for a repeated RESERVE that needs no commit."""
+    if replica.record.committed.should_arm and replica.can_arbitrate_alone:
+        return False  # the owner must disarm the disk, as in PSUS
     return keeps_ownership(replica.record, request, replica.saving.pending_epoch or replica.record.prepared)
 
 
@@ -594,15 +621,17 @@ def _forced_epoch(replica: Replica, value: PairEpoch) -> PairEpoch:
     identity = replica.identity
     number = replica.next_standalone_epoch
     serials = identity.serial, identity.peer_serial
-    return make_forced_epoch(replica.record, value, number, serials, active_active=identity.is_active_active)
+    return make_forced_epoch(replica.record, value, number, serials, active_active=replica.has_auto_failover)
 
 
 def _standalone_epoch(replica: Replica, value: PairEpoch) -> PairEpoch:
-    """Return the delete epoch ``value`` for a standalone array to commit alone. It inherits the pair's takeover logs.
+    """Return the epoch ``value`` for a standalone array to commit alone. It inherits the pair's takeover logs.
 
     A forced takeover is written to the witness only while the committed epoch has ``is_forced``, so that flag is kept
     until then.
     """
+    if not replica.has_auto_failover:
+        return value
     committed = replica.record.committed
     is_unpublished = committed.is_forced and committed.superseded and replica.peer.published_epoch != committed.epoch
     return replace(value, is_forced=bool(is_unpublished), arbiter=" ".join(takeover_logs(replica.record)))

@@ -207,7 +207,7 @@ class PairReservations:
     async def _submit(self, request: PrOutRequest, aborted: Callable[[], bool]) -> bool:
         """Lead or forward a PR OUT request once. Raises PairRefused with BUSY if it can be submitted again.
 
-        On an active/active pair, a PR OUT that a failure leaves in doubt is held until its outcome is known, because a
+        With automatic failover, a PR OUT that a failure leaves in doubt is held until its outcome is known, because a
         repeated REGISTER or PREEMPT would conflict with its own effect. Raises OutcomeUnknown if that fails.
         """
         replica = self._replica
@@ -222,9 +222,7 @@ class PairReservations:
                 is_in_doubt = error.refusal is Refusal.NO_VOTE
             else:
                 is_in_doubt = not leads or self.record.prepared is not None or self._local_requests.get(key) is not None
-            if not (is_in_doubt and replica.identity.is_active_active) or isinstance(
-                request.service_action, Scsi2Action
-            ):
+            if not (is_in_doubt and replica.has_auto_failover) or isinstance(request.service_action, Scsi2Action):
                 raise
             if not isinstance(error, HoldTimedOut):  # a second hold would outlast the host's timeout
                 with suppress(CheckCondition, PairRefused, VolumeError):

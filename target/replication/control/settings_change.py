@@ -1,14 +1,17 @@
-"""The change of a pair's consistency group, fence level or read mode, which copies nothing. [C]
+"""The change of a pair's consistency group, fence level, failover or read mode, which copies nothing. [C]
 
 The settings in force are part of the epoch (``PairEpoch.settings``). The configuration only states the desired ones.
 
 1. A reload gives each array the new settings, and the array advertises them to its peer.
-2. Once both arrays have the same ones and the pair is in PAIR, the leader commits an epoch with them. An active/active
+2. Once both arrays have the same ones and the pair is in PAIR, the leader commits an epoch with them. A
    pair that changes its group gives up its arbiter in that epoch, so no register ever decides for two groups.
    It therefore waits until the new group can give it another.
 3. Each array moves its replica to the group that its committed epoch names, also after a restart or a takeover. Until
    then the replica is *leaving*: it is a member of no group, and takes part in no request.
-4. An active/active pair joins its new group like a new pair (``target.replication.failover.arbiter_selection``).
+4. With automatic failover, it joins its new group like a new pair (``target.replication.failover.arbiter_selection``).
+
+Automatic failover is switched on or off one pair at a time. That is safe, because an arbiter is selected only if all
+members have the setting, and a secondary takes over only if all members have an arbiter.
 
 After a link loss in step 2, the arrays can have the pair in different groups. It then has a handshake of its own, which
 resolves the epoch, and does not keep either group from connecting.
@@ -70,9 +73,9 @@ class SettingsChange:
     def can_enter(self, group: str) -> bool:
         """Return False if a move to ``group`` would now leave the pair without an arbiter."""
         replica = self._replica
-        if not replica.identity.is_active_active or group == replica.settings.group:
+        if not replica.identity.needs_arbiter or group == replica.settings.group:
             return True
-        target = self._get_group(group, True).replicas
+        target = self._get_group(group, replica.identity.is_active_active).replicas
         return bool(target.shared_arbiter) or not any(each.is_member or each.is_joining for each in target.values())
 
     def configure(self, settings: PairSettings) -> None:

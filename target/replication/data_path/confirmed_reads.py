@@ -1,4 +1,4 @@
-"""Linearizable reads of an active/active pair, confirmed by the peer as in Raft's ReadIndex. [C]
+"""Linearizable reads of a pair with automatic failover, confirmed by the peer as in Raft's ReadIndex. [C]
 
 An array reads its local replica and then has the peer confirm that it is still in PAIR in the same epoch. This does not
 depend on clocks, which are unreliable on a paused machine. Leases are an optional alternative that does.
@@ -45,7 +45,7 @@ class _Batch:
 
 
 class ConfirmedReads:
-    """Host reads of an active/active replica, which return data only once it is known not to be stale.
+    """Host reads of a replica whose peer can take over, which return data only once it is known not to be stale.
 
     Normally the peer must confirm, after the local read, that it has not taken over.
     """
@@ -164,9 +164,9 @@ async def check_up_to_date(replica: Replica) -> None:
     """Wait until this array knows every ownership or reservation change that either array has acknowledged.
 
     Call this before reporting the owner or the reservations to a host: the local copy is stale if the peer has taken
-    over. Returns at once unless the pair is active/active. Raises PairRefused or InTransition.
+    over. Returns at once unless the pair is active/active or failover-ready. Raises PairRefused or InTransition.
     """
-    if not replica.identity.is_active_active:
+    if not (replica.identity.is_active_active or replica.is_failover_ready):
         return
     for _ in range(_MAX_CONFIRM_ATTEMPTS):
         await replica.group.wait_for_tiebreak()

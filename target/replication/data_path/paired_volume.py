@@ -86,12 +86,12 @@ class PairedVolume:
     def file_range_now(self, offset_bytes: int, length_bytes: int) -> FileRange | None:
         """Return a file range for a zero-copy send, or None unless the replica can be read without further checks.
 
-        An active/active pair never has one, because the socket may read the file after the pair has reached PAIR.
+        There is none with automatic failover, because the socket may read the file after the pair has reached PAIR.
         """
         replica = self._replica
         if self._direct is None or not replica.can_read_locally:
             return None
-        if replica.identity.is_active_active or self._atomic_writes.is_in_use:
+        if replica.has_auto_failover or self._atomic_writes.is_in_use:
             return None
         return self._direct.file_range_now(offset_bytes, length_bytes)
 
@@ -121,14 +121,14 @@ class PairedVolume:
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
         """Read a byte range in any pair state, waiting for the peer if necessary.
 
-        An active/active pair checks that the peer has not taken over. A P-VOL that is being resynced from the S-VOL
+        A failover-ready pair checks that the peer has not taken over. A P-VOL that is being resynced from the S-VOL
         first copies the regions that it lacks. In PAIR, a bad block is read from the peer.
         """
         source = self._secondary.read_repair.read
         return await self._read_current(source, self._read_unconfirmed, offset_bytes, length_bytes)
 
     async def _read_unconfirmed(self, offset_bytes: int, length_bytes: int) -> Buffer:
-        """Read a byte range of a replica that is not, or no longer, in an active/active PAIR."""
+        """Read a byte range of a replica that is not, or no longer, in PAIR with automatic failover."""
         replica = self._replica
         if replica.is_active_active_s_vol:
             raise InTransition(f"the primary has moved to {replica.sites.peer}; the host must retry")
@@ -281,9 +281,9 @@ class PairedVolume:
     ) -> T:
         """Read a byte range, and retry until it is certain that no later read at the peer returns older data.
 
-        An active/active pair in PAIR calls ``confirmed_source``, and checks that the peer has not taken over. In any
+        A failover-ready pair calls ``confirmed_source``, and checks that the peer has not taken over. In any
         other state, ``unconfirmed_source`` is called without the range lock. If the pair reaches PAIR meanwhile, that
-        read can see a write that the S-VOL still lacks, so an active/active pair repeats it after any change of state.
+        read can see a write that the S-VOL still lacks, so with automatic failover it is repeated after any change.
         """
         replica = self._replica
         while True:
@@ -297,7 +297,7 @@ class PairedVolume:
             else:
                 began_in = replica.record.committed.epoch, replica.state
                 found = await unconfirmed_source(offset_bytes, length_bytes)
-                if not replica.identity.is_active_active or began_in == (replica.record.committed.epoch, replica.state):
+                if not replica.has_auto_failover or began_in == (replica.record.committed.epoch, replica.state):
                     return found
                 self._check_read_again()
 

@@ -121,12 +121,11 @@ def _find_differences(replica: Replica) -> CopyReport | None:
 
 
 def _reported_state(replica: Replica) -> PairState:
-    """Return the pair state for operators. An active/active pair shows COPY until its first arbiter is committed.
+    """Return the pair state for operators. A pair with automatic failover shows COPY until it has an arbiter.
 
     Operators and scripts take PAIR as the signal that an array may be stopped or restarted.
     """
-    is_pending = replica.identity.is_active_active and replica.is_connected and not replica.record.committed.arbiter
-    return PairState.COPY if is_pending and replica.state is PairState.PAIR else replica.record.visible_state
+    return PairState.COPY if replica.awaits_arbiter else replica.record.visible_state
 
 
 def _progress_fields(replica: Replica, report: CopyReport | None) -> _ProgressFields:

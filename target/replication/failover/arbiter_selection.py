@@ -1,4 +1,4 @@
-"""Arbiter selection: the arrays of an active/active group agree in advance on how to break a tie. [C]
+"""Arbiter selection: the arrays of a group with automatic failover agree in advance on how to break a tie. [C]
 
 The arbiter is either a fresh register at the witness or the P-VOL's array. It is part of the pair's epoch, so it
 changes only by two-phase commit while the pairs are in PAIR. An array never chooses the arbiter on its own during a
@@ -28,6 +28,11 @@ log = logging.getLogger("pairvol.pair")
 
 class WitnessHealth(Protocol):
     """The state of the witness as seen by each array."""
+
+    @property
+    def is_configured(self) -> bool:
+        """True if this array has a witness, whether or not it responds."""
+        ...
 
     @property
     def is_usable(self) -> bool:
@@ -87,12 +92,16 @@ class ArbiterSelection:
         )
 
     def select_first_arbiter(self) -> None:
-        """Select the witness without waiting for the next poll, if the pairs have just reached PAIR."""
+        """Select the arbiter without waiting for the next poll, if the pairs have just reached PAIR."""
         voters = self._find_voters()
-        is_due = bool(voters) and all(each.state is PairState.PAIR and not each.is_failover_ready for each in voters)
-        is_due = is_due and self._witness.is_usable and self._witness.is_usable_by_peer
+        is_due = all(each.is_failover_mirror for each in voters) and not all(each.is_failover_ready for each in voters)
+        is_due = is_due and not self._is_witness_awaited()
         if not self._is_selecting and (is_due or (self._find_joining() and self._find_shared_arbiter())):
             self._requests.tasks.add(create_task(self._select()))
+
+    def _is_witness_awaited(self) -> bool:
+        """Return True if there is a witness, but one of the arrays cannot use it."""
+        return self._witness.is_configured and not (self._witness.is_usable and self._witness.is_usable_by_peer)
 
     async def _select(self) -> None:
         if self._is_selecting:
@@ -143,7 +152,7 @@ class ArbiterSelection:
         is_uniform = all(replica.record.committed.arbiter == current for replica in replicas)
         usable_here = self._witness.is_usable
         usable_by_peer = self._witness.is_usable_by_peer
-        if not current and not (usable_here and usable_by_peer) and self._failed_polls < ARBITER_MAX_FAILED_POLLS:
+        if not current and self._is_witness_awaited() and self._failed_polls < ARBITER_MAX_FAILED_POLLS:
             # Wait for both arrays to reach the witness: an array that has not could not win a tiebreak there.
             self._failed_polls += 1
             return ""
@@ -178,6 +187,4 @@ class ArbiterSelection:
 
 
 def _can_select(voters: list[Replica]) -> bool:
-    return bool(voters) and all(
-        each.is_leader and each.state is PairState.PAIR and each.is_connected for each in voters
-    )
+    return bool(voters) and all(each.is_leader and each.is_failover_mirror and each.is_connected for each in voters)

@@ -54,14 +54,14 @@ class ForcedTakeover:
     async def watch(self) -> None:
         """Exchange forced operations and staleness for each disconnected replica, until cancelled."""
         for attempt in count():
-            for replica in list(self._replicas.values()):
+            for replica in [each for each in self._replicas.values() if each.has_auto_failover]:
                 if not (replica.is_connected or self._replicas.is_partitioned or replica.is_rolled_back):
                     await self._exchange(replica, is_poll_due=attempt % TAKEOVER_RETRIES_PER_POLL == 0)
             await self._sleep(TAKEOVER_PUBLISH_RETRY_SECONDS)
             await self._replicas.changes.wait_until(self._has_disconnected_pair)
 
     def _has_disconnected_pair(self) -> bool:
-        return not all(replica.is_connected for replica in self._replicas.values())
+        return not all(replica.is_connected for replica in self._replicas.values() if replica.has_auto_failover)
 
     async def _exchange(self, replica: Replica, *, is_poll_due: bool) -> None:
         if replica.role is PairRole.SMPL:

@@ -1,4 +1,7 @@
-"""Failover monitor: starts and owns the tasks that let an active/active pair survive the loss of one array. [C]
+"""Failover monitor: starts and owns the tasks that let a group survive the loss of one array. [C]
+
+Automatic failover applies to all active/active groups, and to active/passive groups with that setting. Every group has
+the tasks, because the setting can change.
 
 A failover, from the missed heartbeat to the first write (the constants are in ``storage_model.pair.timeouts``):
 
@@ -15,7 +18,8 @@ A failover, from the missed heartbeat to the first write (the constants are in `
    ``PartitionClaims`` does so in one transaction for all groups whose P-VOLs are at the same array.
 5. The loser, if it is alive, self-fences: it records durably that it is stale and rejects host I/O. If the winner has
    the P-VOL, it suspends the pair (PAIR -> PSUE). If it has the S-VOL, it commits a takeover epoch on its own, which
-   makes its replica the P-VOL, in PSUE.
+   makes its replica the P-VOL, in PSUE. An active/passive quorum disk keeps an owner at the winner's site, and is
+   otherwise armed. The winner then decides its hosts' claims alone.
 6. Held commands resume, or fail with NOT READY, ALUA transition (2/04/0A) and are retried by their hosts. The first
    write sets its dirty bit, goes to the local disk only, and is acknowledged.
 
@@ -75,12 +79,12 @@ from target.runtime.background_tasks import BackgroundTasks
 log = logging.getLogger("pairvol.pair")
 
 
-class ActiveActiveWitness(TiebreakRegisters, WitnessHealth, TakeoverRegisters, Protocol):
+class FailoverWitness(TiebreakRegisters, WitnessHealth, TakeoverRegisters, Protocol):
     """All witness operations that the failover tasks of a group use."""
 
 
 class FailoverMonitor:
-    """The failover tasks of one array. Only ``SelfFencing`` runs until :meth:`watch` finds an active/active pair.
+    """The failover tasks of one array.
 
     ``controls`` is the live mapping of all pairs, by name. ``has_lost_power`` returns True if the machine crashed or
     lost power during the previous run, until ``record_startup`` has been called.
@@ -116,7 +120,7 @@ class FailoverMonitor:
         self._self_fencing_tasks.add(create_task(self._self_fencing.recover()))
 
     async def watch(self, groups: Iterable[PairGroup], peer_serial: str) -> None:
-        """Start the failover tasks of each active/active group in ``groups`` that does not have them yet.
+        """Start the failover tasks of each group in ``groups`` that does not have them yet.
 
         Call this after the pairs have been added to their groups and before they are started. If the machine crashed or
         lost power, groups that had unflushed writes also stop serving hosts (self-fence).
@@ -124,7 +128,7 @@ class FailoverMonitor:
         is_first_call = self._heartbeats is None
         has_lost_power = False
         for group in groups:
-            if group.tiebreak is None and any(replica.identity.is_active_active for replica in group.replicas.values()):
+            if group.tiebreak is None:
                 group.replicas.set_isolated(bool(self._self_fencing.reason))
                 selection = enable_failover(
                     group,
@@ -157,7 +161,7 @@ class FailoverMonitor:
         while True:
             self.send_heartbeat()
             has_witness = self._witness.is_usable and self._witness.is_usable_by_peer
-            for control in list(self._controls.values()):
+            for control in [each for each in self._controls.values() if each.replica.has_auto_failover]:
                 control.replica.watched_disk.tick()
                 if not has_witness:
                     control.group.replicas.changes.notify()  # for ArbiterSelection
@@ -168,8 +172,7 @@ class FailoverMonitor:
 
         It acknowledges the peer's latest heartbeat, which grants the peer a read lease.
 
-        No heartbeat is sent if there are no active/active pairs, because the peer may not know the frame type. None is
-        sent while the link is down either, because the lease grant would only delay a takeover by this array.
+        None is sent while the link is down, because the lease grant would only delay a takeover by this array.
         """
         if self._heartbeats is not None and self._link.is_up:
             sequence = self._heartbeat.next_sequence()
@@ -216,14 +219,14 @@ async def _leave(group: PairGroup) -> None:
 
 def enable_failover(
     group: PairGroup,
-    witness: ActiveActiveWitness,
+    witness: FailoverWitness,
     heartbeat: Heartbeat,
     sleep: Callable[[float], Awaitable[None]],
     can_save: Callable[[], bool] = lambda: True,
     controls: Mapping[str, PairControl] = MappingProxyType({}),
     claims: TiebreakRegisters | None = None,
 ) -> ArbiterSelection:
-    """Give an active/active group its tiebreak and start its background tasks.
+    """Give a group its tiebreak and start its background tasks.
 
     ``can_save`` returns False while this array cannot write to its state directory, and so must not take over.
     ``controls`` is the live mapping of the array's pairs. A group without a quorum owner follows those of the others.
@@ -232,8 +235,9 @@ def enable_failover(
 
     def prepare_pair(pair: Pair) -> None:
         pair.replica.peer.use_heartbeat(heartbeat)
-        pair.replica.saving.clean.enable()
-        if pair.replica.identity.is_quorum:
+        if pair.replica.has_auto_failover:
+            pair.replica.saving.clean.enable()
+        if pair.replica.identity.is_quorum and group.is_active_active:
             pair.reserve_holder.allow_defence(sleep)
 
     group.for_each_pair(prepare_pair)
@@ -246,6 +250,8 @@ def enable_failover(
         )
 
     def preferred_serial() -> str:
+        if not group.is_active_active:
+            return ""  # its hosts, and any owner, use the primary site
         return _quorum_site(group.replicas.values()) or _quorum_site(each.replica for each in controls.values())
 
     group.attach_tiebreak(
@@ -299,13 +305,14 @@ async def flush_when_idle(replicas: ReplicaGroup, sleep: Callable[[float], Await
         await sleep(IDLE_FLUSH_SECONDS)
         if replicas.is_isolated:  # the saves would compete with those that end the isolation
             continue
-        idle = [each for each in replicas.values() if each.saving.clean.poll_idle()]
+        watched = [each for each in replicas.values() if each.has_auto_failover]
+        idle = [each for each in watched if each.saving.clean.poll_idle()]
         for replica in idle:
             replica.saving.clean.enable()
             if replica.is_failover_ready and not (replica.record.is_clean or replica.watched_disk.is_stalled):
                 with suppress(VolumeError):  # the replica has handled it as a disk error
                     await replica.flush()
-        if len(idle) == len(replicas):  # the next write to a clean replica changes its record
+        if len(idle) == len(watched):  # the next write to a clean replica changes its record
             await replicas.changes.wait_until(
                 lambda: any(each.is_failover_ready and not each.record.is_clean for each in replicas.values())
             )

@@ -134,7 +134,7 @@ class StalenessExchange:
 
 
 def _is_suspended_passive(replica: Replica) -> bool:
-    return not replica.identity.is_active_active and replica.state in SUSPENDED_STATES
+    return not replica.has_auto_failover and replica.state in SUSPENDED_STATES
 
 
 def _make_entry(replica: Replica) -> StalenessEntry | None:

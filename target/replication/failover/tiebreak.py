@@ -1,4 +1,4 @@
-"""The tiebreak: decides which array of an active/active group continues when the two lose contact. [C]
+"""The tiebreak: decides which array of a group with automatic failover continues when the two lose contact. [C]
 
 Each array tries to write its serial number to the group's write-once register at the witness (compare-and-set). The
 array named in the register takes over; the other self-fences. The array of a quorum volume's owner, or else the P-VOL's
@@ -55,7 +55,7 @@ class TiebreakRegisters(Protocol):
 
 
 class Tiebreak:
-    """Decides which array keeps serving an active/active group after the two lose contact. One tiebreak runs at a time.
+    """Decides which array keeps serving a group after the two lose contact. One tiebreak runs at a time.
 
     If the arrays reconnect before either has taken over, the P-VOL's array suspends the pairs and calls
     ``on_reconnected`` to resync the writes that were in flight. If its disk has failed, it calls ``hand_over``
@@ -212,9 +212,7 @@ class Tiebreak:
     def _is_preferred(self) -> bool:
         """Return True if this array should win the tiebreak if both arrays are alive."""
         preferred = self._preferred_serial()
-        return all(
-            (preferred or each.record.committed.p_serial) == each.identity.serial for each in self._ready_replicas()
-        )
+        return all((preferred or _latest_primary(each)) == each.identity.serial for each in self._ready_replicas())
 
     def _ready_replicas(self) -> list[Replica]:
         return [replica for replica in self._replicas.values() if replica.is_failover_ready]
@@ -268,6 +266,9 @@ class Tiebreak:
         It does not if a replica was rolled back, has lost writes or is being handed over. Nor may it take over an S-VOL
         if only part of the group is failover-ready. It must then concede, because winning would only block the peer.
         """
+        if any(each.record.is_role_in_doubt and not each.is_failover_ready for each in self._replicas.members):
+            return False  # the peer may have that P-VOL, and keeps it without a tiebreak
+
         is_complete = len(ready) == len(self._replicas.members) or all(
             replica.role is PairRole.P_VOL for replica in ready
         )
@@ -344,6 +345,11 @@ class Tiebreak:
             )
             for replica in ready
         }
+
+
+def _latest_primary(replica: Replica) -> str:
+    """Return the array that has the P-VOL if any change in doubt has committed, such as a claim from the peer."""
+    return (replica.record.prepared or replica.record.committed).p_serial
 
 
 def _is_handing_over(replica: Replica) -> bool:

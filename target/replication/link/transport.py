@@ -250,7 +250,7 @@ class LinkTransport:
         """Send the current pair list, and the names of the added, removed or modified pairs, if the link is up."""
         if self._connection is not None:
             pairs = self._get_pairs()
-            self._connection.set_active_active(any(pair.active_active for pair in pairs))
+            self._connection.set_active_active(any(pair.needs_arbiter for pair in pairs))
             self._connection.send(PairsUpdate(tuple(pairs), tuple(changed)).to_frame())
 
     async def start(self, listen: tuple[str, int], *peers: tuple[str, int]) -> None:
@@ -538,7 +538,7 @@ class LinkTransport:
         """Build a connection's HELLO with the current generation numbers and pairs."""
         hello = replace(self.hello, generation=self._get_generation(), pairs=self._get_pairs())
         hello = self.add_history(hello)
-        if any(pair.active_active for pair in hello.pairs):
+        if any(pair.needs_arbiter for pair in hello.pairs):
             hello = replace(hello, required_features=(ACTIVE_ACTIVE_FEATURE,))
         if is_probe:
             hello = replace(hello, required_features=(PROBE_FEATURE, *hello.required_features))

@@ -138,7 +138,8 @@ class DiskWatchdog:
         self._call_soon = call_soon
         self._can_fail_over = may_fail
         self._on_stalled = failed
-        self._is_enabled = watched
+        self.is_enabled = watched
+        """The value of ``watched``, which follows the settings of the pair."""
         self._tasks = BackgroundTasks(f"pair {name}")
         self._ticks = 0
         self._in_flight: set[WatchedIo] = set()
@@ -267,7 +268,7 @@ class DiskWatchdog:
         return self._run_with_timeout(self._volume.block_status(offset_bytes, length_bytes))
 
     def _run_with_timeout(self, operation: Coroutine[Any, Any, T]) -> Awaitable[T]:
-        if not self._is_enabled:
+        if not self.is_enabled:
             return operation
         result: EagerFuture[T] = EagerFuture()
         if io := self._watch(result, DISK_IO_TIMEOUT_TICKS):  # a separate task, because the disk may block it

@@ -140,6 +140,8 @@ class ConsistencyGroup(Protocol):
     @property
     def name(self) -> str: ...
     @property
+    def members(self) -> list["Replica"]: ...
+    @property
     def changes(self) -> ChangeSignal: ...
     @property
     def get_protection(self) -> Callable[[], Protection]: ...
@@ -187,9 +189,9 @@ class Replica:
             self.handle_disk_error,
             lambda: self.group.on_disk_recovered(self),
             call_soon=link.call_soon,
-            watched=identity.is_active_active,
+            watched=identity.needs_arbiter,
         )
-        """The local volume, wrapped so that stalled I/O of an active/active pair times out.
+        """The local volume, wrapped so that stalled I/O times out if the peer can take over.
 
         Use it for I/O that hosts await.
         """
@@ -241,6 +243,8 @@ class Replica:
             has_lost_writes=self.has_lost_writes,
             has_group_disk_fault=self.group.has_disk_fault,
         )
+        self.has_auto_failover = now.has_auto_failover
+        self.watched_disk.is_enabled = now.has_auto_failover
         self.can_read_locally = now.read is ReadMode.LOCAL
         self.can_read_by_lease = now.read is ReadMode.LEASE
         self.is_failover_mirror = now.read in (ReadMode.LEASE, ReadMode.CONFIRM)
@@ -309,7 +313,11 @@ class Replica:
     def configure(self, settings: PairSettings) -> None:
         """Replace the configured settings."""
         self.identity = replace(
-            self.identity, group=settings.group, fence=settings.fence, uses_leases=settings.uses_leases
+            self.identity,
+            group=settings.group,
+            fence=settings.fence,
+            uses_leases=settings.uses_leases,
+            has_auto_failover=settings.has_auto_failover,
         )
         self._update_state()
 
@@ -320,7 +328,7 @@ class Replica:
 
     @property
     def is_joining(self) -> bool:
-        """True for a new or regrouped active/active pair that does not fail over with its consistency group yet."""
+        """True for a new or regrouped pair that does not fail over with its consistency group yet."""
         return self.record.committed.is_joining and not self.is_failover_ready
 
     @property
@@ -365,7 +373,7 @@ class Replica:
     @property
     def awaits_arming(self) -> bool:
         """True for a quorum disk without an owner that is armed as soon as its running copy ends."""
-        return self.record.committed.should_arm and self.state is PairState.COPY
+        return self.record.committed.should_arm and (self.state is PairState.COPY or self.awaits_arbiter)
 
     @property
     def can_verify(self) -> bool:
@@ -441,12 +449,43 @@ class Replica:
 
     @property
     def is_standalone(self) -> bool:
-        """True for the P-VOL of an active/active pair that serves hosts alone after losing the peer.
+        """True for the P-VOL of a pair with automatic failover that serves hosts alone after losing the peer.
 
         It commits pair changes without the peer's vote.
         """
         is_serving = self.role is PairRole.P_VOL and self.state is PairState.PSUE and not self.is_fenced
-        return self.identity.is_active_active and is_serving and not self.is_connected and not self.group.is_partitioned
+        return self.has_auto_failover and is_serving and not self.is_connected and not self.group.is_partitioned
+
+    @property
+    def can_arbitrate_alone(self) -> bool:
+        """True if this array commits the claims, releases and arming of a quorum disk without the peer's vote.
+
+        It has won the tiebreak, was handed the group, or has taken over by force. The peer may be connected, for
+        example with a failed disk. A group that was split or copying had no arbiter, so its owner can only renew.
+        """
+        if not (self.identity.is_won_by_claim and self.state is PairState.PSUE and self.accepts_unmirrored_writes):
+            return False
+        if self.current.data is not DataState.UP_TO_DATE or self.is_in_doubt or self.group.is_yielding:
+            return False
+        if self.record.committed.superseded:
+            return self.has_auto_failover or not self.is_connected
+
+        return self.is_member and all(
+            each.has_auto_failover and each.state is PairState.PSUE and each.record.was_in_sync
+            for each in self.group.members
+        )
+
+    @property
+    def awaits_arbiter(self) -> bool:
+        """True in PAIR until the first arbiter is committed.
+
+        An active/passive pair does not wait for that while its group cannot have an arbiter, for example in Figure 10.
+        """
+        if not (self.is_failover_mirror and self.is_connected) or self.record.committed.arbiter:
+            return False
+        return self.identity.is_active_active or all(
+            each.is_failover_mirror and each.role is self.role for each in self.group.members
+        )
 
     @property
     def is_in_doubt(self) -> bool:
@@ -465,8 +504,10 @@ class Replica:
 
     def derive_protection(self, of_group: Protection) -> Protection:
         """Return :attr:`protection`, given that of the group, which takes a pass over all its pairs."""
+        if self.role is PairRole.SMPL or not self.has_auto_failover:
+            return Protection.NONE
         if not self.record.committed.is_joining:
-            return Protection.NONE if self.role is PairRole.SMPL else of_group
+            return of_group
         if not self.is_connected:
             return Protection.DISCONNECTED
         if self.state is not PairState.PAIR:

@@ -50,7 +50,7 @@ class GroupListener(Protocol):
 
 
 class Tiebreaker(Protocol):
-    """The tiebreak that selects the survivor of an active/active group (``target.replication.failover.tiebreak``)."""
+    """The tiebreak that selects the survivor of a group (``target.replication.failover.tiebreak``)."""
 
     def start(self, reason: str) -> None:
         """Start a tiebreak, unless one is running."""
@@ -86,7 +86,7 @@ class GroupImages(Protocol):
     ) -> None: ...
 
 
-def _not_active_active() -> Protection:
+def _no_protection() -> Protection:
     return Protection.NONE
 
 
@@ -107,10 +107,10 @@ class ReplicaGroup(dict[str, Replica]):
         self.sites = SiteNames()
         """The names of both sites, which all replicas share."""
         self.tiebreak: Tiebreaker | None = None
-        """The tiebreak of an active/active group; None for other groups."""
+        """The group's tiebreak, once its failover tasks have started."""
         self.images: GroupImages | None = None
         """The group's resync images; None in a group from :meth:`make_detached`, and in the model checker."""
-        self.get_protection: Callable[[], Protection] = _not_active_active
+        self.get_protection: Callable[[], Protection] = _no_protection
         """Returns whether a failover would succeed now (``target.replication.failover.monitor``)."""
         self.on_saved: Callable[[], None] | None = None
         """Called after changed records have been applied."""
@@ -273,7 +273,7 @@ class ReplicaGroup(dict[str, Replica]):
 
     @property
     def has_disk_fault(self) -> bool:
-        """True if the disk of any P-VOL in the group failed while active/active and has not recovered."""
+        """True if the disk of any P-VOL in the group failed while the peer could take over, and has not recovered."""
         return any(replica.disk_health.has_fault and replica.is_member for replica in self.values())
 
     @property

@@ -93,6 +93,10 @@ class WitnessBinding:
         """True if the configured endpoints belong to the verified witness. An array's first witness needs no check."""
         return self._verified is None or self._endpoints <= self._verified
 
+    @property
+    def is_configured(self) -> bool:
+        return bool(self._endpoints)
+
     def configure(self, endpoints: frozenset[str]) -> None:
         """Set the URLs to which requests go from now on."""
         self._changes = self._changes + 1
@@ -304,6 +308,11 @@ class WitnessRegisters:
         self._min_peer_generation = 1
         self._is_peer_enrolled = self.is_usable_by_peer = False
         self._binding.restart()
+
+    @property
+    def is_configured(self) -> bool:
+        """True if this array has a witness, whether or not it responds."""
+        return self._binding.is_configured
 
     def new_register(self) -> str:
         """Return a random name for a new register."""

@@ -66,12 +66,19 @@ async def reserve(context: CommandContext) -> TaskOutcome:
         return await replicate_reservation(
             context, lu.coordinator, PrOutRequest(task.nexus, task.tag, Scsi2Action.RESERVE)
         )
-    if lu.pair is not None and lu.pair.is_quorum and not context.server.can_reserve_quorum(task.nexus):
-        # The reservation would be local to this array, so a host at the other site could win too.
-        lu.conflict_log.log_bypassed_shim(task.lun, task.nexus)
-        return TaskOutcome(ScsiStatus.RESERVATION_CONFLICT)
-    if lu.pair is not None and lu.pair.is_quorum and context.server.is_read_only(task.nexus):
-        return TaskOutcome(ScsiStatus.RESERVATION_CONFLICT)  # the host cannot win, and must not lock out its site
+
+    if lu.pair is not None and lu.pair.is_quorum:
+        if not context.server.can_reserve_quorum(task.nexus):
+            # The reservation would be local to this array, so a host at the other site could win too.
+            lu.conflict_log.log_bypassed_shim(task.lun, task.nexus)
+            return TaskOutcome(ScsiStatus.RESERVATION_CONFLICT)
+        if context.server.is_read_only(task.nexus):
+            return TaskOutcome(ScsiStatus.RESERVATION_CONFLICT)  # the host cannot win, and must not lock out its site
+
+        await lu.pair.on_reserve(task.nexus)
+        if task.is_aborted:
+            return TaskOutcome(ScsiStatus.RESERVATION_CONFLICT)  # no shim would withdraw the reservation
+
     async with lu.aptpl.lock:
         if not lu.reservation.reserve(task.nexus):
             return reservation_conflict(context)

@@ -287,6 +287,10 @@ class PairCoordinator(UnitCoordinator, Protocol):
         """Challenge the owner of the quorum volume if ``nexus``, whose last command has ended, was its session."""
         ...
 
+    async def on_reserve(self, nexus: ITNexus) -> None:
+        """Hold the RESERVE of an active/passive quorum disk until any tiebreak is decided."""
+        ...
+
     def is_acting_owner(self, nexus: ITNexus) -> bool:
         """Return True if ``nexus`` is the one session that acts for the owner of an active/passive quorum disk."""
         ...

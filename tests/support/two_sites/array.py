@@ -261,7 +261,7 @@ class Array:
 
     def _watch_groups(self) -> None:
         for group in self.groups.values():
-            if group.tiebreak is None and any(replica.identity.is_active_active for replica in group.replicas.values()):
+            if group.tiebreak is None and any(replica.identity.needs_arbiter for replica in group.replicas.values()):
                 self._enable_failover(group)
 
     async def _on_regrouped(self) -> None:

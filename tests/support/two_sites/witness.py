@@ -13,6 +13,7 @@ class _Array(Protocol):
 
 class Witness:
     def __init__(self) -> None:
+        self.is_configured = True
         self.registers: dict[str, str] = {}
         self.register_numbers = itertools.count(1)
         self.is_reachable: dict[str, bool] = defaultdict(lambda: True)
@@ -35,7 +36,7 @@ def _set_event() -> asyncio.Event:
 
 
 class WitnessClient:
-    """The ``ActiveActiveWitness`` of one array."""
+    """The ``FailoverWitness`` of one array."""
 
     def __init__(self, witness: Witness, array: _Array) -> None:
         self._witness = witness
@@ -48,6 +49,10 @@ class WitnessClient:
     @property
     def is_usable_by_peer(self) -> bool:
         return self._witness.is_reachable[self._array.peer_serial]
+
+    @property
+    def is_configured(self) -> bool:
+        return self._witness.is_configured
 
     def new_register(self) -> str:
         return f"register-{next(self._witness.register_numbers)}"

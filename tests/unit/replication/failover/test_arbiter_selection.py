@@ -6,7 +6,6 @@ from typing import Any, cast
 
 import pytest
 
-from storage_model.pair.states import PairState
 from storage_model.pair.tiebreak import is_p_vol_arbiter
 from storage_model.pair.timeouts import ARBITER_MAX_FAILED_POLLS
 from target.replication.failover.arbiter_selection import ArbiterSelection
@@ -17,6 +16,10 @@ class Witness:
     is_usable: bool
     is_usable_by_peer: bool
     registers_created: int = 0
+
+    @property
+    def is_configured(self) -> bool:
+        return True
 
     def new_register(self) -> str:
         self.registers_created += 1
@@ -33,7 +36,7 @@ class Group:
 
     def __post_init__(self) -> None:
         self.record = SimpleNamespace(committed=SimpleNamespace(arbiter=self.arbiter))
-        replica = SimpleNamespace(is_leader=True, state=PairState.PAIR, is_connected=True, record=self.record)
+        replica = SimpleNamespace(is_leader=True, is_failover_mirror=True, is_connected=True, record=self.record)
         replicas = SimpleNamespace(members=[replica], is_partitioned=None)
         self.selection = ArbiterSelection(cast(Any, replicas), cast(Any, None), self.witness, cast(Any, None))
 

@@ -1,0 +1,217 @@
+"""Automatic failover of an active/passive group with a quorum disk."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+
+from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Refusal
+from storage_model.pair.timeouts import QUORUM_DEFENCE_SECONDS
+from storage_model.protocol.link_frames import FrameType
+from target.harness.waiting import wait_until
+from tests.support.two_sites.array import sleep
+from tests.support.two_sites.cluster import RELEASE, Cluster, Host
+from tests.support.two_sites.link import answers_proposal, is_type
+from tests.support.two_sites.pairs import refusal
+
+TIEBREAK_SECONDS = 3
+with_and_without_witness = pytest.mark.parametrize("has_witness", [True, False])
+
+
+@asynccontextmanager
+async def running_cluster(*, has_witness: bool = True) -> AsyncIterator[tuple[Cluster, Host]]:
+    """Yield a failover-ready cluster and its owner, which is at site A."""
+    async with Cluster(auto_failover=True) as cluster:
+        if not has_witness:
+            cluster.witness.is_configured = False
+            cluster.witness.set_reachable_from()
+        await cluster.disks["a"].do(PairVerb.CREATE, should_arm=True)
+        await cluster.a.members["data"].do(PairVerb.CREATE)
+        await until_ready(cluster)
+
+        owner = cluster.host("a", "owner")
+        assert await owner.reserve()
+        yield cluster, owner
+
+
+async def until_ready(cluster: Cluster) -> None:
+    await wait_until(
+        lambda: all(each.is_failover_ready and not each.record.committed.is_joining for each in cluster.replicas),
+        what="an arbiter",
+        within=120,
+    )
+    await cluster.quiet()
+
+
+async def partition(cluster: Cluster) -> None:
+    await cluster.disconnect()
+    await sleep(TIEBREAK_SECONDS)
+
+
+async def challenge(host: Host) -> bool:
+    await host.reset()
+    await sleep(QUORUM_DEFENCE_SECONDS + 1)
+    return await host.reserve()
+
+
+@with_and_without_witness
+async def test_owner_continues_after_a_link_loss(has_witness: bool) -> None:
+    async with running_cluster(has_witness=has_witness) as (cluster, owner):
+        await cluster.disconnect()
+
+        assert await owner.reserve()
+        assert await owner.write()
+        assert await cluster.a.members["data"].write(0, "alone")
+        assert not await challenge(cluster.host("b"))
+
+        await cluster.connect()
+        await until_ready(cluster)
+        assert cluster.b.members["data"].stored(0) == "alone"
+
+
+async def test_one_host_wins_after_the_loss_of_the_owners_site() -> None:
+    async with running_cluster() as (cluster, _):
+        await cluster.a.crash()
+        hosts = [cluster.host("b", name) for name in ("second", "third")]
+
+        assert sorted(await asyncio.gather(*(host.reserve() for host in hosts))) == [False, True]
+
+        await cluster.a.start()
+        await cluster.connect()
+        await until_ready(cluster)
+        cluster.check_p_vols(cluster.b)
+
+
+async def test_renewal_fails_at_an_array_that_is_cut_off() -> None:
+    async with running_cluster() as (cluster, owner):
+        cluster.witness.set_reachable_from(cluster.b)
+        await partition(cluster)
+
+        assert await cluster.host("b").reserve()
+        cluster.a.times_out.set()
+        assert not await owner.reserve()
+        assert not await owner.write()
+
+
+async def test_renewal_that_times_out_in_a_tiebreak_keeps_the_owner() -> None:
+    async with running_cluster() as (cluster, owner):
+        assert await owner.reserve()
+        await cluster.disconnect()
+
+        await cluster.disks["a"].control.withdraw(owner.nexus)
+        await sleep(TIEBREAK_SECONDS)
+        assert cluster.disks["a"].owner == owner.nexus
+
+        # An owner that has given up does not renew again.
+        await sleep(QUORUM_DEFENCE_SECONDS)
+        assert await cluster.host("a").reserve()
+
+
+@with_and_without_witness
+@pytest.mark.parametrize("stopping", "ab")
+async def test_handover_keeps_only_an_owner_at_the_remaining_site(has_witness: bool, stopping: str) -> None:
+    async with running_cluster(has_witness=has_witness) as (cluster, owner):
+        assert await (cluster.a if stopping == "a" else cluster.b).group.hand_over()
+        await cluster.disconnect()
+
+        assert cluster.disks["a"].owner == (owner.nexus if stopping == "b" else None)
+        assert await cluster.host("b").reserve() is (stopping == "a")
+        assert await owner.reserve() is (stopping == "b")
+
+
+async def test_standalone_array_arbitrates_challenges_and_releases() -> None:
+    async with running_cluster() as (cluster, owner):
+        await partition(cluster)
+        rival = cluster.host("a")
+
+        await rival.reset()
+        assert not await rival.reserve()
+        await sleep(QUORUM_DEFENCE_SECONDS + 1)
+        assert await owner.reserve()  # late, but first
+        await rival.reset()
+        assert not await rival.reserve()
+
+        assert await challenge(rival)
+        assert not await owner.write()
+        assert await rival.send(RELEASE)
+        assert await owner.reserve()
+
+
+async def test_split_group_lets_only_its_owner_renew() -> None:
+    async with running_cluster() as (cluster, owner):
+        await cluster.a.members["data"].do(PairVerb.SPLIT)
+        await partition(cluster)
+
+        assert not await challenge(cluster.host("a"))
+        assert not await challenge(cluster.host("b"))
+        assert await owner.reserve()
+
+
+@with_and_without_witness
+@pytest.mark.parametrize("has_committed", [True, False])
+async def test_claim_in_doubt_leaves_at_most_one_writer(has_witness: bool, has_committed: bool) -> None:
+    async with running_cluster(has_witness=has_witness) as (cluster, owner):
+        assert await owner.send(RELEASE)
+        rival = cluster.host("b")
+        lost_frame = answers_proposal(cluster.wire) if has_committed else is_type(FrameType.PROPOSE)
+        cluster.wire.cut_at(lost_frame, delivered=False)
+
+        assert not await rival.reserve()
+        await sleep(TIEBREAK_SECONDS)
+        assert [each.owner for each in cluster.disks.values()] == [None, None]
+        if not has_witness:
+            cluster.a.times_out.set()  # it holds commands until the link returns
+        winners = [await owner.reserve(), await rival.reserve()]
+        cluster.a.times_out.clear()
+        assert sum(winners) == (has_witness or has_committed)
+
+        await cluster.connect()
+        await until_ready(cluster)
+        assert len({role for role, _ in cluster.a.states}) == 1
+        cluster.has_split_brain = True  # a takeover may reuse the number of the epoch in doubt
+
+
+async def test_release_and_claim_keep_the_register() -> None:
+    async with running_cluster() as (cluster, owner):
+        register = cluster.a.group.replicas.shared_arbiter
+
+        assert await owner.send(RELEASE)
+        assert await cluster.host("b").reserve()
+
+        assert cluster.b.group.replicas.shared_arbiter == register
+        cluster.check_p_vols(cluster.b)
+
+
+@pytest.mark.parametrize("pair", ["quorum", "data"])
+async def test_swap_without_a_claim_does_not_move_an_owned_group(pair: str) -> None:
+    async with running_cluster() as (cluster, _):
+        secondary = cluster.b.members[pair]
+
+        assert await refusal(secondary.do(PairVerb.SWAP_RESYNC)) is Refusal.MIRRORING
+        assert await refusal(secondary.do(PairVerb.SWAP_RESYNC, no_copy=True)) is Refusal.OWNED
+
+
+async def test_secondary_does_not_take_over_once_a_member_has_a_fence_level() -> None:
+    async with running_cluster() as (cluster, _):
+        for array in cluster.arrays:
+            array.members["data"].configure(has_auto_failover=False, fence=FenceLevel.DATA)
+        await cluster.quiet()
+
+        cluster.witness.set_reachable_from(cluster.b)
+        await partition(cluster)
+
+        assert cluster.b.states == {(PairRole.S_VOL, PairState.PSUE)}
+
+
+async def test_forced_takeover_lets_hosts_race_without_a_named_owner() -> None:
+    async with Cluster() as cluster:
+        await cluster.disks["a"].do(PairVerb.CREATE, should_arm=True)
+        await cluster.quiet()
+        await cluster.disconnect()
+        assert not await cluster.host("b").reserve()
+
+        await cluster.disks["b"].do(PairVerb.TAKEOVER)
+
+        assert await cluster.host("b").reserve()
+        assert not await cluster.host("b", "third").reserve()
