@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_network
 from pathlib import PurePath
+from typing import get_args
 
 from storage_model.errors import UserError
 from storage_model.options.address import is_loopback
@@ -26,7 +27,8 @@ from target.configuration.site_record import Setup, SiteRecord, VolumeRecord
 from target.configuration.volumes import MAX_LUN, VolumeConfig, check_name
 from target.configuration.witness import WitnessConfig, parse_endpoint
 from target.iscsi.access import NOBODY
-from target.model.management.catalog import Account, Catalog, Mode, VolumeSettings
+from target.model.management.catalog import AUTO_FAILOVER, Account, Catalog, Mode, VolumeSettings
+from target.model.management.volumes import Fence
 from target.model.management.witness import WitnessSettings
 from target.network.key_pair import KeyPair
 
@@ -155,11 +157,7 @@ def _check_volume(name: str, settings: VolumeSettings) -> None:
     """Raise UserError for values that no command accepts. They come from the peer, and a name is part of a path."""
     check_name(name, "volume name")
     check_name(settings.group or name, f"volume {name}: group")
-    if (
-        settings.lun > MAX_LUN
-        or settings.block not in (512, 4096)
-        or settings.fence.upper() not in FenceLevel.__members__
-    ):
+    if settings.lun > MAX_LUN or settings.block not in (512, 4096) or settings.fence not in get_args(Fence):
         raise UserError(f"volume {name} has invalid settings", fix=_SAME_VERSION)
 
 
@@ -193,12 +191,14 @@ def derive_volume(name: str, volume: VolumeRecord) -> VolumeConfig:
 
 def _derive_pair(name: str, volume: VolumeRecord) -> PairConfig:
     settings = volume.settings
+    has_auto_failover = settings.fence == AUTO_FAILOVER
     return PairConfig(
         origin=Origin(f"volume {name}", option_names={}),
         name=name,
         volume=name,
         group=settings.group,
-        fence=FenceLevel[settings.fence.upper()],
+        fence=FenceLevel.NEVER if has_auto_failover else FenceLevel[settings.fence.upper()],
+        has_auto_failover=has_auto_failover,
         is_active_active=settings.mode is Mode.ACTIVE_ACTIVE,
         uses_read_lease=settings.reads == "lease",
     )

@@ -21,7 +21,7 @@ from target.configuration.schema import (
     one_of,
 )
 from target.configuration.volumes import NAME, VolumeConfig
-from target.model.management.catalog import Mode
+from target.model.management.catalog import AUTO_FAILOVER, Mode
 from target.model.management.groups import Member
 
 
@@ -83,6 +83,11 @@ class PairConfig(Table, frozen=True, kw_only=True):
             key = "active_active" if self.is_active_active else "auto_failover"
             fence = self.fence.name.lower()
             raise UserError(f"{self.origin.label(key)} = true is not possible with fence = {fence!r}", fix="omit fence")
+
+
+def name_fence(settings: PairSettings) -> str:
+    """Return the value of ``VolumeSettings.fence`` for a pair."""
+    return AUTO_FAILOVER if settings.has_auto_failover else settings.fence.name.lower()
 
 
 def describe_member(volume: VolumeConfig, pair: PairConfig | None) -> Member:

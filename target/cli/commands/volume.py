@@ -13,7 +13,7 @@ from target.cli.command import SURPLUS_WORD
 from target.cli.commands.pair import VERIFY
 from target.cli.connection import SiteRule
 from target.cli.portal_command import run_with_cdbs
-from target.model.management.catalog import Mode
+from target.model.management.catalog import AUTO_FAILOVER, Mode, describe_fence
 from target.model.management.pair import VOLUME_ACTIVATE, ActivateRequest, ActivateResult
 from target.model.management.stores import (
     VOLUME_ACCEPT,
@@ -53,7 +53,9 @@ _TEST_SETTING_ADVICE = {
 _ADD_EPILOG = """\
 Without --active-active or --active-passive, the volume exists at this site only. With either, the command replicates
 an existing local volume of that name, which keeps its data. An interrupted command completes by itself.
---quorum needs two sites, and implies --active-passive unless you give another mode.
+--quorum and --auto-failover need two sites, and imply --active-passive unless you give another mode.
+An active/passive volume inherits automatic failover or the fence level from its group. By default, a new group has
+automatic failover if it starts with a quorum disk, and otherwise the fence level never.
 
 Each site creates the store in its default place, which pairvol site set --store chooses. For a particular file or
 device at the other site, first add the volume there with --file.
@@ -67,10 +69,12 @@ examples:
 _SET_EPILOG = """\
 --local keeps the volume at this site, and removes the other replica but not its file. It also works if the other site
 is lost. A change between --active-active and --active-passive copies the volume again; its WWID stays, and the primary
-replica keeps serving hosts. A change of --group, --fence or --reads copies nothing, and keeps all reservations.
+replica keeps serving hosts. The other options copy nothing, and keep all reservations.
+--auto-failover and --fence change the whole group. With them and with --reads, NAME may be the name of a group.
 
 examples:
   pairvol volume set db --group shop
+  pairvol volume set shop --auto-failover
   pairvol volume set db --active-active --force"""
 
 _GROW_EPILOG = """\
@@ -96,22 +100,25 @@ def _add_replication_arguments(parser: argparse.ArgumentParser, group_default: s
         (Mode.LOCAL, "at this site only"),
     ):
         modes.add_argument(mode.option, dest="mode", action="store_const", const=mode, help=text)
-    text = "fence level of an --active-passive volume (default: data for a quorum disk and its group, otherwise never)"
-    parser.add_argument("--fence", choices=("never", "data", "status"), help=text)
-    text = "read mode of an --active-active volume; lease is unsafe on a machine that can pause (default: confirmed)"
+    failover = parser.add_mutually_exclusive_group()
+    text = "let an active/passive group fail over without an operator"
+    failover.add_argument("--auto-failover", dest="fence", action="store_const", const=AUTO_FAILOVER, help=text)
+    text = "fence level of an active/passive group that only an operator fails over"
+    failover.add_argument("--fence", choices=("never", "data", "status"), help=text)
+    text = "read mode with automatic failover; lease is unsafe on a machine that can pause (default: confirmed)"
     parser.add_argument("--reads", choices=("confirmed", "lease"), help=text)
     parser.add_argument("--group", metavar="GROUP", help=f"consistency group (default: {group_default})")
 
 
 def _build_set_request(args: argparse.Namespace) -> VolumeSetRequest:
     if (args.mode, args.group, args.fence, args.reads) == (None, None, None, None):
-        fix = "add --active-active, --active-passive, --local, --group, --fence or --reads"
+        fix = "add --active-active, --active-passive, --local, --group, --auto-failover, --fence or --reads"
         raise UserError(f"volume set {args.name}: no setting is given", fix=fix)
     return VolumeSetRequest(args.name, args.mode, args.group, args.fence, args.reads)
 
 
 def _add_set_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("name", metavar="NAME", help="name of the volume")
+    parser.add_argument("name", metavar="NAME", help="name of the volume or group")
     _add_replication_arguments(parser, "the current one, or NAME")
 
 
@@ -145,7 +152,7 @@ def _build_add_request(args: argparse.Namespace) -> VolumeAddRequest:
         raise UserError(f"{args.size!r} is not a size", fix=f"put the name {args.size} before the size {args.name}")
     given = {name: value for name, value in vars(args).items() if value is not None}
     given |= {name: find_stable_path(given[name]) for name in ("file", "ceph_conf") if given.get(name)}
-    if args.quorum:
+    if args.quorum or args.fence == AUTO_FAILOVER:
         given.setdefault("mode", Mode.REPLICATED)
     fields = {name: given.pop(name) for name in VolumeAddRequest.__struct_fields__ if name in given}
     return VolumeAddRequest(**fields)
@@ -155,31 +162,44 @@ def _get_exit_status(result: VolumeResult) -> int:
     return OK if result.state in (None, PairState.PAIR.label, ARMED) else NOT_REACHED
 
 
-def _format_volume(result: VolumeResult, changed: str, unchanged: str) -> str:
-    kind = "at this site only" if result.mode is Mode.LOCAL else str(result.mode)
-    kind += f", group {result.group}" if result.group else ""
-    if result.mode is Mode.REPLICATED:
-        kind += f", fence level {result.fence}"
+def _describe_replication(result: VolumeResult) -> str:
+    text = "at this site only" if result.mode is Mode.LOCAL else str(result.mode)
+    if result.group and not result.group_volumes:
+        text += f", group {result.group}"
+    if result.mode is Mode.REPLICATED and result.fence is not None:
+        text += f", {describe_fence(result.fence)}"
     if result.reads == "lease":
-        kind += ", reads by lease"
+        text += ", reads by lease"
+    return text
+
+
+def _list_details(result: VolumeResult) -> list[str]:
     rows = [("LUN", result.lun), ("WWID", result.wwid)]
     rows += [(site.site, url) for site in result.sites for url in site.urls]
     rows += [("store", f"{site.file} at {site.site}") for site in result.sites]
     if result.image:
         rows.append(("image", result.image))
     width = max(len(label) for label, _ in rows)
+    return [f"  {label:{width}}  {value}" for label, value in rows]
+
+
+def _format_volume(result: VolumeResult, changed: str, unchanged: str) -> str:
     outcome = changed if result.is_changed else unchanged
-    lines = [f"volume {result.name} {outcome}: {format_bytes(result.size_bytes)}, {kind}"]
-    lines += [f"  {label:{width}}  {value}" for label, value in rows]
+    kind = _describe_replication(result)
+    if result.group_volumes:
+        lines = [f"group {result.group} {outcome}: {kind}", f"  volumes  {', '.join(result.group_volumes)}"]
+    else:
+        lines = [f"volume {result.name} {outcome}: {format_bytes(result.size_bytes)}, {kind}", *_list_details(result)]
+
     lines += [f"warning: {warning}" for warning in result.image_warnings]
+    if result.state == ARMED:
+        lines.append(f"{result.state}: the next RESERVE through a shim wins the quorum disk")
     if result.warning:
         lines.append(f"warning: {result.warning}")
     elif result.is_protected:
         lines.append("protected: if either site is lost, the other takes over")
     elif result.state == PairState.PAIR.label:
         lines.append(f"{result.state}: both sites have all data")
-    elif result.state == ARMED:
-        lines.append(f"{result.state}: the next RESERVE through a shim wins the quorum disk")
     return "\n".join(lines)
 
 
@@ -316,7 +336,7 @@ COMMANDS = [
     array_command(VOLUME_LIST, "list the volumes of this site", _format_list, sites=SiteRule.ANY),
     array_command(
         VOLUME_SET,
-        "start or stop replicating a volume, or change its mode, group, fence level or read mode",
+        "start or stop replicating a volume, or change its mode, group, failover or read mode",
         lambda result: _format_volume(result, "changed", "is unchanged"),
         _add_set_arguments,
         _build_set_request,

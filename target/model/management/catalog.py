@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from enum import StrEnum
 from hashlib import sha256
-from typing import Annotated, Literal, NamedTuple, TypeAlias, TypeVar
+from typing import Annotated, Final, Literal, NamedTuple, TypeAlias, TypeVar
 
 from msgspec import Meta, field
 
@@ -21,7 +21,9 @@ from target.model.backup.retention import Retention
 from target.model.management.witness import WitnessSettings
 
 Reads: TypeAlias = Literal["confirmed", "lease"]
-"""The read mode of an active/active volume."""
+"""The read mode of a volume with automatic failover."""
+AUTO_FAILOVER: Final = "auto"
+"""The value of ``fence`` for an active/passive volume that has automatic failover instead of a fence level."""
 
 _T = TypeVar("_T")
 _ScheduleT = TypeVar("_ScheduleT", bound="Schedule")
@@ -33,6 +35,15 @@ BACKUP = "backup"
 def name_entry(kind: str, name: str) -> str:
     """Return the key in ``Catalog.overridden`` for the SCHEDULE or the BACKUP of the volume or group ``name``."""
     return f"{kind}/{name}"
+
+
+def describe_fence(fence: str) -> str:
+    return "automatic failover" if fence == AUTO_FAILOVER else f"fence level {fence}"
+
+
+def format_fence_option(fence: str) -> str:
+    """Return the option of ``volume add`` and ``volume set`` that selects ``fence``."""
+    return "--auto-failover" if fence == AUTO_FAILOVER else f"--fence {fence}"
 
 
 class Mode(StrEnum):
@@ -60,7 +71,13 @@ class VolumeSettings(Stored, frozen=True):
     mode: Mode = Mode.LOCAL
     group: str = ""
     fence: str = "never"
+    """A fence level, or AUTO_FAILOVER. Only an active/passive volume has a value other than "never"."""
     reads: Reads = "confirmed"
+
+    @property
+    def needs_arbiter(self) -> bool:
+        """True if the volume has automatic failover, in either mode."""
+        return self.mode is Mode.ACTIVE_ACTIVE or self.fence == AUTO_FAILOVER
 
     def with_pair_settings(self, other: "VolumeSettings") -> "VolumeSettings":
         """Return a copy with those settings of ``other`` that a pair can change while it is mirroring."""
@@ -68,8 +85,8 @@ class VolumeSettings(Stored, frozen=True):
 
     def format_set_command(self, name: str) -> str:
         """Return the command line that replicates the local volume ``name`` with these settings."""
-        fence = f" --fence {self.fence}" if self.mode is Mode.REPLICATED else ""
-        reads = " --reads lease" if self.reads == "lease" else ""
+        fence = f" {format_fence_option(self.fence)}" if self.mode is Mode.REPLICATED else ""
+        reads = " --reads lease" if self.reads == "lease" and self.needs_arbiter else ""
         return f"pairvol volume set {name} {self.mode.option} --group {self.group}{fence}{reads}"
 
 
@@ -257,6 +274,15 @@ class Catalog(Stored, frozen=True):
         if removal is not None and removal.alone_at in removal.kept_at:  # the peer's own removal may replace this one
             kept[name] = (removal.alone_at,)
         return replace(self, volumes=self.volumes | {name: entry}, kept=kept)
+
+    def with_pair_settings(self, settings: Mapping[str, VolumeSettings]) -> "Catalog":
+        """Apply :meth:`VolumeSettings.with_pair_settings` to the volumes that ``settings`` has by name."""
+        changed = {
+            name: replace(entry, settings=entry.settings.with_pair_settings(settings[name]))
+            for name, entry in self.volumes.items()
+            if name in settings
+        }
+        return replace(self, volumes=self.volumes | changed)
 
     def with_size(self, name: str, size_bytes: int) -> "Catalog":
         """Change the size of the volume ``name``, unless it has been removed."""

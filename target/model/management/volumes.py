@@ -6,7 +6,8 @@ from storage_model.formats import Message
 from target.model.management.catalog import Mode, Reads
 from target.model.management.command import CommandSpec, Request
 
-Fence: TypeAlias = Literal["never", "data", "status"]
+Fence: TypeAlias = Literal["never", "data", "status", "auto"]
+"""The fence level of an active/passive group, or "auto" for automatic failover."""
 
 
 class VolumeAddRequest(Request, frozen=True):
@@ -39,7 +40,10 @@ class VolumeAddRequest(Request, frozen=True):
 
 
 class VolumeSetRequest(Request, frozen=True):
-    """New replication settings of a volume. A setting that is None keeps its value."""
+    """New replication settings of a volume. A setting that is None keeps its value.
+
+    ``fence`` applies to the whole group. For ``fence`` and ``reads``, ``name`` may also be that of a group.
+    """
 
     name: str
     mode: Mode | None = None
@@ -61,7 +65,7 @@ class VolumeSummary(Message, frozen=True, kw_only=True):
     group: str | None
     fence: str | None
     reads: Reads | None = None
-    """The read mode of an active/active volume; otherwise None."""
+    """The read mode of a volume with automatic failover; otherwise None."""
     lun: int
     wwid: str
     size_bytes: int = 0
@@ -86,6 +90,8 @@ class VolumeResult(VolumeSummary, frozen=True, kw_only=True):
     """The format, block size and content of the image that the command has imported."""
     image_warnings: tuple[str, ...] = ()
     """The problems of that image which ``force`` has accepted."""
+    group_volumes: tuple[str, ...] = ()
+    """All volumes of the group, if the command applied to them all. The other fields then describe one of them."""
 
 
 class VolumeGrowRequest(Request, frozen=True):

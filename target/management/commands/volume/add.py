@@ -16,7 +16,6 @@ from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
 from target.array.backends import measure_backend
 from target.array.snapshots.exports import HIGHEST_EXPORT_LUN
-from target.configuration.config import ArrayConfig
 from target.configuration.lun_history import first_free
 from target.configuration.schema import Document, Origin, read_table
 from target.configuration.site_record import Store
@@ -42,7 +41,7 @@ from target.management.commands.volume.facts import (
     probe_data,
     summarize_volume,
 )
-from target.management.commands.volume.grouping import check_rules, list_schedule_losses
+from target.management.commands.volume.grouping import check_rules, choose_fence, choose_reads, list_schedule_losses
 from target.management.execution.context import Context, Wait, require_trusted_link, step
 from target.management.execution.space import list_store_needs, measure_allocation
 from target.management.reconcile.shared_catalog import HOSTS
@@ -159,50 +158,16 @@ def parse_volume(context: Context, request: VolumeAddRequest) -> VolumeConfig:
     return read_table(VolumeConfig, values, Origin(option_names=_OPTION_NAMES))
 
 
-def check_fence(fence: str | None, mode: Mode) -> None:
-    """Raise UserError if --fence is given for a mode that has no fence level."""
-    if fence is not None and mode is not Mode.REPLICATED:
-        fix = "give --active-passive as the only mode, or omit --fence"
-        raise UserError(f"--fence {fence} does not apply to {mode} volumes", fix=fix)
-
-
-def check_reads(reads: str | None, mode: Mode) -> None:
-    """Raise UserError if --reads is given for a mode that has no read mode."""
-    if reads is not None and mode is not Mode.ACTIVE_ACTIVE:
-        raise UserError(
-            f"--reads {reads} does not apply to {mode} volumes", fix="give --active-active, or omit --reads"
-        )
-
-
 def list_read_losses(name: str, settings: VolumeSettings, before: str = "confirmed") -> tuple[Loss, ...]:
     """Return the loss by a change from the read mode ``before`` to that of ``settings``."""
     text = f"hosts can read stale data from {name} after a site's machine was paused, as a VM can be"
     return (Loss(LossKind.DATA, text),) if settings.reads == "lease" and before != "lease" else ()
 
 
-def choose_default_fence(config: ArrayConfig, settings: VolumeSettings) -> str:
-    """Return the fence level of a volume that becomes replicated without --fence.
-
-    The winner of a quorum disk continues with its own site's replicas of the whole group, so those must have every
-    acknowledged write. A quorum disk therefore gets ``data``, and a volume that joins its group gets the disk's level.
-    """
-    if settings.mode is not Mode.REPLICATED:
-        return "never"
-    if settings.is_quorum:
-        return "data"
-    quorum_disks = {volume.name for volume in config.volumes if volume.quorum}
-    for pair in config.pairs:
-        if pair.group == settings.group and pair.volume in quorum_disks:
-            return pair.fence.name.lower()
-    return "never"
-
-
 def parse_settings(context: Context, request: VolumeAddRequest, wanted: VolumeConfig) -> VolumeSettings:
     """Return the settings for both sites, with 0 for a LUN or a size that is not given. Raises UserError."""
     mode = request.mode
     lun = request.lun
-    check_fence(request.fence, mode)
-    check_reads(request.reads, mode)
     for is_invalid, message in (
         (
             request.quorum and context.array.peer is None,
@@ -231,8 +196,9 @@ def parse_settings(context: Context, request: VolumeAddRequest, wanted: VolumeCo
         raise UserError(problem, fix="replicate a volume without that setting, or keep this one with --local")
     group = _choose_group(context, request)
     geometry = lun or 0, wanted.size_bytes or 0, wanted.block_length, wanted.physical_block_length
-    settings = VolumeSettings(*geometry, wanted.thin, wanted.quorum, mode, group, reads=request.reads or "confirmed")
-    return replace(settings, fence=request.fence or choose_default_fence(context.reloader.config, settings))
+    settings = VolumeSettings(*geometry, wanted.thin, wanted.quorum, mode, group)
+    settings = replace(settings, fence=choose_fence(context, request.name, settings, request.fence))
+    return replace(settings, reads=choose_reads(settings, request.reads))
 
 
 def _choose_group(context: Context, request: VolumeAddRequest) -> str:
@@ -289,7 +255,6 @@ def _check_existing(site: InspectedSite, request: VolumeAddRequest, settings: Vo
     found = asdict(summarize_volume(name, volume)) | {"file": volume.location}
     wanted = asdict(summarize_volume(name, replace(volume, settings=settings))) | {"file": file}
     wanted["wwid"] = request.wwid if volume.has_pair or (file and volume.pending is None) else None
-    wanted["fence"] = request.fence  # the default changes if a quorum disk joins the group
     wanted["reads"] = request.reads
     wanted["lun"] = request.lun if volume.has_pair or settings.mode is Mode.LOCAL else None
     is_replicated_now = not volume.has_pair and settings.mode is not Mode.LOCAL
@@ -711,7 +676,7 @@ def describe_result(name: str, before: Sequence[InspectedSite], after: Sequence[
 
 
 async def wait_until_protected(context: Context, result: VolumeResult) -> VolumeResult:
-    """Wait for the initial copy and, for an active/active pair, its arbiter. Add the state, and any warning."""
+    """Wait for the initial copy and, with automatic failover, the arbiter. Add the state, and any warning."""
     wait = Wait(context)
     while True:
         if (control := open_volume(context, result.name).control) is None:
@@ -741,14 +706,16 @@ def _assess(context: Context, replica: Replica) -> tuple[str, float]:
         return "not replicated, because another command has deleted the pair; see pairvol health", 0.0
     if replica.awaits_arming:
         return "no host can win the quorum disk, because it is not armed yet; see pairvol health", SETTLE_SECONDS
-    if build_pair_status(replica).is_armed:
-        return "", 0.0
-    if replica.state is PairState.PSUS:
+    is_armed = build_pair_status(replica).is_armed
+    if replica.state is PairState.PSUS and not is_armed:
         return f"not replicated, because the pair is split; run pairvol pair resync {replica.identity.name}", 0.0
-    if replica.state is not PairState.PAIR:
+    if replica.state is not PairState.PAIR and not is_armed:
         return "not replicated, because an error has suspended the pair; see pairvol health", SETTLE_SECONDS
     if protection in (Protection.PROTECTED, Protection.NONE):
         return "", 0.0
+    if config.witness is None and not replica.identity.is_active_active:
+        text = "without a witness, the loss of the primary site needs a forced takeover; run pairvol witness set TOKEN"
+        return text, SETTLE_SECONDS if replica.awaits_arbiter else 0.0
     if config.witness is None:
         return "no automatic failover, because there is no witness; run pairvol witness set TOKEN", 0.0
     reason = protection.describe(config.peer_site_name, config.site_name)

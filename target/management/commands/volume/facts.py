@@ -12,7 +12,7 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.replica_state import DataState
 from storage_model.pair.states import PairRole
 from target.array.portals import list_portals
-from target.configuration.pairs import describe_member
+from target.configuration.pairs import describe_member, name_fence
 from target.configuration.volumes import Pending, check_name
 from target.management.execution.context import Context, Site, handles, step
 from target.management.execution.space import measure_allocation
@@ -115,7 +115,7 @@ def describe_volume(context: Context, volume: SiteVolume) -> VolumeSurvey:
     if pair is not None:
         in_force = pair.settings if control is None else control.replica.settings
         reads: Reads = "lease" if in_force.uses_leases else "confirmed"
-        settings = replace(settings, group=in_force.group, fence=in_force.fence.name.lower(), reads=reads)
+        settings = replace(settings, group=in_force.group, fence=name_fence(in_force), reads=reads)
     return VolumeSurvey(
         settings,
         location=str(volume.path or own.remote_url or "memory"),
@@ -151,7 +151,7 @@ def summarize_volume(name: str, facts: VolumeSurvey) -> VolumeSummary:
         mode=settings.mode,
         group=settings.group or None,
         fence=settings.fence if facts.has_pair else None,
-        reads=settings.reads if settings.mode is Mode.ACTIVE_ACTIVE else None,
+        reads=settings.reads if settings.needs_arbiter else None,
         lun=settings.lun,
         wwid=facts.wwid,
     )

@@ -1,12 +1,22 @@
-"""The checks and the losses of a volume that joins or leaves a group, or changes its mode. [IO]"""
+"""The settings, the checks and the losses of a volume that joins or leaves a group, or changes its mode. [IO]"""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from storage_model.errors import UserError
+from target.configuration.pairs import name_fence
 from target.management.commands.volume.facts import InspectedSite
 from target.management.execution.context import Context
-from target.model.management.catalog import Creation, Mode, VolumeEntry, VolumeSettings
+from target.model.management.catalog import (
+    AUTO_FAILOVER,
+    Creation,
+    Mode,
+    Reads,
+    VolumeEntry,
+    VolumeSettings,
+    describe_fence,
+    format_fence_option,
+)
 from target.model.management.groups import Groups, Member
 from target.model.management.plan import Loss, LossKind
 from target.model.management.rules import check_change
@@ -34,6 +44,62 @@ def _check_can_join(groups: Groups, member: Member) -> None:
     if group is not None and member.mode not in group.modes:
         mode = min(group.modes)
         raise UserError(f"group {group.name} consists of {mode} volumes", fix=f"use {mode.option}, or another --group")
+
+
+def choose_fence(context: Context, name: str, settings: VolumeSettings, requested: str | None, kept: str = "") -> str:
+    """Return the fence level, or AUTO_FAILOVER, of the volume ``name`` in the mode and the group of ``settings``.
+
+    The volume inherits the setting of an existing group. In a new group, it has the ``requested`` one, or else the one
+    that it has ``kept`` from its previous group, or else the default. Raises UserError.
+    """
+    check_fence(requested, settings.mode)
+    if settings.mode is not Mode.REPLICATED:
+        return "never"
+
+    group = settings.group
+    pairs = (each for each in context.reloader.config.pairs if each.group == group and not each.is_active_active)
+    fences = {each.volume: name_fence(each.settings) for each in pairs}
+    if name in fences:
+        return requested or fences[name]
+    if not fences:
+        return requested or kept or (AUTO_FAILOVER if settings.is_quorum else "never")
+
+    inherited = find_group_fence(fences.values())
+    if requested is not None and requested not in fences.values():
+        option = format_fence_option(requested)
+        raise UserError(
+            f"{option} contradicts group {group}, which has {describe_fence(inherited)}",
+            fix=f"omit the option, or first change the whole group with pairvol volume set {group} {option}",
+        )
+    return requested or inherited
+
+
+def find_group_fence(fences: Iterable[str]) -> str:
+    """Return the setting of a group whose volumes have ``fences``.
+
+    They can differ in a group that is hand-written or from version 0.2.0. The strictest level then counts.
+    """
+    return min(fences, key=("data", "status", "never", AUTO_FAILOVER).index)
+
+
+def check_fence(fence: str | None, mode: Mode) -> None:
+    """Raise UserError if --fence or --auto-failover contradicts ``mode``."""
+    is_implied = fence == AUTO_FAILOVER and mode is Mode.ACTIVE_ACTIVE
+    if fence is not None and mode is not Mode.REPLICATED and not is_implied:
+        problem = f"{format_fence_option(fence)} does not apply to {mode} volumes"
+        raise UserError(problem, fix="give --active-passive as the only mode, or omit the option")
+
+
+def choose_reads(settings: VolumeSettings, requested: Reads | None) -> Reads:
+    """Return the read mode of a volume with ``settings``. Raises UserError if it cannot have the ``requested`` one."""
+    if settings.needs_arbiter:
+        return requested or settings.reads
+    if requested is not None:
+        raise UserError(
+            f"--reads {requested} does not apply to {settings.mode} volumes without automatic failover",
+            fix="give --active-active or --auto-failover, or omit --reads",
+        )
+    return "confirmed"
 
 
 def choose_local_group(groups: Groups, name: str, settings: VolumeSettings) -> str:

@@ -1,10 +1,10 @@
 """The command ``volume set``, which changes the settings of a volume and keeps its data. [IO]
 
-For another mode, it orders a new pair on the same stores. For another group, fence level or read mode, it keeps the
-pair too.
+For another mode, it orders a new pair on the same stores. For another group, failover setting or read mode, it keeps
+the pair too. The failover setting belongs to the group, so one version of the catalog changes all its volumes.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
@@ -25,7 +25,13 @@ from target.management.commands.volume.facts import (
     list_replicas,
     open_volume,
 )
-from target.management.commands.volume.grouping import check_rules, choose_local_group, list_schedule_losses
+from target.management.commands.volume.grouping import (
+    check_rules,
+    choose_fence,
+    choose_local_group,
+    choose_reads,
+    list_schedule_losses,
+)
 from target.management.commands.volume.remove import (
     check_disks,
     check_is_removable,
@@ -37,11 +43,13 @@ from target.management.commands.volume.remove import (
 from target.management.execution.context import Context, handles, step
 from target.management.execution.space import measure_allocation
 from target.model.health.facts import name_volume
+from target.model.health.report import list_names
 from target.model.management.catalog import (
     Mode,
     Reconfiguration,
     Removal,
     VolumeSettings,
+    describe_fence,
 )
 from target.model.management.plan import Loss, LossKind, Plan
 from target.model.management.volumes import (
@@ -53,8 +61,11 @@ from target.model.management.volumes import (
 
 @handles(VOLUME_SET)
 async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResult:
-    """Start or stop replicating a volume, or change its mode, group, fence level or read mode."""
+    """Start or stop replicating a volume, or change its mode, group, failover setting or read mode."""
     name = check_name(request.name, "volume name")
+    if _select_group(context, request):
+        return await _set_group(context, request)
+
     config = open_volume(context, name).config
     is_local = config is not None and not context.reloader.config.is_paired(config)
     stays_local = is_local and request.mode is None
@@ -68,8 +79,7 @@ async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResul
                 f"there is no volume {name} at {context.site}{suggest_name(name, context.array.volumes)}", name
             )
         volume = replicas[0][1]
-        entry = change.catalog.volumes.get(name) if volume.has_pair else None
-        ordered = volume.settings if entry is None else volume.settings.with_pair_settings(entry.settings)
+        ordered = _find_ordered(change, name, volume.settings)
         settings = _merge_settings(context, ordered, request)
         if settings.mode is Mode.LOCAL and not volume.is_paired and _find_reconfiguration(change, name):
             await _abandon_reconfiguration(change, name)
@@ -80,7 +90,8 @@ async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResul
         elif volume.has_pair and settings.mode is not volume.settings.mode:
             await _replicate_again(change, before, name, settings)
         elif volume.has_pair and not settings == ordered == volume.settings:
-            await _change_settings(change, before, name, settings)
+            await context.present(await _plan_settings(change, before, name, settings))
+            await _commit_settings(change, {name: settings})
         elif settings.mode is not Mode.LOCAL and (addition := await add.plan_addition(change, before, name, settings)):
             await context.present(addition.plan)
             await add.replicate(change, name, addition)
@@ -91,19 +102,75 @@ async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResul
     return result if settings.mode is Mode.LOCAL else await add.wait_until_protected(context, result)
 
 
+def _select_group(context: Context, request: VolumeSetRequest) -> list[str]:
+    """Return the replicated volumes of a group if ``request`` applies to them all. Raises UserError."""
+    groups = context.array.volumes.groups
+    named = groups.members.get(request.name)
+    if named is not None and (request.fence is None or not named.pair):
+        return []
+    if (group := groups.by_name.get(request.name if named is None else named.group)) is None:
+        return []
+
+    members = [each for each in group.members if each.pair]
+    if members and request.mode in (None, members[0].mode) and request.group in (None, group.name):
+        return [each.volume for each in members]
+    if named is None:
+        raise UserError(
+            f"{group.name} is a group, and only the failover and the read mode of a replicated group can be set",
+            fix=f"run the command for each of its volumes: {list_names(group.volumes)}",
+        )
+    return []
+
+
+async def _set_group(context: Context, request: VolumeSetRequest) -> VolumeResult:
+    """Change the failover setting or the read mode of a whole group. Return the named volume, or else the first."""
+    async with changing_catalog(context, needs_peer=True) as change:
+        if not (names := _select_group(context, request)):
+            raise UserError(f"another command has just changed {request.name}", fix="repeat the command")
+
+        plan = Plan()
+        changed = {}
+        for name in names:
+            sites = await inspect_sites(change.sites, name)
+            in_force = _list_paired(sites, name)[0][1].settings
+            ordered = _find_ordered(change, name, in_force)
+            reads = request.reads if request.name == name or request.name not in names else None
+            settings = _merge_settings(context, ordered, replace(request, name=name, reads=reads))
+            if not settings == ordered == in_force:
+                plan += await _plan_settings(change, sites, name, settings)
+                changed[name] = settings
+
+        await context.present(plan)
+        if changed:
+            await _commit_settings(change, changed)
+
+        shown = request.name if request.name in names else names[0]
+        result = add.describe_result(shown, [], await inspect_sites(change.sites, shown))
+    group_volumes = () if names == [request.name] else tuple(names)
+    return await add.wait_until_protected(
+        context, replace(result, is_changed=bool(changed), group_volumes=group_volumes)
+    )
+
+
+def _find_ordered(change: CatalogChange, name: str, in_force: VolumeSettings) -> VolumeSettings:
+    """Return the settings that the volume will have once the pair has committed those of earlier commands."""
+    entry = None if in_force.mode is Mode.LOCAL else change.catalog.volumes.get(name)
+    return in_force if entry is None else in_force.with_pair_settings(entry.settings)
+
+
 def _merge_settings(context: Context, settings: VolumeSettings, request: VolumeSetRequest) -> VolumeSettings:
     mode = request.mode or settings.mode
-    add.check_fence(request.fence, mode)
-    add.check_reads(request.reads, mode)
-    settings = replace(settings, reads=(request.reads or settings.reads) if mode is Mode.ACTIVE_ACTIVE else "confirmed")
-    if mode is Mode.LOCAL:
-        default = choose_local_group(context.array.volumes.groups, request.name, settings)
-        group = default if request.group is None else check_name(request.group, "--group")
-        return replace(settings, mode=mode, group=group, fence="never")
-    group = check_name(settings.group or request.name if request.group is None else request.group, "--group")
+    if request.group is not None:
+        group = check_name(request.group, "--group")
+    elif mode is Mode.LOCAL:
+        group = choose_local_group(context.array.volumes.groups, request.name, settings)
+    else:
+        group = settings.group or request.name
+
     merged = replace(settings, mode=mode, group=group)
-    default = settings.fence if mode is settings.mode else add.choose_default_fence(context.reloader.config, merged)
-    return replace(merged, fence=request.fence or default)
+    kept = settings.fence if mode is settings.mode else ""
+    merged = replace(merged, fence=choose_fence(context, request.name, merged, request.fence, kept))
+    return replace(merged, reads=choose_reads(merged, request.reads))
 
 
 def _check_source(site: InspectedSite, volume: VolumeSurvey, name: str) -> None:
@@ -232,10 +299,10 @@ def _plan_group(
     )
 
 
-async def _change_settings(
+async def _plan_settings(
     change: CatalogChange, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings
-) -> None:
-    """Give the pair another group, fence level or read mode. It keeps mirroring, and both sites keep serving hosts."""
+) -> Plan:
+    """Plan to give the pair another group, failover setting or read mode. Raises UserError."""
     context = change.context
     replicas = _list_paired(sites, name)
     in_force = replicas[0][1].settings
@@ -253,17 +320,22 @@ async def _change_settings(
             fix="repeat the command when all volumes of the group are in sync; see pairvol health",
         )
     await check_disks(replicas, name)
-    action = f"give volume {name} group {settings.group}, fence level {settings.fence} and {settings.reads} reads"
+    action = f"give volume {name} group {settings.group}, {describe_fence(settings.fence)} and {settings.reads} reads"
     losses = _plan_group(change, sites, name, settings) + add.list_read_losses(name, settings, in_force.reads)
-    await context.present(Plan((action,), losses))
-    entry = replace(before, settings=before.settings.with_pair_settings(settings))
+    return Plan((action,), losses)
+
+
+async def _commit_settings(change: CatalogChange, settings: Mapping[str, VolumeSettings]) -> None:
+    """Give the pairs their ``settings``, by name. They keep mirroring, and keep serving hosts."""
+    before = {name: change.catalog.volumes[name].settings for name in settings}
+    subjects = [name_volume(name) for name in settings]
     try:
-        await change.commit(lambda catalog: catalog.with_volume(name, entry), name_volume(name))
+        await change.commit(lambda catalog: catalog.with_pair_settings(settings), *subjects)
     except Unfinished:
         raise
     except UserError:  # a site has refused the settings, so they have not come into force
         with suppress(UserError):
-            await change.commit(lambda catalog: catalog.with_volume(name, before), name_volume(name))
+            await change.commit(lambda catalog: catalog.with_pair_settings(before), *subjects)
         raise
 
 
