@@ -156,6 +156,8 @@ def _winning_decision(nexus: ITNexus, status: PairStatus) -> Decision:
         next_epoch = "the next epoch is also committed or prepared for it, so that no other host can win it"
         return Decision(True, status.epoch, f"already the owner; {next_epoch}")
     # The command was conditional on the epoch in `status`, so it committed the next epoch.
+    if status.state is PairState.PSUE:
+        return Decision(True, status.epoch + 1, f"the claim was committed without {status.peer_name}")
     verb = "resync of the P-VOL" if status.role is PairRole.P_VOL else "swap resync of the S-VOL"
     return Decision(True, status.epoch + 1, f"the {verb} was committed")
 
@@ -169,11 +171,14 @@ def _describe_owner(status: PairStatus) -> str:
 def _refusal_hint(refused: PairCommandFailed, status: PairStatus) -> str:
     """Return advice for the log if the array rejected a claim because the pair is in PAIR or PSUE; otherwise "".
 
-    In PAIR, no other host can win the quorum volume until it is armed. PSUE can need a takeover instead of a resync.
+    In PAIR, no other host can win the quorum volume until it is armed. The same applies in PSUE at an array that has
+    taken over, which refuses with OWNED. Any other array in PSUE can need a takeover instead of a resync.
     """
     if refused.refusal is Refusal.SUSPENDED_BY_ERROR:
         return "; for the cause and the fix, run pairvol health at the array"
-    if refused.refusal is not Refusal.MIRRORING:
+
+    is_standalone = refused.refusal is Refusal.OWNED and status.state is PairState.PSUE
+    if refused.refusal is not Refusal.MIRRORING and not (is_standalone and status.owner):
         return ""
     if status.owner is None:
         return f"; to arm the disk, run pairvol pair split {status.selector}"

@@ -93,16 +93,19 @@ async def _list_targets(config: ShimConfig) -> list[str]:
 
 
 async def _check_volumes(config: ShimConfig, controls: Collection[ControlSession]) -> None:
-    """Raise UserError if the array grants the shim nothing to arbitrate. A hand-written shim may only relay."""
+    """Raise UserError if the array grants the shim no quorum disk. A hand-written shim may only relay.
+
+    An active/active disk needs no arbitration, but after a conversion the host's login still leads through its shim.
+    """
     units = [(control, lun) for control in controls for lun in control.luns]
     for control, lun in units:
-        if await _needs_arbitration(control, lun):
+        if await _is_quorum_disk(control, lun):
             if config.token is not None:
                 await _check_can_win(config.token, control, lun)
             return
     if config.token is not None:
         raise UserError(
-            f"host {config.token.host} has no active/passive quorum disk, so it needs no shim",
+            f"host {config.token.host} has no quorum disk, so it needs no shim",
             fix=f"give it one with pairvol host add {config.token.host} --volume NAME, or log in to the array directly",
         )
     if not units:
@@ -111,7 +114,7 @@ async def _check_volumes(config: ShimConfig, controls: Collection[ControlSession
             fix=f"add the quorum disk to its access rule, or {_HOST_ADD_ADVICE}",
         )
     _log.warning(
-        "array %s: no active/passive quorum disk is visible, so no RESERVE is arbitrated; set quorum = true on a paired"
+        "array %s: no quorum disk is visible, so no RESERVE is arbitrated; set quorum = true on a paired"
         " volume, and add it to the shim's access rule",
         config.array,
     )
@@ -133,12 +136,12 @@ async def _check_can_win(token: ShimToken, control: ControlSession, lun: int) ->
         )
 
 
-async def _needs_arbitration(control: ControlSession, lun: int) -> bool:
+async def _is_quorum_disk(control: ControlSession, lun: int) -> bool:
     try:
         status = await report_pair_status(control, lun, _STATUS_TIMEOUT_SECONDS)
     except PairCommandFailed:
         return False
-    return StatusFlag.QUORUM in status.flags and not status.is_active_active
+    return StatusFlag.QUORUM in status.flags
 
 
 def _explain_failure(config: ShimConfig, error: SessionError) -> UserError:

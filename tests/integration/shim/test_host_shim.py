@@ -177,9 +177,18 @@ async def test_refused_shim_prints_one_line_with_the_fix(lab: QuorumSites) -> No
     (token,) = re.findall(r"shim --systemd (\w+)", await lab.run("host set node1 --new-secret"))
     await assert_shim_fails(f"refused the token: authentication failure; pairvol host add {NODE}", node1.token)
     await lab.run("volume remove quorum --erase")  # a running shim does not count as a user
-    await assert_shim_fails("has no active/passive quorum disk", token)
+    await assert_shim_fails("has no quorum disk", token)
     await lab.run("host remove node1")
     await assert_shim_fails("refused the token: authorization failure", token)
+
+
+async def test_shim_starts_after_its_quorum_disk_has_become_active_active(lab: QuorumSites) -> None:
+    node1 = await lab.add_host("node1", "berlin")
+    await node1.shim.stop()
+    await lab.run("volume set quorum --active-active --force")
+
+    await node1.shim.start()
+    assert await send(await node1.log_in(), RESERVE_6) == GOOD
 
 
 async def test_reserve_of_a_read_only_host_conflicts_and_leaves_no_reservation(lab: QuorumSites) -> None:

@@ -286,3 +286,14 @@ async def test_refusal_after_a_site_loss_refers_to_health() -> None:
     suspended = status(state=PairState.PSUE, owner=OTHER)
     lost = await decide(ScriptedArray([suspended], verbs=[refused(Refusal.SUSPENDED_BY_ERROR)]))
     assert lost.reason.endswith("run pairvol health at the array")
+
+
+async def test_win_at_a_standalone_array_is_not_logged_as_a_resync() -> None:
+    decision = await decide(ScriptedArray([status(state=PairState.PSUE)]))
+    assert decision.has_won and decision.reason == "the claim was committed without array 30096"
+
+
+async def test_rival_at_a_standalone_array_is_advised_to_challenge_the_owner() -> None:
+    owned = status(state=PairState.PSUE, owner=OTHER, owner_serial="30095")
+    decision = await decide(ScriptedArray([owned], verbs=[refused(Refusal.OWNED)]))
+    assert not decision.has_won and "to challenge that host, reset the LUN" in decision.reason
