@@ -318,8 +318,10 @@ class PairStatus:
             return "disconnected"
         if self.state is PairState.COPY and self.is_progress_known:
             return f"{self.state.label}, {self.copy_percent}%"
-        if self.state is PairState.PAIR and self.protection is not Protection.NONE:
-            return f"{self.state.label}, {'' if self.protection is Protection.PROTECTED else 'not '}protected"
+        if self.state is PairState.PAIR and self.protection is Protection.PROTECTED:
+            return f"{self.state.label}, protected"
+        if self.state is PairState.PAIR and self.is_active_active and self.protection is not Protection.NONE:
+            return f"{self.state.label}, not protected"  # an active/passive pair may have no witness by choice
         return self.state.label
 
     def is_owned_here_by(self, initiator_name: str) -> bool:

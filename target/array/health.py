@@ -434,11 +434,7 @@ class HealthMonitor:
         else:
             service, cause = self._find_service(unit, control)
             cause_kind = CauseKind.OTHER
-        disk = self._history.assess_disk(name)
-        if control is not None and (control.replica.watched_disk.is_stalled or control.pair.s_vol.is_stalled):
-            disk = DiskState.STALLED
-        elif isinstance(store, FileVolume) and store.has_lost_writes:
-            disk = DiskState.FAILED
+        disk = self._assess_disk(name, volume)
         stored = unit.offline and unit.offline.status
         pair = control.replica.identity.name if control else stored.pair_name if stored else ""
         mismatch = "" if control is None else control.pair.handshake.difference
@@ -448,6 +444,7 @@ class HealthMonitor:
         has_catalog_problem = any(each.subject == name_volume(name) for each in self._remote.catalog_problems)
         is_won_by_claim = control is not None and control.replica.identity.is_won_by_claim
         group = self._volumes.groups.members[name].group
+        tiebreak = None if control is None else control.group.tiebreak
         return VolumeFacts(
             name,
             config.lun,
@@ -484,7 +481,17 @@ class HealthMonitor:
             has_registrations=is_won_by_claim and bool(unit.reservation.persistent.registrations),
             should_arm=control is not None and control.replica.record.committed.should_arm,
             group=group,
+            can_arbitrate_alone=control is not None and control.replica.can_arbitrate_alone,
+            has_lost_tiebreak=tiebreak is not None and tiebreak.has_lost,
         )
+
+    def _assess_disk(self, name: str, volume: ServedVolume | None) -> DiskState:
+        store, control = (None, None) if volume is None else (volume.store, volume.control)
+        if control is not None and (control.replica.watched_disk.is_stalled or control.pair.s_vol.is_stalled):
+            return DiskState.STALLED
+        if isinstance(store, FileVolume) and store.has_lost_writes:
+            return DiskState.FAILED
+        return self._history.assess_disk(name)
 
     def _find_missing_backup(self, config: VolumeConfig, group: str) -> str:
         if not config.needs_backup or config.pending or config.name not in self._volumes:
@@ -550,10 +557,15 @@ class HealthMonitor:
             EndpointFacts(url, error, self._history.since(("endpoint", url), bool(error), now))
             for url, error in self._remote.witness.endpoint_errors.items()
         )
-        is_needed = any(replica.identity.is_active_active for replica in peer.replicas)
+        is_configured = bool(endpoints)
+        is_needed = any(
+            each.has_auto_failover if is_configured else each.identity.is_active_active for each in peer.replicas
+        )
         since = self._history.since("witness", peer.is_witness_responding, now)
         reason = peer.witness_unusable_reason if is_needed or endpoints else ""
-        return WitnessFacts(is_needed, peer.is_witness_responding, reason, since, endpoints, peer.witness.false_key)
+        return WitnessFacts(
+            is_needed, peer.is_witness_responding, reason, since, endpoints, peer.witness.false_key, is_configured
+        )
 
 
 def _observe_certificates(certificates: Mapping[str, Sequence[bytes]]) -> tuple[CertificateFacts, ...]:
@@ -573,7 +585,7 @@ def _is_blocked(volume: ServedVolume) -> bool:
 def _get_service(replica: Replica) -> Service:
     service = get_host_service(replica)
     is_passive = replica.role is PairRole.S_VOL and not replica.identity.is_active_active
-    if is_passive and service is not HostService.READ_WRITE:
+    if is_passive and service not in (HostService.READ_WRITE, HostService.HELD):
         return Service.STANDBY
     if replica.is_connected and replica.is_in_doubt and not replica.is_rolled_back:
         return Service.READ_WRITE  # commands only wait for the pair change to end

@@ -1,18 +1,22 @@
 """Output of ``pairvol health`` and ``pairvol status``. [IO]"""
 
+import textwrap
 from collections import Counter
 from collections.abc import Sequence
 from datetime import date, datetime
 
+from storage_model.nexus import shorten_name
 from storage_model.options.sizes import format_bytes
 from target.cli.array_view import format_table
 from target.model.health.facts import Service
 from target.model.health.report import (
     QUORUM_DISK,
+    ClusterHealth,
     Finding,
     Health,
     Kind,
     Level,
+    NodeHealth,
     ScheduleSummary,
     SiteSummary,
     VolumeHealth,
@@ -30,6 +34,8 @@ _OUTCOMES = {
 }
 _SUBJECT_WIDTH = 8
 _MAX_SUBJECT_WIDTH = 24
+_TABLE_WIDTH = 80
+_MIN_ANSWER_WIDTH = 24
 
 
 def format_health(health: Health) -> list[str]:
@@ -123,12 +129,40 @@ def _format_time(seconds: float | None) -> str:
 
 
 def format_status(health: Health) -> list[str]:
-    """Return the sites, the witness, a table of the volumes, and the health."""
+    """Return the sites, the witness, tables of the volumes and of each cluster's nodes, and the health."""
     rows = [(site.name, _describe_site(site, is_local=site is health.sites[0])) for site in health.sites]
     if witness := _describe_witness(health.sites):
         rows.append(("witness", witness))
     table = [*_format_volumes(health), ""] if health.volumes else []
+    for cluster in health.clusters:
+        if cluster.nodes:
+            table += [*_format_cluster(cluster), ""]
     return [*_align(rows), "", *table, *format_health(health)]
+
+
+def _format_cluster(cluster: ClusterHealth) -> list[str]:
+    """Return a title and the table of the nodes. A long reason is wrapped within its column."""
+    names = [shorten_name(node.name) for node in cluster.nodes]
+    if len(set(names)) < len(names):
+        names = [node.name for node in cluster.nodes]
+
+    rows = [("NODE", "SITE", "ROLE")]
+    for name, node in zip(names, cluster.nodes, strict=True):
+        rows.append((name, node.site or "-", "owner" if node.is_owner else "standby"))
+    starts = format_table(rows)
+    indent = max(map(len, starts)) + 2
+    width = max(_TABLE_WIDTH, indent + _MIN_ANSWER_WIDTH)
+
+    lines = [f"Cluster {cluster.group}: {cluster.protection}"]
+    for start, answer in zip(starts, ("CAN TAKE OVER", *map(_format_answer, cluster.nodes)), strict=True):
+        lines += textwrap.wrap(answer, width, initial_indent=start.ljust(indent), subsequent_indent=" " * indent)
+    return lines
+
+
+def _format_answer(node: NodeHealth) -> str:
+    if node.can_take_over:
+        return "-" if node.is_owner else "yes"
+    return f"{'unknown' if node.can_take_over is None else 'no'}: {node.reason}"
 
 
 def _describe_site(site: SiteSummary, *, is_local: bool) -> str:

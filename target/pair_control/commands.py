@@ -356,7 +356,7 @@ async def takeover(pairs: PairAccess, operator: Operator, request: TakeoverReque
     units = await _select_promoted(pairs, Selection(name, request.single))
     if request.incomplete:
         check_incomplete(units)
-    owner = await choose_owner(pairs, units, given_owner, operator)
+    owner = await choose_owner(pairs, units, given_owner)
     options = TakeoverOptions(is_forced=True, is_incomplete=request.incomplete, is_single=request.single, owner=owner)
     group = await add_group_members(pairs, units, {unit.status.group_name for unit in units})  # it may move as a whole
     usage = await pairs.fetch_usage(group)
@@ -424,9 +424,9 @@ def _list_pending(units: Sequence[PairUnit], state: WaitState) -> list[PairUnit]
     for status in (unit.status for unit in pending):
         if status.role is PairRole.SMPL:
             raise UserError(f"{status.volume_name} is not replicated", fix="see pairvol health")
-        if state == "protected" and not status.is_active_active:
+        if state == "protected" and not status.has_auto_failover:
             raise UserError(
-                f"{status.volume_name} is not active/active, so it never becomes protected", fix="wait for in-sync"
+                f"{status.volume_name} has no automatic failover, so it never becomes protected", fix="wait for in-sync"
             )
     return pending
 

@@ -190,7 +190,7 @@ def format_table_notes(units: Sequence[PairUnit], *, peer_asked: bool) -> list[s
 
 
 def format_protection(units: Sequence[PairUnit]) -> list[str]:
-    """Return one line for the active/active pairs that are protected, and one for each reason why others are not."""
+    """Return one line for the pairs that are protected, and one for each reason why others are not."""
     names: dict[str, list[str]] = {}
     for status in (unit.status for unit in units if unit.status.protection is not Protection.NONE):
         label = "protected" if status.protection is Protection.PROTECTED else "NOT PROTECTED"
@@ -205,7 +205,7 @@ _ARBITER_DESCRIPTIONS = {
 
 
 def format_owners(units: Sequence[PairUnit]) -> str:
-    """Return a line with the epoch and owner of each quorum pair, and with the arbiter of each active/active pair."""
+    """Return a line with the epoch and owner of each quorum pair, and with the arbiter of each pair that has one."""
     lines = []
     for unit in units:
         status = unit.status

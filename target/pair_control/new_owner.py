@@ -1,6 +1,6 @@
 """The choice of the host that owns an active/passive quorum disk after a forced takeover.
 
-A host wins the disk only with the votes of both arrays. While one is lost, the operator names the owner instead.
+Normally the hosts race for the disk after the takeover. With --owner, the operator names the winner instead.
 """
 
 from collections.abc import Sequence
@@ -19,17 +19,12 @@ _UNKNOWN_USAGE = ReplicaUsage(quorum_hosts=(QuorumHost("*"),))
 """The usage to assume if the array does not show its access rules to this session."""
 
 
-def list_disconnected_disks(statuses: Sequence[PairStatus]) -> list[PairStatus]:
-    """Return the quorum disks whose owner only a takeover can change."""
-    return [each for each in statuses if each.is_won_by_claim and StatusFlag.LINK_UP not in each.flags]
-
-
 def resolve_owner(given: ITNexus, statuses: Sequence[PairStatus], usage: PairUsage) -> ITNexus:
     """Return the value of --owner with the host's full name. Raises UserError unless its RESERVE could succeed."""
     option = f"--owner {given.initiator_name}"
     if not any(each.is_won_by_claim for each in statuses):
         raise UserError(f"{option}: no active/passive quorum disk is selected", fix="omit the option")
-    disks = list_disconnected_disks(statuses)
+    disks = [each for each in statuses if each.is_won_by_claim and StatusFlag.LINK_UP not in each.flags]
     if not disks:
         problem = f"{option}: {statuses[0].peer_name} is connected, so the hosts' RESERVE decides the owner"
         raise UserError(problem, fix="omit the option, and move the service in the cluster software")
@@ -37,20 +32,6 @@ def resolve_owner(given: ITNexus, statuses: Sequence[PairStatus], usage: PairUsa
     for disk in disks:
         name = _find_host(name, disk, usage.local.get(disk.pair_name, _UNKNOWN_USAGE).quorum_hosts)
     return replace(given, initiator_name=name)
-
-
-def check_needs_no_owner(disk: PairStatus, usage: PairUsage) -> None:
-    """Raise UserError if the disk has hosts at this site, which a takeover without --owner would leave without it."""
-    replica = usage.local.get(disk.pair_name, _UNKNOWN_USAGE)
-    if replica.has_registrations:
-        return  # they exclude an owner, and a host can clear them only after the takeover
-    if choices := _format_choices(replica.quorum_hosts):
-        raise UserError(describe_ownerless(disk), fix=f"add {choices}")
-
-
-def describe_ownerless(disk: PairStatus) -> str:
-    """Return the consequence of a takeover that names no owner."""
-    return f"without an owner, no host can reserve {disk.volume_name} until {disk.peer_name} is back"
 
 
 def _format_choices(hosts: Sequence[QuorumHost]) -> str:

@@ -291,7 +291,7 @@ async def _take_over_group(
     """Take over all pairs of a consistency group atomically, with a single command.
 
     The command is a forced takeover if any pair needs one, and otherwise a swap resync (from PSUS or PAIR). Pairs that
-    need no takeover are skipped. The array omits an active/active pair that is still joining the group, so a pair whose
+    need no takeover are skipped. The array omits a pair that is still joining the group, so a pair whose
     epoch has not changed is then taken over by itself. So is a further quorum disk, because a command has only one
     claim. Returns the exit status of each pair by name.
     """
@@ -311,9 +311,9 @@ async def _take_over_group(
     for unit, plan in pending:
         status = unit.status
         needs_claim = forced and unit is not addressed and find_claim(status, owner) is not None
-        if status.is_active_active or needs_claim:
+        if status.has_auto_failover or needs_claim:
             unit = replace(unit, status=await pairs.read_status(unit.lun))
-        if needs_claim or (status.is_active_active and unit.status.epoch == status.epoch):
+        if needs_claim or (status.has_auto_failover and unit.status.epoch == status.epoch):
             if wait_for_restore is not None:
                 await wait_for_restore()
             exit_code = await _take_over_pair(pairs, unit, plan, report, incomplete=incomplete, owner=owner)

@@ -20,12 +20,7 @@ from target.model.management.plan import Plan
 from target.pair_control.access import PairAccess, Reporter, refresh_status
 from target.pair_control.display import PairUnit
 from target.pair_control.exit_codes import EX_VOLCUR, OK
-from target.pair_control.new_owner import (
-    check_needs_no_owner,
-    describe_ownerless,
-    list_disconnected_disks,
-    resolve_owner,
-)
+from target.pair_control.new_owner import resolve_owner
 from target.pair_control.operations import select_changed, take_over
 from target.pair_control.pair_plans import plan_change, plan_new_owner, plan_promotion
 from target.pair_control.progress import is_restoring, measure_progress
@@ -106,19 +101,11 @@ def parse_owner(text: str | None) -> ITNexus | None:
     return ITNexus(match[1], bytes.fromhex(match[2]) if match[2] else ANY_ISID, tag)
 
 
-async def choose_owner(
-    pairs: PairAccess, units: list[PairUnit], given: ITNexus | None, report: Reporter
-) -> ITNexus | None:
-    """Return the host that --owner names. Raises UserError if a forced takeover needs it, or would ignore it."""
-    statuses = [unit.status for unit in units]
-    if given is not None:
-        return resolve_owner(given, statuses, await pairs.fetch_usage(units))
-    for disk in list_disconnected_disks(statuses):
-        if not disk.local_owner:
-            check_needs_no_owner(disk, await pairs.fetch_usage(units))
-            advice = "to name one later, repeat the takeover with --owner HOST"
-            report.note(disk.pair_name, f"warning: {describe_ownerless(disk)}; {advice}")
-    return None
+async def choose_owner(pairs: PairAccess, units: list[PairUnit], given: ITNexus | None) -> ITNexus | None:
+    """Return the host that --owner names, if any. Raises UserError if a forced takeover would ignore it."""
+    if given is None:
+        return None
+    return resolve_owner(given, [unit.status for unit in units], await pairs.fetch_usage(units))
 
 
 def check_incomplete(units: list[PairUnit]) -> None:
@@ -171,7 +158,7 @@ async def plan_takeovers(
 
 
 def _moves_with_group(status: PairStatus) -> bool:
-    return status.is_active_active or (status.image is not None and status.image.state.is_restore_due)
+    return status.has_auto_failover or (status.image is not None and status.image.state.is_restore_due)
 
 
 def _can_swap_alone(status: PairStatus) -> bool:

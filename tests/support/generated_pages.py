@@ -33,7 +33,7 @@ from target.configuration.config import list_sections
 from target.configuration.schema import Key, Table, list_keys, write_value
 from target.management.commands.status_document import build_status
 from target.management.services.web.metrics import render_metrics
-from target.model.health.report import ScheduleSummary
+from target.model.health.report import ClusterHealth, NodeHealth, ScheduleSummary
 from target.model.management.backup import ScheduleKind, ScheduleStatus
 from tests.support.limits import LIMITS
 from tests.support.pages import ROOT, pages
@@ -148,6 +148,8 @@ def _metrics() -> str:
         }
         backup = ScheduleStatus(ScheduleKind.BACKUP, "shop", 1, 0, total_bytes=1)
         status["health"]["schedules"] = [ScheduleSummary(backup, "", 0, False, "", "", "").as_json()]
+        node = NodeHealth("node1", "", is_owner=True, can_take_over=True, reason="")
+        status["health"]["clusters"] = [ClusterHealth("shop", "quorum", "", (node,)).as_json()]
         text = pair.a.thread.call(lambda: render_metrics(status, array.units)).decode()
     rows = []
     for family in text_string_to_metric_families(text):

@@ -70,9 +70,9 @@ class QuorumSites:
 
 
 @asynccontextmanager
-async def quorum_sites(directory: Path, options: str = "") -> AsyncIterator[QuorumSites]:
+async def quorum_sites(directory: Path, options: str = "", *, has_witness: bool = False) -> AsyncIterator[QuorumSites]:
     """Run both sites, with further ``options`` for the disk. The end of the block stops all sessions and shims."""
-    async with ManagedSites(directory, has_witness=False) as sites, AsyncExitStack() as cleanup:
+    async with ManagedSites(directory, has_witness=has_witness) as sites, AsyncExitStack() as cleanup:
         running = QuorumSites(sites, cleanup)
         await running.run(f"volume add quorum 16M --active-passive --quorum {options}")
         yield running

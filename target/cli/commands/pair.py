@@ -51,11 +51,11 @@ Run this at the surviving site, once the other is certainly off. Writes that onl
 If it returns with such writes, it keeps them until you choose the data to keep with pairvol pair resync --from SITE.
 If both sites are connected, this command is the same as pairvol pair swap.
 
-No host can win an active/passive quorum disk without the other site, so name its owner with --owner. The disk's group
-moves as a whole, unless you add --single. To change the owner while that site is still lost, repeat the command.
+A group that has an active/passive quorum disk moves as a whole. An owner at this site keeps the disk. Otherwise the
+hosts of this site race for it, unless you name the winner with --owner.
 
 example:
-  pairvol pair takeover cluster --force --owner node2"""
+  pairvol pair takeover cluster --force"""
 _THROTTLE_EPILOG = """\
 Each volume of a group gets this limit, in place of the copy_rate of the configuration. The lowest limit is 64K.
 

@@ -22,7 +22,15 @@ COPY_INTERVAL_SECONDS = 2.0
 TRANSIENT_SECONDS = 10.0
 """How long the findings that a normal ``volume add``, ``grow`` or ``remove`` causes must last to become an event."""
 _TRANSIENT_KINDS = frozenset(
-    {Kind.ONE_SITE_ONLY, Kind.NOT_CREATED, Kind.SIZES_DIFFER, Kind.COPYING, Kind.ONLY_REPLICA, Kind.NOT_PROTECTED}
+    {
+        Kind.ONE_SITE_ONLY,
+        Kind.NOT_CREATED,
+        Kind.SIZES_DIFFER,
+        Kind.COPYING,
+        Kind.ONLY_REPLICA,
+        Kind.NOT_PROTECTED,
+        Kind.QUORUM_BLOCKED,
+    }
 )
 _HEALTH_INTERVAL_SECONDS = 1.0
 _HEALTH_SECONDS_PER_VOLUME = 0.02  # with many volumes, this limits the evaluations to about 1% of the CPU time

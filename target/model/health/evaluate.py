@@ -8,11 +8,11 @@ from storage_model.pair.states import PairRole
 from storage_model.protocol.pair_json import seconds_left
 from storage_model.protocol.pair_status import PairStatus, StatusFlag, mark_shared_names
 from storage_model.release import Release
+from target.model.health.clusters import assess_clusters
 from target.model.health.facts import Service, SiteFacts
 from target.model.health.headline import add_headline, find_start
 from target.model.health.host_findings import check_hosts
 from target.model.health.pair_findings import check_pair, check_protection
-from target.model.health.quorum_findings import check_group_member, check_quorum_disk
 from target.model.health.report import QUORUM_DISK, Finding, Health, Kind, SiteSummary, VolumeHealth, list_names
 from target.model.health.schedule_findings import (
     check_missing_backups,
@@ -44,7 +44,9 @@ def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str
     name. ``now`` is in Unix seconds.
     """
     sites = [local] if peer is None else [local, peer]
-    views = _build_views(local, peer, pairs)
+    views = _build_views(local, peer, pairs, now)
+    clusters = list(assess_clusters(views))
+
     found = [*check_link(local), *check_pair_lists(local, peer), *check_witness(sites), *check_certificates(sites, now)]
     found += (*check_conflicts(sites), *check_versions(local), *check_schedules(sites, now))
     found += (finding for site in sites for finding in (*check_site(site), *check_snapshots(site)))
@@ -52,6 +54,8 @@ def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str
     found += _merge(check_missing_backups(sites))
     found += check_unfinished_points(sites)
     found += _merge(check_hosts(views, local, peer))
+    found += _merge(finding for _, findings in clusters for finding in findings)
+
     if (link := local.link) is not None and link.is_replacement_awaited:  # its replicas are empty, not rolled back
         found = [each for each in found if (each.kind, each.site) != (Kind.ROLLED_BACK, link.peer_name)]
     findings = [_add_progress(each, views) if each.kind is Kind.COPYING else each for each in found]
@@ -61,11 +65,14 @@ def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str
         sites=_summarize_sites(local, peer),
         volumes=tuple(map(_summarize_volume, views)),
         schedules=tuple(summarize_schedules(sites, now)),
+        clusters=tuple(cluster for cluster, _ in clusters),
     )
     return add_headline(health)
 
 
-def _build_views(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str, PairStatus]) -> list[VolumeView]:
+def _build_views(
+    local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str, PairStatus], now: float
+) -> list[VolumeView]:
     if (link := local.link) is None:
         return [VolumeView(local, volume) for volume in local.volumes]
     remote = {} if peer is None else {volume.pair: volume for volume in peer.volumes if volume.pair}
@@ -79,7 +86,7 @@ def _build_views(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str, P
     for position, view in enumerate(views):
         if view.status is not None:
             name = view.status.group_name
-            views[position] = replace(view, quorum_disk=disks.get(name), group=groups[name])
+            views[position] = replace(view, quorum_disk=disks.get(name), group=groups[name], now=now)
     return views
 
 
@@ -90,8 +97,6 @@ def _peer_only_views(peer: SiteFacts | None) -> list[VolumeView]:
 def _check_volume(view: VolumeView) -> Iterator[Finding]:
     for check in (check_service, check_disks, check_pair, check_protection, check_dropped_image):
         yield from check(view)
-    yield from check_quorum_disk(view)
-    yield from check_group_member(view)
 
 
 def _merge(findings: Iterable[Finding]) -> Iterator[Finding]:

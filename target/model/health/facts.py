@@ -165,6 +165,10 @@ class VolumeFacts(Message, frozen=True):
     """False if the volume is hand-written, so that no command changes its settings."""
     group: str = ""
     unfinished_point: UnfinishedPoint | None = None
+    can_arbitrate_alone: bool = False
+    """True if this array decides the claims of the quorum disk without the peer's vote."""
+    has_lost_tiebreak: bool = False
+    """True if the witness has named the peer as the survivor of the current link loss."""
 
 
 class AccessFacts(Message, frozen=True):
@@ -234,7 +238,10 @@ class EndpointFacts(Message, frozen=True):
 
 
 class WitnessFacts(Message, frozen=True):
-    """The witness as one array sees it. ``is_needed`` is True if the array has active/active pairs."""
+    """The witness as one array sees it.
+
+    ``is_needed`` is True if the array has active/active pairs, or has a witness and any pair with automatic failover.
+    """
 
     is_needed: bool = False
     is_usable: bool = False
@@ -244,6 +251,7 @@ class WitnessFacts(Message, frozen=True):
     endpoints: tuple[EndpointFacts, ...] = ()
     false_key: str = ""
     """The key of a false record that the witness has returned since it was last set; otherwise ""."""
+    is_configured: bool = False
 
 
 class FileSystemFacts(Message, frozen=True):

@@ -80,7 +80,11 @@ def select_volumes(health: Health, selection: Iterable[str]) -> Health:
         elif not finding.volumes:
             findings.append(finding)
     schedules = tuple(each for each in health.schedules if each.status.name not in hidden)
-    return add_headline(Health(findings=tuple(findings), sites=health.sites, volumes=volumes, schedules=schedules))
+    groups = {volume.group for volume in volumes}
+    clusters = tuple(each for each in health.clusters if each.group in groups)
+    return add_headline(
+        Health(findings=tuple(findings), sites=health.sites, volumes=volumes, schedules=schedules, clusters=clusters)
+    )
 
 
 def _command_names(volumes: Iterable[VolumeHealth]) -> set[str]:

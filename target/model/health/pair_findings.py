@@ -53,10 +53,12 @@ def check_pair(view: VolumeView) -> Iterator[Finding]:
 
 
 def check_protection(view: VolumeView) -> Iterator[Finding]:
-    """Yield a finding if an active/active pair in PAIR would not survive the loss of a site."""
+    """Yield a finding if a pair in PAIR with automatic failover would not survive the loss of a site."""
     status = view.status
-    if status is None or status.state is not PairState.PAIR or not view.link.is_up:
+    if status is None or status.replication_state is not PairState.PAIR or not view.link.is_up:
         return
+    if view.has_passive_failover and not view.local.witness.is_configured:
+        return  # the witness is optional for this mode
     if status.protection not in (Protection.NONE, Protection.PROTECTED):
         reason = status.protection.describe(view.peer, view.site)
         yield view.report(Kind.NOT_PROTECTED, "not protected against the loss of a site", reason)

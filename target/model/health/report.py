@@ -195,6 +195,27 @@ class VolumeHealth(Message, frozen=True):
     """The end of the pair's last verify or full copy."""
 
 
+class NodeHealth(Message, frozen=True):
+    """One node of a cluster. ``name`` is its initiator name, and ``site`` that of its shim, or ""."""
+
+    name: str
+    site: str
+    is_owner: bool
+    can_take_over: bool | None
+    """Whether the node could take over now or, as the owner, can continue. None if only the other site can know."""
+    reason: str
+    """The reason unless ``can_take_over``."""
+
+
+class ClusterHealth(Message, frozen=True):
+    """A group with an active/passive quorum disk. ``protection`` describes the effect of a site loss."""
+
+    group: str
+    quorum_disk: str
+    protection: str
+    nodes: tuple[NodeHealth, ...]
+
+
 class ScheduleSummary(Message, frozen=True):
     """A snapshot schedule or a backup. ``site`` runs it, and is "" if no connected site does."""
 
@@ -221,6 +242,7 @@ class Health(Message, frozen=True):
     sites: tuple[SiteSummary, ...] = ()
     volumes: tuple[VolumeHealth, ...] = ()
     schedules: tuple[ScheduleSummary, ...] = ()
+    clusters: tuple[ClusterHealth, ...] = ()
 
     def format_headline(self, since: str = "") -> str:
         """Return the health in one line. ``since`` is the formatted time, if it is to be shown."""

@@ -1,7 +1,7 @@
 """The findings on the service that hosts get from a volume, and on its disks."""
 
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 from storage_model.nexus import shorten_name
 from storage_model.pair.states import PairRole, PairState
@@ -27,24 +27,37 @@ def check_service(view: VolumeView) -> Iterator[Finding]:
     """Yield a finding for each site that does not serve the volume although it should."""
     volume = view.volume
     peer_service = view.peer_service
+    is_group_served = _is_group_served(view)
+    if view.is_failing_over:
+        text = f"{_REFUSALS[Service.HELD]} at {view.site}"
+        detail = "a tiebreak is deciding which site continues"
+        yield view.report(Kind.NOT_SERVED, text, detail, site=view.site, since=volume.service_since)
+        return
+
     if volume.service in _REFUSALS:
-        yield _report_refusal(
-            view, view.site, volume, Level.NO_SERVICE, *suggest_takeover(view, _list_next_owners(view))
-        )
+        level = Level.AT_RISK if is_group_served else Level.NO_SERVICE
+        yield _report_refusal(view, view.site, volume, level, *suggest_takeover(view, _find_needed_owner(view)))
     elif volume.service is Service.STANDBY and view.status is not None and view.is_peer_missing:
         is_readable = view.status.host_service is not HostService.NONE
         yield view.report(
             Kind.NOT_SERVED,
             f"{_REFUSALS[Service.READ_ONLY if is_readable else Service.REFUSED]} at {view.site}",
             _add_risk(view, "this is the secondary"),
-            *suggest_takeover(view, _list_next_owners(view)),
+            *suggest_takeover(view, _find_needed_owner(view)),
             site=view.site,
             since=view.status.suspended_at or None,
-            level=Level.AT_RISK if is_readable and not view.link.is_up else Level.NO_SERVICE,
+            level=Level.AT_RISK if is_group_served or (is_readable and not view.link.is_up) else Level.NO_SERVICE,
         )
     if view.remote is not None and peer_service in _REFUSALS:
         level = Level.AT_RISK if volume.service is Service.READ_WRITE else Level.NO_SERVICE
         yield _report_refusal(view, view.peer, view.remote, level)
+
+
+def _is_group_served(view: VolumeView) -> bool:
+    """Return True if the hosts of a cluster, or of a group that fails over, do not need this replica's service."""
+    if view.quorum_disk is None and not view.has_passive_failover:
+        return False
+    return view.peer_service is Service.READ_WRITE or view.volume.has_lost_tiebreak or view.is_only_renewed
 
 
 def _report_refusal(view: VolumeView, site: str, volume: VolumeFacts, level: Level, *fixes: Fix) -> Finding:
@@ -101,36 +114,40 @@ def _add_risk(view: VolumeView, cause: str) -> str:
     """Return ``cause`` with a warning of lost writes after a forced takeover, if the array cannot rule them out."""
     if view.status is None or view.status.role is PairRole.SMPL or view.has(StatusFlag.LINK_UP):
         return cause
+    if view.has_passive_failover and view.volume.has_lost_tiebreak:
+        return f"{view.peer} won the tiebreak and has continued alone, so no takeover is needed while it runs"
     if _is_known_bad(view.status) or view.volume.service is Service.READ_ONLY:
         return cause
     risk = f"this replica may be stale, if {view.peer} has continued alone"
     return f"{cause}; {risk}" if cause else risk
 
 
-def _list_next_owners(view: VolumeView) -> list[str]:
-    """Return the choices for the owner of the group's quorum disk. An owner at this site keeps the disk."""
+def _find_needed_owner(view: VolumeView) -> str:
+    """Return the host to name in a takeover of the volume's group, or "" if the hosts can race after it.
+
+    They cannot for a quorum disk that was never armed. A split one would not be taken over, or might lose its WWID.
+    """
     disk = view.quorum_disk
-    if disk is None or disk.status is None:
-        return []
-    candidates = disk.list_candidates()
-    return [disk.status.local_owner] if disk.status.local_owner in candidates else candidates
+    if disk is None or disk.status is None or disk.status.local_owner:
+        return ""
+    is_in_service = disk.status.owner is not None or disk.volume.should_arm
+    return "" if is_in_service and disk.status.replication_state is not PairState.PSUS else disk.find_candidate()
 
 
-def suggest_takeover(view: VolumeView, owners: Sequence[str], premise: str = "") -> tuple[Fix, ...]:
-    """Return the forced takeover of the volume's group, if one can help, with each of ``owners`` as an alternative.
+def suggest_takeover(view: VolumeView, owner: str, premise: str = "") -> tuple[Fix, ...]:
+    """Return the forced takeover of the volume's group, if one can help.
 
-    ``premise`` is a further condition for a change of the quorum disk's owner.
+    ``owner`` is the host to name as the owner of the quorum disk, or "". ``premise`` is a further condition for that.
     """
     takeover = _find_takeover(view)
     if takeover is None:
         return ()
-    if not owners:
+    if not owner:
         return (takeover,)
+
     condition = f"{takeover.condition}, and {premise}" if premise else takeover.condition
-    return tuple(
-        Fix(f"{condition}, to continue on {shorten_name(name)}", f"{takeover.command} --owner {shlex.quote(name)}")
-        for name in owners[:MAX_LISTED_NAMES]
-    )
+    command = f"{takeover.command} --owner {shlex.quote(owner)}"
+    return (Fix(f"{condition}, to continue on {shorten_name(owner)}", command),)
 
 
 def _find_takeover(view: VolumeView) -> Fix | None:
@@ -149,6 +166,8 @@ def _find_takeover(view: VolumeView) -> Fix | None:
         return Fix(f"{condition}, and you accept the older data of the resync image", command)
     if any(map(_is_known_bad, members)):
         return Fix(f"{condition}, and you accept the loss of its newer data", f"{command} --incomplete")
+    if view.has_passive_failover and view.volume.has_lost_tiebreak:
+        return Fix(f"{condition}, and you accept the loss of any newer data", command)
     return Fix(condition, command)
 
 

@@ -5,11 +5,13 @@ from dataclasses import dataclass
 
 from storage_model.pair.record import MIRRORED_STATES
 from storage_model.pair.states import PairRole
-from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
 from target.model.health.facts import LinkFacts, Service, SiteFacts, VolumeFacts, list_candidates
 from target.model.health.report import Finding, Fix, Kind, Level
 
 _NO_LINK = LinkFacts("", "", is_up=False)
+_MAX_TIEBREAK_SECONDS = 10.0
+"""The time after which a tiebreak counts as stuck."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +30,8 @@ class VolumeView:
     """The active/passive quorum disk of the volume's group."""
     group: Sequence[PairStatus] = ()
     """The status of each pair of the volume's group."""
+    now: float = 0.0
+    """The Unix time of the evaluation."""
 
     @property
     def site(self) -> str:
@@ -43,9 +47,35 @@ class VolumeView:
         """Return True if the pair's status has any of ``flags``."""
         return self.status is not None and bool(self.status.flags & flags)
 
-    def list_candidates(self) -> list[str]:
-        """Return the hosts that a takeover at this site can make the owner of this quorum disk."""
-        return [] if self.volume.has_registrations else list_candidates(self.volume.quorum_hosts)
+    def get_replica(self, site: str) -> VolumeFacts | None:
+        """Return the volume as ``site`` reports it."""
+        return self.volume if site == self.site else self.remote
+
+    def find_candidate(self) -> str:
+        """Return the best host that a takeover at this site can make the owner of this quorum disk, or ""."""
+        candidates = list_candidates(self.volume.quorum_hosts)
+        return candidates[0] if candidates and not self.volume.has_registrations else ""
+
+    @property
+    def has_passive_failover(self) -> bool:
+        """True for an active/passive pair with automatic failover."""
+        return self.status is not None and self.status.has_auto_failover and not self.status.is_active_active
+
+    @property
+    def is_failing_over(self) -> bool:
+        """True while such a pair holds host I/O for a tiebreak that is expected to end by itself."""
+        is_held = self.status is not None and self.status.host_service is HostService.HELD
+        held_seconds = self.now - (self.volume.service_since or 0.0)
+        return self.has_passive_failover and is_held and held_seconds < _MAX_TIEBREAK_SECONDS
+
+    @property
+    def is_only_renewed(self) -> bool:
+        """True for a quorum disk whose fence level blocks writes, while its owner renews it and writes to its group."""
+        status = self.status
+        if status is None or not (status.is_won_by_claim and status.local_owner):
+            return False
+        others = {each.host_service for each in self.group if not each.is_won_by_claim}
+        return self.volume.service is Service.READ_ONLY and others == {HostService.READ_WRITE}
 
     @property
     def is_peer_missing(self) -> bool:

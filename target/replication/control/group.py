@@ -37,6 +37,11 @@ class GroupTiebreak(Tiebreaker, Protocol):
     """The interface of a group's tiebreak, which selects the surviving array after a link loss."""
 
     @property
+    def has_lost(self) -> bool:
+        """True if the peer has won at the witness, and that result still applies."""
+        ...
+
+    @property
     def problem(self) -> str:
         """The progress or result of the tiebreak, for the operator; empty if there is nothing to report."""
         ...

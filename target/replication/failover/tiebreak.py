@@ -91,6 +91,7 @@ class Tiebreak:
         self._released = Event()  # wakes the other held commands
         self._is_stopping = False
         self._result_text = ""
+        self._has_lost = False
         self._tasks = BackgroundTasks(f"pair {', '.join(replicas)}")
         self._grace_seconds = STARTUP_GRACE_SECONDS if self._ready_replicas() else LINK_FLAP_SECONDS
 
@@ -105,6 +106,11 @@ class Tiebreak:
             replica.is_connected or replica.record.committed.is_forced for replica in self._replicas.members
         )
         return "" if is_obsolete or not self._replicas.members else self._result_text
+
+    @property
+    def has_lost(self) -> bool:
+        """True if the peer has won at the witness, and that result still applies."""
+        return self._has_lost and bool(self.problem)
 
     @property
     def claimable_registers(self) -> Sequence[str]:
@@ -126,6 +132,7 @@ class Tiebreak:
         """Mark the group as partitioned and start the tiebreak, unless one is running or the array is stopping."""
         if self._task is None and not self._is_stopping:
             self._resolved = Event()
+            self._has_lost = False
             self._replicas.is_partitioned = True
             self._task = create_task(self._run(reason))
             self._tasks.add(self._task)
@@ -241,6 +248,7 @@ class Tiebreak:
                 return False
             if winner not in (serial, ""):
                 await self._replicas.self_fence(winner, register)
+                self._has_lost = True
                 self._result_text = (
                     f"{self._replicas.sites.of(winner)} won the tiebreak at the witness; this array is fenced"
                 )

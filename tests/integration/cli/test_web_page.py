@@ -29,6 +29,8 @@ from tests.support.backups import RARELY, scribble
 from tests.support.browser import DEADLINE_SECONDS, Browser, open_browser
 from tests.support.management import TIMEOUT_SECONDS, connect_admin, manage
 from tests.support.pair_of_arrays import write_cdb
+from tests.support.quorum_sites import quorum_sites, send
+from tests.support.shims import RESERVE_6
 
 PAIRS = (
     PairSpec("db", "64MiB", active_active=True, group="shop"),
@@ -36,7 +38,7 @@ PAIRS = (
     PairSpec("archive", "32MiB"),
 )
 VIEWS = {"wide": (1200, "light"), "narrow": (360, "dark")}
-NARROW_SITUATIONS = "witness-down", "no-service", "copy", "snapshots"
+NARROW_SITUATIONS = "witness-down", "no-service", "copy", "snapshots", "nodes"
 """Without screenshots, each situation is checked in only one view, because axe-core takes a second."""
 _HEIGHTS = "[...document.querySelectorAll('#volume-plots path.second')].map(path => path.getBBox().y)"
 
@@ -111,6 +113,26 @@ async def test_page_follows_the_loss_of_the_witness_and_of_a_site(tmp_path: Path
             await check_page(browser, "no-connection", "bad", "NO CONNECTION to paris", "out of date")
             for host in hosts:
                 host.close()
+
+
+@pytest.mark.slow
+async def test_page_and_metrics_show_whether_a_node_could_take_over(tmp_path: Path, browser: Browser) -> None:
+    async with quorum_sites(tmp_path) as cluster:
+        address = f"127.0.0.1:{free_port()}"
+        await cluster.run(f"site set --http {address}")
+        owner = await cluster.add_host("node1", "berlin")
+        standby = await cluster.add_host("node2", "paris")
+        await send(await owner.log_in(), RESERVE_6)
+        metrics = "fetch('metrics').then(response => response.text())"
+        sample = f'pairvol_node_can_take_over{{group="quorum",node="{standby.iqn}"}}'
+
+        await browser.call("Page.navigate", url=f"http://{address}/")
+        await check_page(browser, "nodes", "warning", "Cluster nodes", "no: it is not logged in")
+        assert f"{sample} 0.0" in await browser.evaluate(metrics)
+
+        await standby.log_in()
+        await browser.until_shown("#health.good", "standby yes")
+        assert f"{sample} 1.0" in await browser.evaluate(metrics)
 
 
 @pytest.mark.slow

@@ -371,7 +371,9 @@ async def test_throttle_that_does_not_reach_the_primary_says_so(sites: Sites) ->
 
 
 async def test_wait_for_an_impossible_state_or_an_unknown_name_is_refused(sites: Sites) -> None:
-    assert "db is not active/active, so it never becomes protected" in await sites.refuse("paris", "wait db protected")
+    assert "db has no automatic failover, so it never becomes protected" in await sites.refuse(
+        "paris", "wait db protected"
+    )
     assert "did you mean log?" in await sites.refuse("paris", "wait logs")
 
 

@@ -1,6 +1,7 @@
 """The findings of ``pairvol health`` on an active/passive quorum disk, and their advice, followed as it is printed."""
 
 import re
+import signal
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from pathlib import Path
@@ -15,6 +16,7 @@ from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from target.cli.health_view import format_health
 from target.harness.waiting import WaitTimeout, wait_until
 from target.model.health.report import Health
+from tests.support.pages import page
 from tests.support.pair_of_arrays import BLOCK, read_cdb, write_cdb
 from tests.support.quorum_sites import QUORUM_LUN, QuorumSites, quorum_sites, send
 from tests.support.shims import RELEASE_6, RESERVE_6
@@ -22,6 +24,7 @@ from tests.support.shims import RELEASE_6, RESERVE_6
 DATA_LUN = 1
 GROUP = "--group cluster"
 OTHER_SITE = {"berlin": "paris", "paris": "berlin"}
+NODE2_AT_RISK = "AT RISK: quorum: node2 cannot take over"
 _HEALTH_SECONDS = 40.0
 _REGISTER_AND_IGNORE = bytes.fromhex("5f 06 00 00 00 00 00 00 18 00")
 _CLEAR = bytes.fromhex("5f 03 00 00 00 00 00 00 18 00")
@@ -82,38 +85,122 @@ async def check_loses(session: IscsiSession) -> None:
     assert await write(session) == ScsiStatus.RESERVATION_CONFLICT
 
 
-async def test_health_shows_the_owner_and_each_missing_shim(cluster: QuorumSites) -> None:
-    await until_health(cluster, "paris", "^HEALTHY.*\n  Quorum disk quorum: armed, no owner\n$")
+async def start_owner(cluster: QuorumSites) -> IscsiSession:
+    """Let node1 at berlin win the quorum disk."""
+    session = await (await cluster.add_host("node1", "berlin", GROUP)).log_in()
+    await check_wins(session)
+    return session
+
+
+async def test_standby_is_reported_until_it_could_take_over_or_the_cluster_stops(cluster: QuorumSites) -> None:
     host = await cluster.add_host("node2", "paris", GROUP)
     await host.shim.stop()
-    await until_health(cluster, "berlin", f"^AT RISK: quorum: the shim of {host.iqn} is not connected to paris")
+    await until_health(cluster, "paris", "^HEALTHY.*\n  Quorum disk quorum: armed, no owner\n$")
+    assert "node2  paris  standby  no: its shim is not connected to paris\n" in await cluster.run("status", "paris")
+
+    owner = await start_owner(cluster)
+    await until_health(cluster, "berlin", f"^{NODE2_AT_RISK}: its shim is not connected to paris")
     assert host.token in await follow_advice(cluster, "berlin", "to run on node2")
-
     await host.shim.start()
-    await host.log_in(cluster.sites.berlin)
-    await until_health(cluster, "paris", f"^AT RISK: quorum: {host.iqn} is logged in, but not through its shim")
+    await until_health(cluster, "berlin", f"^{NODE2_AT_RISK}: it is not logged in")
+    direct = await host.log_in(cluster.sites.berlin)
+    await until_health(cluster, "paris", f"^{NODE2_AT_RISK}: it is logged in, but not through its shim")
 
-    await check_wins(await host.log_in())
-    line = f"Quorum disk quorum: in sync, owned by {host.iqn} at paris"
-    await until_health(cluster, "berlin", f"^HEALTHY.*\n  {line}\n$")
-    assert line in await cluster.run("status")
-    disk = (await cluster.sites.cli("berlin", "health", "--json")).json()["volumes"][0]
-    assert (disk["owner"], disk["owner_site"]) == (host.iqn, "paris")
+    await host.log_in()
+    table = page("target/docs/health.md").blocks
+    shown = next(each.text for each in table if each.text.startswith("Cluster ")).partition("\n")[2]
+    for site in OTHER_SITE:
+        await until_health(cluster, site, "^HEALTHY.*\n  Quorum disk quorum: in sync, owned by .*:node1 at berlin\n$")
+        assert f"no witness; the loss of berlin needs a takeover\n{shown}" in await cluster.run("status", site)
+    status = (await cluster.sites.cli("berlin", "status", "data", "--json")).json()
+    standby = {"name": host.iqn, "site": "paris", "is_owner": False, "can_take_over": True, "reason": ""}
+    assert status["clusters"][0]["nodes"][1] == standby
+
+    direct.close()
+    await host.shim.stop()
+    await until_health(cluster, "berlin", f"^{NODE2_AT_RISK}")
+    assert await send(owner, RELEASE_6) == ScsiStatus.GOOD
+    await until_health(cluster, "berlin", "^HEALTHY")
 
 
 async def test_health_at_the_other_site_knows_a_shim_as_soon_as_it_is_ready(cluster: QuorumSites) -> None:
+    await start_owner(cluster)
     host = await cluster.add_host("node2", "paris", GROUP)
     for _ in range(3):  # the periodic sample could hide the bug once
         await host.shim.stop()
         await until_health(cluster, "berlin", "is not connected to paris")
         await host.shim.start()
+        await host.log_in()
         assert "HEALTHY" in await cluster.run("health", "berlin")
+
+
+async def test_standby_that_would_lose_during_a_resync_is_reported(cluster: QuorumSites) -> None:
+    owner = await start_owner(cluster)
+    standby = await (await cluster.add_host("node2", "paris", GROUP)).log_in()
+    await cluster.run("pair split cluster")
+    for block in range(0, 2048, 128):
+        assert await send(owner, write_cdb(block, 128), b"x" * 128 * BLOCK, DATA_LUN) == ScsiStatus.GOOD
+    await cluster.run("pair throttle data 64K")
+    await cluster.run("pair resync data")
+
+    for site in OTHER_SITE:
+        await until_health(cluster, site, "(?s)^AT RISK.*node2 cannot take over: data is copying")
+    assert await send(standby, RESERVE_6) == ScsiStatus.RESERVATION_CONFLICT
+
+    await cluster.run("pair throttle data unlimited")
+    await until_health(cluster, "paris", "^HEALTHY")
+    await check_wins(standby)
+
+
+@pytest.mark.parametrize("survivor", ["berlin", "paris"])
+async def test_array_that_continues_alone_advises_no_takeover(cluster: QuorumSites, survivor: str) -> None:
+    owner = await start_owner(cluster)
+    standby = await (await cluster.add_host("node2", survivor, GROUP)).log_in()
+    await (cluster.sites.paris.kill() if survivor == "berlin" else cluster.sites.berlin.stop())
+
+    report = await until_health(cluster, survivor, f"(?s)^AT RISK.*no answer.*{survivor} has the only current.*")
+    assert "takeover" not in report[0]
+    assert re.search(f"node2 +{survivor} +standby +yes", await cluster.run("status", survivor))
+    if survivor == "berlin":
+        assert await send(owner, RELEASE_6) == ScsiStatus.GOOD
+    await check_wins(standby)
+
+
+@pytest.mark.slow
+async def test_health_follows_a_tiebreak_and_the_loss_of_the_witness(tmp_path: Path) -> None:
+    async with quorum_sites(tmp_path, GROUP, has_witness=True) as cluster:
+        berlin = cluster.sites.berlin.process
+        paris = cluster.sites.paris.process
+        await cluster.run(f"volume add data 1M --active-passive {GROUP}")
+        await start_owner(cluster)
+        standby = await (await cluster.add_host("node2", "paris", GROUP)).log_in()
+        await cluster.run("pair wait cluster protected")
+        assert "Cluster cluster: protected against the loss of either site" in await cluster.run("status")
+
+        try:
+            berlin.send_signal(signal.SIGSTOP)
+            for state in ("a tiebreak is deciding", "node1 cannot take over: berlin is not connected"):
+                assert "takeover" not in (await until_health(cluster, "paris", f"(?s)^AT RISK.*{state}.*"))[0]
+            await check_wins(standby)
+
+            paris.send_signal(signal.SIGSTOP)  # berlin cannot tell this from a cut link
+            berlin.send_signal(signal.SIGCONT)
+            await until_health(cluster, "berlin", "(?s)^AT RISK.*paris won the tiebreak.*no takeover is needed")
+            assert "unknown: paris is not connected" in await cluster.run("status")
+        finally:
+            berlin.send_signal(signal.SIGCONT)
+            paris.send_signal(signal.SIGCONT)
+
+        await cluster.run("pair wait cluster protected", "paris")
+        assert cluster.sites.witness is not None
+        await cluster.sites.witness.kill()
+        await until_health(cluster, "paris", "(?s)^AT RISK[^\n]*witness.*not protected")
 
 
 async def test_writable_split_of_a_data_volume_is_reported_and_keeps_its_primary(cluster: QuorumSites) -> None:
     session = await (await cluster.add_host("node2", "paris", GROUP)).log_in()
     await cluster.run("pair split data --writable")
-    await until_health(cluster, "paris", "data +no host at paris can win the quorum disk")
+    await until_health(cluster, "paris", "node2 cannot take over: data is split and writable at paris")
     assert await send(session, RESERVE_6) == ScsiStatus.RESERVATION_CONFLICT
     await follow_advice(cluster, "berlin", "To resume and discard all writes at paris")
     await cluster.run("pair wait data in-sync")
@@ -122,8 +209,8 @@ async def test_writable_split_of_a_data_volume_is_reported_and_keeps_its_primary
 
 async def test_health_at_the_other_site_is_current_when_a_command_returns(cluster: QuorumSites) -> None:
     for name in "abcd":  # the periodic sample could hide the bug
-        await cluster.run(f"host add iqn.2026-11.org.example:{name} --near berlin {GROUP}")
-        assert f"example:{name} is not connected" in (await cluster.sites.cli("paris", "health")).output
+        await cluster.run(f"host add iqn.2026-11.org.example:{name} --near berlin --volume quorum")
+        assert re.search(f"{name} +berlin +standby +no: it has no access to data", await cluster.run("status", "paris"))
 
 
 async def test_host_that_can_win_but_lacks_a_volume_of_the_group_is_reported(cluster: QuorumSites) -> None:
@@ -132,18 +219,10 @@ async def test_host_that_can_win_but_lacks_a_volume_of_the_group_is_reported(clu
     await cluster.run(f"host add {host.iqn}-backup --near paris --volume data")
     await cluster.run(f"volume add logs 1M --active-passive {GROUP}")
     for site in OTHER_SITE:
-        await until_health(cluster, site, f"^AT RISK: logs: {host.iqn} has no access")
+        await until_health(cluster, site, f"^{NODE2_AT_RISK}: it has no access to logs")
     await follow_advice(cluster, "berlin", "To give logs to node2")
     for site in OTHER_SITE:
         await until_health(cluster, site, "^HEALTHY")
-
-
-async def test_second_quorum_disk_in_a_group_is_reported(cluster: QuorumSites) -> None:
-    group = (await cluster.sites.berlin.status(QUORUM_LUN)).group_name
-    await cluster.run(f"volume add second 1M --active-passive --quorum --group {group}")
-    await until_health(cluster, "berlin", "(?s)^AT RISK: .*another quorum disk.*pairvol volume set second --group")
-    await cluster.run("volume set second --group other")
-    await until_health(cluster, "berlin", "^HEALTHY")
 
 
 async def test_swap_and_takeover_of_a_data_volume_move_the_group_of_its_quorum_disk(cluster: QuorumSites) -> None:
@@ -164,14 +243,15 @@ async def test_swap_and_takeover_of_a_data_volume_move_the_group_of_its_quorum_d
 
 @pytest.mark.slow
 async def test_advice_repairs_each_state_in_which_no_host_could_continue(cluster: QuorumSites) -> None:
+    await cluster.run("volume set cluster --fence data --force")  # which lets one volume swap alone
     await cluster.run("cci pairsplit -S -d quorum")
     await cluster.run("cci paircreate -d quorum --wait --overwrite")
-    await until_health(cluster, "berlin", "^AT RISK: quorum: no host can win")
+    await until_health(cluster, "berlin", "^AT RISK: quorum: no node can take over: quorum has no owner")
     await follow_advice(cluster, "berlin", "To arm it")
     await until_health(cluster, "berlin", "^HEALTHY")
 
     await cluster.run("pair swap data --single --to paris")
-    await until_health(cluster, "berlin", "^AT RISK: data: the primary is not at berlin")
+    await until_health(cluster, "berlin", "^AT RISK: .*the primary of data is not at berlin")
     await follow_advice(cluster, "berlin", "To move it")
     await until_health(cluster, "berlin", "^HEALTHY")
 
@@ -182,39 +262,44 @@ async def test_advice_repairs_each_state_in_which_no_host_could_continue(cluster
 
 
 @pytest.mark.parametrize(
-    ("owner_site", "is_armed", "survivor"),
+    ("setting", "owner_site", "is_split", "survivor"),
     [
-        ("berlin", False, "paris"),
-        (None, True, "berlin"),
-        pytest.param(None, True, "paris", marks=pytest.mark.slow),
-        pytest.param("berlin", True, "paris", marks=pytest.mark.slow),
-        pytest.param("paris", False, "paris", marks=pytest.mark.slow),
-        pytest.param("paris", True, "paris", marks=pytest.mark.slow),
+        ("--auto-failover", "berlin", False, "paris"),
+        ("--fence data", None, False, "berlin"),
+        pytest.param("--auto-failover", None, False, "paris", marks=pytest.mark.slow),
+        pytest.param("--auto-failover", None, True, "berlin", marks=pytest.mark.slow),
+        pytest.param("--auto-failover", "berlin", True, "paris", marks=pytest.mark.slow),
+        pytest.param("--fence data", "berlin", False, "paris", marks=pytest.mark.slow),
+        pytest.param("--fence data", "paris", False, "paris", marks=pytest.mark.slow),
+        pytest.param("--fence data", "paris", True, "paris", marks=pytest.mark.slow),
     ],
 )
 async def test_advised_takeover_lets_the_surviving_host_continue(
-    cluster: QuorumSites, owner_site: str | None, is_armed: bool, survivor: str
+    cluster: QuorumSites, setting: str, owner_site: str | None, is_split: bool, survivor: str
 ) -> None:
+    await cluster.run(f"volume set cluster {setting} --force")
     lost = OTHER_SITE[survivor]
     hosts = {site: await cluster.add_host(f"{site}-node", site, GROUP) for site in OTHER_SITE}
     sessions = {site: await host.log_in() for site, host in hosts.items()}
     if owner_site is not None:
         await check_wins(sessions[owner_site])
         await cluster.run("pair wait cluster", survivor)
-        if is_armed:
-            await cluster.run("pair split quorum")
+    if is_split:
+        await cluster.run("pair split quorum")
     await lose_site(cluster, lost)
     assert (await send(sessions[survivor], RESERVE_6) == ScsiStatus.GOOD) is (owner_site == survivor)
 
-    output = await follow_advice(cluster, survivor, f"If {lost} is certainly off, to continue on {survivor}-node")
-    assert f"the owner is {hosts[survivor].iqn}" in output
+    owner = f", to continue on {survivor}-node" if is_split and owner_site != survivor else ""
+    await until_health(cluster, survivor, "^NO SERVICE")
+    await follow_advice(cluster, survivor, f"If {lost} is certainly off{owner}")
     await check_wins(sessions[survivor])
     await until_health(cluster, survivor, "^AT RISK")
 
     await cluster.sites[lost].start()
+    returned = await hosts[lost].log_in()
     await until_health(cluster, lost, f"^HEALTHY.*\n.*owned by {hosts[survivor].iqn} at {survivor}")
     await check_wins(sessions[survivor])
-    await check_loses(await hosts[lost].log_in())
+    await check_loses(returned)
 
 
 async def test_write_to_a_disk_that_has_armed_itself_survives_the_loss_of_its_site(cluster: QuorumSites) -> None:
@@ -246,38 +331,28 @@ async def test_takeover_after_the_owner_has_written_the_split_disk_lets_the_host
     await check_wins(new)
     await cluster.sites.berlin.start()
     await follow_advice(cluster, "paris", "To keep the data of paris")  # the quorum disk has a split brain
+    await cluster.run("host remove node1 --force")
     await until_health(cluster, "paris", "^HEALTHY")  # one command has resynced the whole group
     await check_wins(new)
-    await lose_site(cluster, "berlin")
+    await cluster.sites.berlin.kill()
     await until_health(cluster, "paris", "Quorum disk quorum: suspended")  # and no longer a split brain
 
 
 @pytest.mark.slow
 async def test_repeated_takeover_changes_the_owner_until_the_site_is_replaced(cluster: QuorumSites) -> None:
     await lose_site(cluster, "berlin")
-    status, _, error = await cluster.sites.cli("paris", "pair", "takeover", "quorum", "--force")
-    assert status == 0 and "repeat the takeover with --owner" in error
+    await follow_advice(cluster, "paris", "If berlin is certainly off")
     node2 = await cluster.add_host("node2", "paris", GROUP)
     node3 = await cluster.add_host("node3", "paris", GROUP)
-    await until_health(cluster, "paris", "^NO SERVICE at paris: .*not served: quorum\n")
-
-    await cluster.run("pair takeover quorum --single --force --owner node2", "paris")
     second = await node2.log_in()
     third = await node3.log_in()
-    await check_loses(third)
     await check_wins(second)
+    await check_loses(third)
 
     assert f"{node2.iqn} loses the quorum disk" in await refuse(cluster, "paris", "pair takeover cluster --owner node3")
-    await follow_advice(cluster, "paris", "node2 has stopped, to continue on node3")  # but its session is open
+    await cluster.run("pair takeover cluster --force --owner node3", "paris")  # although node2's session is open
     await check_wins(third)
     await check_loses(second)
-
-    assert await send(third, RELEASE_6) == ScsiStatus.GOOD
-    await follow_advice(cluster, "paris", "to continue on node2")
-    await check_wins(second)
-    second.close()
-    await follow_advice(cluster, "paris", "to continue on node3")
-    await check_wins(third)
 
     token = (await cluster.sites.cli("paris", "site", "replace", "berlin", "--json")).json()["token"]
     berlin = cluster.sites.new_machine("berlin")
@@ -292,22 +367,11 @@ async def test_registration_is_reported_and_does_not_block_the_takeover(cluster:
     session = await (await cluster.add_host("node2", "paris", GROUP)).log_in()
     key = (1).to_bytes(8)
     assert await send(session, _REGISTER_AND_IGNORE, bytes(8) + key + bytes(8)) == ScsiStatus.GOOD
-    await until_health(cluster, "berlin", "no host can win the quorum disk; it has persistent registrations")
+    await until_health(cluster, "berlin", "node2 cannot take over: quorum has persistent registrations")
     await lose_site(cluster, "berlin")
     await follow_advice(cluster, "paris", "If berlin is certainly off")
     assert await send(session, _CLEAR, key + bytes(16)) == ScsiStatus.GOOD
-    await follow_advice(cluster, "paris", "to continue on node2")
     await check_wins(session)
-
-
-@pytest.mark.slow
-async def test_owner_gets_every_quorum_disk_of_the_group(cluster: QuorumSites) -> None:
-    await cluster.run(f"volume add second 1M --quorum --lun 2 {GROUP}")
-    session = await (await cluster.add_host("node2", "paris", GROUP)).log_in()
-    await lose_site(cluster, "berlin")
-    await follow_advice(cluster, "paris", "to continue on node2")
-    await check_wins(session)
-    assert await send(session, RESERVE_6, lun=2) == ScsiStatus.GOOD
 
 
 @pytest.mark.slow
@@ -337,8 +401,6 @@ async def test_option_that_would_have_no_effect_is_refused(cluster: QuorumSites)
     await lose_site(cluster, "berlin")
     choice = "--owner iqn.2026-11.org.example:node2"
     for line, message in (
-        ("pair takeover cluster --force", f"no host can reserve quorum until berlin is back; add {choice}\n"),
-        (horctakeover, f"; add {choice}\n"),
         ("pair takeover cluster --force --owner node1", f"that host's shim uses berlin; use {choice}"),
         ("pair takeover cluster --force --owner backup", f"no host of that name may write quorum; use {choice}"),
         ("pair takeover cluster --force --owner iqn.2026-11.org.example:node9", "no host of that name"),

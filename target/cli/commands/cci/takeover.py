@@ -104,21 +104,19 @@ def _confirm_forced_takeover(args: argparse.Namespace) -> None:
         )
 
 
-async def _select(
-    pairs: SessionPairs, args: argparse.Namespace, report: Reporter
-) -> tuple[list[PairUnit], TakeoverOptions]:
+async def _select(pairs: SessionPairs, args: argparse.Namespace) -> tuple[list[PairUnit], TakeoverOptions]:
     """Return the selected pairs, and the options with the new owner of their quorum disk. Raises UserError."""
     units = await pairs.find_selected()
     if args.incomplete:
         check_incomplete(units)
-    owner = await choose_owner(pairs, units, parse_owner(args.owner), report) if args.force else None
+    owner = await choose_owner(pairs, units, parse_owner(args.owner)) if args.force else None
     return units, TakeoverOptions(is_forced=args.force, is_incomplete=args.incomplete, owner=owner)
 
 
 async def _dry_run_takeover(session: IscsiSession, args: argparse.Namespace) -> int:
     pairs = SessionPairs(session, args)
     report = Reporter("takeover", ProgressView().show)
-    units, options = await _select(pairs, args, report)
+    units, options = await _select(pairs, args)
     try:
         return print_plan(args, await plan_takeovers(pairs, units, options))
     except TakeoverImpossible as error:
@@ -128,7 +126,7 @@ async def _dry_run_takeover(session: IscsiSession, args: argparse.Namespace) -> 
 async def _run_takeover(session: IscsiSession, args: argparse.Namespace) -> int:
     pairs = SessionPairs(session, args)
     report = Reporter("takeover", ProgressView().show)
-    units, options = await _select(pairs, args, report)
+    units, options = await _select(pairs, args)
     usage = await pairs.fetch_usage(units) if args.force else None
     results = await take_over_and_restore(pairs, units, options, report)
     if args.json:

@@ -55,14 +55,22 @@ groups:
         annotations:
           summary: "Pair {{ $labels.pair }} has made no copy progress for ten minutes"
       - alert: PairvolPairUnprotected
-        expr: pairvol_pair_protected == 0 and on (instance, pair) pairvol_pair_active_active == 1
+        expr: pairvol_pair_protected == 0 and on (instance, pair) pairvol_pair_auto_failover == 1 and on (instance) pairvol_witness_needed == 1
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Active/active pair {{ $labels.pair }} would not survive the loss of a site"
+          summary: "Pair {{ $labels.pair }} would not survive the loss of a site"
+          description: "Run pairvol status for the reason."
+      - alert: PairvolNodeCannotTakeOver
+        # A cluster that was stopped has no owner, or is healthy.
+        expr: pairvol_node_can_take_over == 0 and on (instance, group) pairvol_node_owner == 1 and on (instance) pairvol_health_level > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.node }} could not take over the cluster {{ $labels.group }}"
           description: "Run pairvol status for the reason."
       - alert: PairvolWitnessUnusable
-        expr: pairvol_witness_usable == 0 and on (instance) pairvol_pair_active_active == 1
+        expr: pairvol_witness_usable == 0 and on (instance) pairvol_witness_needed == 1
         for: 30s
         labels: {severity: critical}
         annotations:

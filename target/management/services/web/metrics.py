@@ -17,7 +17,7 @@ from prometheus_client.registry import Collector
 
 from storage_model.pair.states import PairState
 from target.model.health.facts import SnapshotFacts
-from target.model.health.report import Health, Kind, ScheduleSummary
+from target.model.health.report import ClusterHealth, Health, Kind, ScheduleSummary
 from target.scsi.unit.io_statistics import LATENCY_BUCKETS_SECONDS
 from target.scsi.unit.logical_unit import LogicalUnit
 
@@ -43,6 +43,11 @@ _PAIR_GAUGES: tuple[tuple[str, str, Callable[[Mapping[str, Any]], float | None]]
     ("epoch", "Epoch of the pair's latest committed state.", lambda pair: pair["epoch"]),
     ("witness", "1 if the witness is the pair's arbiter.", lambda pair: pair["arbiter"] == "witness"),
     ("active_active", "1 if the pair is active/active.", lambda pair: pair["active_active"]),
+    (
+        "auto_failover",
+        "1 if the pair has automatic failover, in either mode.",
+        lambda pair: pair["protected"] or bool(pair["unprotected_reason"]),
+    ),
     ("protected", "1 if the pair would survive the loss of either array now.", lambda pair: pair["protected"]),
     (
         "standalone",
@@ -106,6 +111,23 @@ def _collect_health(health: Health) -> Iterator[Metric]:
         expiry.add_metric([certificate.name], certificate.expires_at)
     yield from (findings, free, expiry, *_collect_snapshots(health.sites[0].snapshots))
     yield from _collect_schedules(health.schedules)
+    yield from _collect_clusters(health.clusters)
+
+
+def _collect_clusters(clusters: Sequence[ClusterHealth]) -> Iterator[Metric]:
+    labels = ["group", "node"]
+    owner = GaugeMetricFamily("pairvol_node_owner", "1 if the cluster node owns the quorum disk.", labels=labels)
+    ready = GaugeMetricFamily(
+        "pairvol_node_can_take_over",
+        "1 if the node could take over now or, as the owner, can continue; absent if unknown.",
+        labels=labels,
+    )
+    for cluster in clusters:
+        for node in cluster.nodes:
+            owner.add_metric([cluster.group, node.name], node.is_owner)
+            if node.can_take_over is not None:
+                ready.add_metric([cluster.group, node.name], node.can_take_over)
+    yield from (owner, ready)
 
 
 def _collect_schedules(schedules: Sequence[ScheduleSummary]) -> Iterator[Metric]:
@@ -159,6 +181,12 @@ class _Collector(Collector):
             up.add_metric([health.sites[-1].name], link["up"])
             yield up
             yield from self._collect_pairs(self._status["pairs"])
+            witness = health.sites[0].witness
+            yield GaugeMetricFamily(
+                "pairvol_witness_needed",
+                "1 if there is an active/active pair, or a witness and a pair with automatic failover.",
+                witness is not None and witness.is_needed,
+            )
             yield from self._collect_witness(self._status["witness"])
 
     def _collect_witness(self, witness: Mapping[str, Any]) -> Iterator[Metric]:
