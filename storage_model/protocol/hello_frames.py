@@ -16,17 +16,21 @@ from storage_model.pair.states import FenceLevel
 from storage_model.protocol.link_frames import Frame, FrameType, Payload
 from storage_model.release import Release
 
-VERSIONS = (7,)
+VERSIONS = (7, 8)
 """The supported protocol versions. Consecutive releases must overlap, because sites are upgraded one at a time."""
+AUTO_FAILOVER_VERSION = 8
+"""The first protocol version in which an active/passive pair can have automatic failover."""
 MAX_HELLO_LENGTH = 2 << 20
 """The HELLO size limit, which bounds the memory an unauthenticated client can tie up. 4096 pairs fit."""
 ACTIVE_ACTIVE_FEATURE = "active_active"
 """Required feature: support for the frames of active/active pairs."""
+AUTO_FAILOVER_FEATURE = "auto_failover"
+"""Required feature: support for epochs with ``has_auto_failover``. It keeps out a peer that has been downgraded."""
 PROBE_FEATURE = "probe"
 """Required feature: the connection only tests the settings. It is closed after the handshake, and replaces no other."""
 ANY_BLANK_ARRAY = ""
 """The expected identity of a peer that is being replaced: any array that has no pair records is accepted."""
-FEATURES = frozenset({ACTIVE_ACTIVE_FEATURE, PROBE_FEATURE})
+FEATURES = frozenset({ACTIVE_ACTIVE_FEATURE, AUTO_FAILOVER_FEATURE, PROBE_FEATURE})
 _MAX_LISTED_VERSIONS = 8
 _ReleaseName = Annotated[str, Meta(pattern=r"\A[!-~]{0,80}\Z")]
 

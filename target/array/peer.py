@@ -19,7 +19,7 @@ from storage_model.pair.timeouts import (
     WRITE_INTENT_PERIOD_SECONDS,
 )
 from storage_model.process.version import VERSION
-from storage_model.protocol.hello_frames import VERSIONS, AdvertisedPair, Hello, PairsUpdate
+from storage_model.protocol.hello_frames import AUTO_FAILOVER_FEATURE, VERSIONS, AdvertisedPair, Hello, PairsUpdate
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.site_names import SiteNames
 from storage_model.volume import VolumeError
@@ -511,8 +511,13 @@ class Peer:
 
     def _add_history(self, hello: Hello) -> Hello:
         names = (name for name, control in self.controls.items() if control.replica.record.committed.wwid)
+        settings = (
+            each for replica in self.replicas for each in (replica.record.settings, replica.record.prepared_settings)
+        )
+        has_auto_failover = any(each is not None and each.has_auto_failover for each in settings)
         return replace(
             hello,
+            required_features=(AUTO_FAILOVER_FEATURE,) if has_auto_failover else (),
             created_pairs=(*names, *self.offline_pairs),
             is_blank=not self.offline_pairs and all(replica.record.is_blank for replica in self.replicas),
             retired_peers=self.replacement.retired_peers,
@@ -640,7 +645,7 @@ class Peer:
         return control is not None and control.pair.s_vol.try_apply_write(frame)
 
     def _is_dispensable(self, ldev: int) -> bool:
-        """Return True if the peer accepts writes without this replica, as in every active/active pair."""
+        """Return True if the peer accepts writes without this replica, as always with automatic failover."""
         control = self._by_ldev.get(ldev)
         return control is not None and control.replica.record.effective_fence is FenceLevel.NEVER
 

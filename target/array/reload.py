@@ -24,6 +24,7 @@ from storage_model.pair.states import PairRole
 from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.backends import is_ceph_reachable
+from target.array.peer_release import check_supports_pairs
 from target.array.served_volume import ServedVolume
 from target.array.volumes import ServedVolumes
 from target.configuration.config import ArrayConfig
@@ -236,6 +237,10 @@ class Reloader:
     ) -> None:
         old = self.sources
         config = await self._threads.run(partial(self._build_config, new))
+        if (peer := self._array.peer) is not None and new.file != old.file:  # commands check their own changes
+            known = {(pair.name, pair.settings) for pair in self._config.pairs}
+            changed = (pair for pair in config.pairs if (pair.name, pair.settings) not in known)
+            check_supports_pairs(peer.sites.peer, peer.release.latest, changed)
         if prepare is not None:
             await prepare(config)
         sizes = {name: volume.size_bytes for name, volume in self._array.volumes.items()}

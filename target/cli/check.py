@@ -25,6 +25,7 @@ from storage_model.release import Release
 from storage_model.site_names import name_site
 from target.array.backends import Backend, BackingStore, check_existing_key
 from target.array.offline_volumes import AbsentVolume
+from target.array.peer_release import check_supports_pairs
 from target.array.storage import Storage
 from target.array.volumes import ServedVolumes
 from target.configuration.config import ArrayConfig
@@ -65,13 +66,13 @@ async def check_start(config: ArrayConfig) -> None:
 
 
 def _check_peer_release(config: ArrayConfig, metadata: MetadataStore) -> None:
-    """Raise UserError if this version could not connect to the one that the peer last announced."""
+    """Raise UserError if this version could not connect to the one that the peer last announced, or use ``config``."""
     if (link := config.remote_copy) is None:
         return
     own = Release(VERSION, VERSIONS)
     other = metadata.load_peer_release(link.peer_serial)
+    peer = name_site(link.peer_site, link.peer_serial)
     if other is not None and not own.can_connect_to(other):
-        peer = name_site(link.peer_site, link.peer_serial)
         fix = f"install the version of {peer} here"
         if own.newest_protocol > other.newest_protocol:
             fix = (
@@ -79,6 +80,7 @@ def _check_peer_release(config: ArrayConfig, metadata: MetadataStore) -> None:
                 " or stop both arrays and upgrade them together"
             )
         raise UserError(f"version {own} would cut off {peer}, which last ran {other}", fix=fix)
+    check_supports_pairs(peer, other, config.pairs)
 
 
 @contextmanager

@@ -175,7 +175,7 @@ def record_additions(version: FrozenVersion) -> None:
     """Add the compatible changes to the description of ``version``. Exit, and change nothing, if there are others."""
     frozen = version.formats.read_text().splitlines()
     if changed := [area for area in NUMBERS if find_changes(frozen, describe_formats(), area)]:
-        fix = f"raise the format number or, if that version was never published, delete {version.path}"
+        fix = "raise the format number or, if that version was never published, add --again"
         sys.exit(f"incompatible change of {', '.join(changed)}; {fix}")
     version.formats.write_text(_render_formats())
 
@@ -184,19 +184,20 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.upgrade.freeze", description=__doc__)
     parser.add_argument("--into", type=Path, default=VERSIONS_DIRECTORY, help="default: tests/upgrade/versions")
     parser.add_argument("--check", action="store_true", help="change nothing, and exit with 1 unless all is frozen")
+    parser.add_argument("--again", action="store_true", help="replace the current version, which must be unreleased")
     options = parser.parse_args()
     directory = options.into
     version = FrozenVersion.of(NUMBERS, directory)
     if options.check:
         sys.exit(0 if is_frozen(version) else 1)
-    if version.path.exists():
+    if version.path.exists() and not options.again:
         record_additions(version)
         print(f"{version.path} exists; {version.formats.name} is now up to date")
         return
     with TemporaryDirectory() as scratch:
         (made := Path(scratch, "frozen")).mkdir()
         asyncio.run(_freeze(FrozenVersion(made), Path(scratch)))
-        shutil.copytree(made, version.path)
+        shutil.copytree(made, version.path, dirs_exist_ok=True)
     for older in FrozenVersion.list_all(directory)[:-_VERSIONS_WITH_CODE]:
         older.code.unlink(missing_ok=True)
     print(f"froze {VERSION} in {version.path}")

@@ -22,6 +22,7 @@ from typing import Any, Generic, TypeAlias, TypeVar
 from storage_model.errors import PairvolError, UserError
 from storage_model.options.sizes import format_bytes
 from storage_model.options.token import VaultToken
+from storage_model.pair.record import PairSettings
 from storage_model.pair.replica_state import DataState
 from storage_model.pair.states import PairRole
 from storage_model.snapshot import SnapshotKind, SnapshotState
@@ -136,6 +137,7 @@ def describe_source(volume: ServedVolume) -> VolumeShape:
     config = volume.config
     pair = None if volume.pair is None else volume.pair.config
     member = describe_member(config, pair)
+    settings = PairSettings("") if pair is None else pair.settings
     return VolumeShape(
         name=member.shared_name,
         size_bytes=volume.unit.volume.size_bytes,
@@ -145,8 +147,10 @@ def describe_source(volume: ServedVolume) -> VolumeShape:
         is_quorum=config.quorum,
         group=member.group or None,
         mode=member.mode,
-        fence="never" if pair is None else pair.fence.name.lower(),
-        reads="lease" if pair is not None and pair.uses_read_lease else "confirmed",
+        # An older vault falls back to the level at which a takeover loses no write either.
+        fence="data" if settings.has_auto_failover else settings.fence.name.lower(),
+        reads="lease" if settings.uses_leases else "confirmed",
+        has_auto_failover=settings.has_auto_failover,
     )
 
 

@@ -49,12 +49,13 @@ from target.management.commands.volume.add import (
     plan_inherited_hosts,
 )
 from target.management.commands.volume.facts import inspect_sites, open_volume
+from target.management.commands.volume.grouping import find_group_fence
 from target.management.execution.context import Context, Wait, intent
 from target.management.execution.space import list_store_needs
 from target.management.reconcile.site_volume import SiteVolume, abandon_restored, create_volumes, show_restored
 from target.model.backup.protocol import LEASE, LIST, ListRequest, PointRequest, RecoveryPoint, VaultAccess, VolumeShape
 from target.model.management.backup import BackupRestoreResult, PromoteRequest
-from target.model.management.catalog import Mode, VolumeSettings
+from target.model.management.catalog import AUTO_FAILOVER, Mode, VolumeSettings
 from target.model.management.command import Request
 from target.model.management.plan import Loss, LossKind, Plan, SpaceNeed
 from target.model.management.volumes import VolumeResult
@@ -489,12 +490,15 @@ async def _describe(
         needs_backup=any(each.needs_backup for name, each in context.record.volumes.items() if name in shapes),
         notes=notes,
         has_second_site=context.array.peer is not None,
-        replicate_commands=tuple(_format_replicate_command(each, shapes[each.name]) for each in added),
+        replicate_commands=tuple(_format_replicate_command(each, shapes[each.name], point) for each in added),
     )
 
 
-def _format_replicate_command(volume: VolumeResult, shape: VolumeShape) -> str:
+def _format_replicate_command(volume: VolumeResult, shape: VolumeShape, point: RecoveryPoint) -> str:
     """Return the command that replicates ``volume`` as its source was, or active/active if that was local."""
     mode = Mode.ACTIVE_ACTIVE if shape.mode is Mode.LOCAL else shape.mode
-    settings = VolumeSettings(0, 0, mode=mode, group=volume.group or volume.name, fence=shape.fence, reads=shape.reads)
+    fence = find_group_fence(
+        AUTO_FAILOVER if each.has_auto_failover else each.fence for each in point.volumes if each.mode is shape.mode
+    )
+    settings = VolumeSettings(0, 0, mode=mode, group=volume.group or volume.name, fence=fence, reads=shape.reads)
     return settings.format_set_command(volume.name)

@@ -15,6 +15,7 @@ from pathlib import Path
 from storage_model.errors import UserError, did_you_mean
 from storage_model.options.address import Address, split_address
 from storage_model.options.token import JoinToken, renewal_hint
+from storage_model.protocol.hello_frames import AUTO_FAILOVER_VERSION
 from storage_model.volume import VolumeError
 from target.configuration.schema import parse_address
 from target.configuration.site_record import PeerRecord, Setup, Store
@@ -205,6 +206,7 @@ class JoinService:
                 f"this state directory belongs to an earlier {request.site}, which has been replaced",
                 fix="choose an empty directory with --state-dir",
             )
+        _check_version(context, request)
         _check_stores(context, request)
         if token.outage is not None and not is_trusted:
             await _check_outage(context, token, token.outage)
@@ -232,6 +234,16 @@ class JoinService:
             if (served := context.array.volumes.get(name)) is not None:
                 volumes[name] = replace(volume, settings=replace(volume.settings, size_bytes=served.size_bytes))
         return JoinReply(self._setup.key_pair.certificate, context.catalog.version, volumes).as_json()
+
+
+def _check_version(context: Context, request: JoinRequest) -> None:
+    """Raise UserError if the joining site could not read the settings of a pair."""
+    groups = [pair.group for pair in context.reloader.config.pairs if pair.settings.has_auto_failover]
+    if groups and request.link_protocol < AUTO_FAILOVER_VERSION:
+        raise UserError(
+            f"group {groups[0]} has automatic failover, which the version at {request.site} does not support",
+            fix=f"install the version of {context.site} there, and repeat the command",
+        )
 
 
 def _check_clock(request: JoinRequest, site: str) -> None:

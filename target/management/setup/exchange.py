@@ -19,6 +19,7 @@ from storage_model.formats import Message, decode_json, encode_json
 from storage_model.options.address import Address
 from storage_model.options.token import JoinToken, renewal_hint
 from storage_model.process.log_rate_limit import LogRateLimit
+from storage_model.protocol.hello_frames import VERSIONS
 from target.configuration.derivation import check_catalog
 from target.configuration.site_record import PeerRecord, Setup, SiteRecord, Store, VolumeRecord
 from target.configuration.volumes import check_name
@@ -160,6 +161,8 @@ class JoinRequest(Message, frozen=True):
     """True if the site has completed a join before, and so may hold pair records."""
     sent_at: int
     """The time on the site's clock, in seconds since the epoch."""
+    link_protocol: int = 7
+    """The site's newest version of the link protocol. Version 0.2.0 omits it."""
 
     def validate(self) -> None:
         bytes.fromhex(self.secret)
@@ -208,6 +211,7 @@ async def redeem(token: JoinToken, setup: Setup, joins: Joins) -> JoinReply:
         secret=token.secret.hex(),
         retry_secret=digest(setup.key_pair.private_key.encode()),
         site=setup.site,
+        link_protocol=max(VERSIONS),
         address=str(setup.link_address),
         certificate=setup.key_pair.certificate,
         volumes={name: await asyncio.to_thread(_measure, path) for name, path in joins.files.items()},

@@ -47,6 +47,8 @@ class VolumeShape(Message, frozen=True):
     mode: Mode = Mode.LOCAL
     fence: Annotated[str, Meta(pattern=r"\A(never|status|data)\Z")] = "never"
     reads: Reads = "confirmed"
+    has_auto_failover: bool = False
+    """True if an active/passive volume has that setting. A vault of version 0.2.0 keeps only ``fence``."""
 
 
 class Sender(Message, frozen=True):

@@ -539,7 +539,7 @@ class LinkTransport:
         hello = replace(self.hello, generation=self._get_generation(), pairs=self._get_pairs())
         hello = self.add_history(hello)
         if any(pair.needs_arbiter for pair in hello.pairs):
-            hello = replace(hello, required_features=(ACTIVE_ACTIVE_FEATURE,))
+            hello = replace(hello, required_features=(ACTIVE_ACTIVE_FEATURE, *hello.required_features))
         if is_probe:
             hello = replace(hello, required_features=(PROBE_FEATURE, *hello.required_features))
         return hello

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from storage_model.errors import UserError
+from target.array.peer_release import check_supports_auto_failover
 from target.configuration.pairs import name_fence
 from target.management.commands.volume.facts import InspectedSite
 from target.management.execution.context import Context
@@ -24,6 +25,10 @@ from target.model.management.rules import check_change
 
 def check_rules(context: Context, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings) -> None:
     """Raise UserError unless the volume ``name`` can have ``settings``, including their LUN, at all ``sites``."""
+    if settings.fence == AUTO_FAILOVER and (peer := context.array.peer) is not None:
+        alternative = "use --fence data until then"
+        check_supports_auto_failover(peer.sites.peer, peer.release.latest, f"group {settings.group}", alternative)
+
     before = context.catalog.version.catalog
     volumes = {key: entry for key, entry in before.volumes.items() if key != name}
     if settings.mode is not Mode.LOCAL:
