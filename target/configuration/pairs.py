@@ -93,9 +93,9 @@ def name_fence(settings: PairSettings) -> str:
 def describe_member(volume: VolumeConfig, pair: PairConfig | None) -> Member:
     """Return the mode and the group of a volume, which has ``pair``."""
     if pair is None:
-        return Member(volume.name, volume.lun, group=volume.group or "")
+        return Member(volume.name, volume.lun, group=volume.group or "", is_quorum=volume.quorum)
     mode = Mode.ACTIVE_ACTIVE if pair.is_active_active else Mode.REPLICATED
-    return Member(volume.name, volume.lun, mode, pair.group, pair.name)
+    return Member(volume.name, volume.lun, mode, pair.group, pair.name, volume.quorum)
 
 
 def check_pairs(pairs: Sequence[PairConfig], volumes: Sequence[VolumeConfig]) -> None:

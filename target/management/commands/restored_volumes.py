@@ -57,6 +57,7 @@ from target.model.backup.protocol import LEASE, LIST, ListRequest, PointRequest,
 from target.model.management.backup import BackupRestoreResult, PromoteRequest
 from target.model.management.catalog import AUTO_FAILOVER, Mode, VolumeSettings
 from target.model.management.command import Request
+from target.model.management.groups import Member
 from target.model.management.plan import Loss, LossKind, Plan, SpaceNeed
 from target.model.management.volumes import VolumeResult
 from target.volumes.store_access import access_store
@@ -138,6 +139,9 @@ async def plan_new_volumes(
     newest_id = await _find_newest_id(vault, point) if use is PointUse.BACKING else ""
     for name, shape in shapes.items():
         group = _choose_group(context, point, shape, request.new_name, notes)
+        if shape.is_quorum and group not in ("", name) and _has_quorum_disk(context, group, records):
+            notes.append(f"volume {name} is in no group, because {group} already has a quorum disk")
+            group = ""
         _check_name_is_free(context, name, group)
         settings = VolumeSettings(
             0, shape.size_bytes, shape.block, shape.physical, is_quorum=shape.is_quorum, group=group
@@ -187,6 +191,13 @@ def _choose_group(
     if is_taken:
         notes.append(f"the new volumes are in no group, because {context.site} already has a volume or group {group}")
     return "" if is_taken else group
+
+
+def _has_quorum_disk(context: Context, group: str, planned: Mapping[str, VolumeRecord]) -> bool:
+    """Return True if ``group`` has a quorum disk among the site's volumes, or among the ``planned`` ones."""
+    members = [*context.array.volumes.groups.members.values()]
+    members += [Member.of(name, record.settings) for name, record in planned.items()]
+    return any(each.is_quorum and each.group == group for each in members)
 
 
 def _check_name_is_free(context: Context, name: str, group: str) -> None:

@@ -18,11 +18,13 @@ class Member(Message, frozen=True):
     mode: Mode = Mode.LOCAL
     group: str = ""
     pair: str = ""
+    is_quorum: bool = False
 
     @classmethod
     def of(cls, name: str, settings: VolumeSettings) -> "Member":
         """Return the member for a volume that commands manage. Its pair has the same name."""
-        return cls(name, settings.lun, settings.mode, settings.group, "" if settings.mode is Mode.LOCAL else name)
+        pair = "" if settings.mode is Mode.LOCAL else name
+        return cls(name, settings.lun, settings.mode, settings.group, pair, settings.is_quorum)
 
     @property
     def shared_name(self) -> str:

@@ -71,9 +71,9 @@ class SettingsChange:
         return replica.settings != replica.identity.settings or replica.is_leaving_group or self._is_joining_after_move
 
     def can_enter(self, group: str) -> bool:
-        """Return False if a move to ``group`` would now leave the pair without an arbiter."""
+        """Return False if a move to ``group`` would now leave a pair with automatic failover without an arbiter."""
         replica = self._replica
-        if not replica.identity.needs_arbiter or group == replica.settings.group:
+        if group == replica.settings.group:
             return True
         target = self._get_group(group, replica.identity.is_active_active).replicas
         return bool(target.shared_arbiter) or not any(each.is_member or each.is_joining for each in target.values())
@@ -111,7 +111,7 @@ class SettingsChange:
         replica = self._replica
         record = self._replica.record
         is_settled = replica.state is PairState.PAIR and replica.is_connected and not record.image
-        is_settled = is_settled and self.can_enter(replica.identity.group)
+        is_settled = is_settled and (not replica.identity.needs_arbiter or self.can_enter(replica.identity.group))
         return is_settled and not (record.disk_failed or replica.group.is_partitioned or replica.is_leaving_group)
 
     async def _commit(self) -> None:

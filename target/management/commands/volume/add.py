@@ -41,7 +41,13 @@ from target.management.commands.volume.facts import (
     probe_data,
     summarize_volume,
 )
-from target.management.commands.volume.grouping import check_rules, choose_fence, choose_reads, list_schedule_losses
+from target.management.commands.volume.grouping import (
+    check_rules,
+    choose_fence,
+    choose_reads,
+    list_schedule_losses,
+    warn_of_manual_failover,
+)
 from target.management.execution.context import Context, Wait, require_trusted_link, step
 from target.management.execution.space import list_store_needs, measure_allocation
 from target.management.reconcile.shared_catalog import HOSTS
@@ -128,7 +134,8 @@ async def add_volume(context: Context, request: VolumeAddRequest) -> VolumeResul
             await context.present(Plan())
             await _resume(change, name)
         after = await inspect_sites(change.sites, name)
-    return await wait_until_protected(context, describe_result(name, before, after))
+    result = warn_of_manual_failover(describe_result(name, before, after), request.fence)
+    return await wait_until_protected(context, result)
 
 
 def parse_volume(context: Context, request: VolumeAddRequest) -> VolumeConfig:
@@ -689,7 +696,9 @@ async def wait_until_protected(context: Context, result: VolumeResult) -> Volume
         is_copying = replica.state is PairState.COPY and replica.is_connected
         if not warning or (0.0 if is_copying else wait.idle_seconds) >= patience_seconds:
             is_protected = replica.protection is Protection.PROTECTED
-            return replace(result, state=control.replica.state_label, is_protected=is_protected, warning=warning)
+            return replace(
+                result, state=replica.state_label, is_protected=is_protected, warning=warning or result.warning
+            )
         progress = Progress(f"waiting: {replica.protection.describe(replica.sites.peer)}")
         if replica.state is not PairState.PAIR:
             progress = measure_progress([build_pair_status(replica)])

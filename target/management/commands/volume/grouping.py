@@ -21,6 +21,7 @@ from target.model.management.catalog import (
 from target.model.management.groups import Groups, Member
 from target.model.management.plan import Loss, LossKind
 from target.model.management.rules import check_change
+from target.model.management.volumes import VolumeResult
 
 
 def check_rules(context: Context, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings) -> None:
@@ -44,9 +45,18 @@ def check_rules(context: Context, sites: Sequence[InspectedSite], name: str, set
 
 
 def _check_can_join(groups: Groups, member: Member) -> None:
-    """Raise UserError if the group has another mode. Only a volume that is a member already may differ for a while."""
-    group = groups.by_name.get(member.group)
-    if group is not None and member.mode not in group.modes:
+    """Raise UserError if the group has another mode, or would get a second quorum disk.
+
+    A volume that is a member already is exempt. Modes change one volume at a time, and an old group may have two disks.
+    """
+    if (group := groups.by_name.get(member.group)) is None:
+        return
+    if member.is_quorum and (disks := [each.volume for each in group.members if each.is_quorum]):
+        raise UserError(
+            f"group {group.name} already has the quorum disk {disks[0]}, and can follow only one owner",
+            fix=f"use that disk, or give {member.volume} another --group",
+        )
+    if member.mode not in group.modes:
         mode = min(group.modes)
         raise UserError(f"group {group.name} consists of {mode} volumes", fix=f"use {mode.option}, or another --group")
 
@@ -105,6 +115,18 @@ def choose_reads(settings: VolumeSettings, requested: Reads | None) -> Reads:
             fix="give --active-active or --auto-failover, or omit --reads",
         )
     return "confirmed"
+
+
+def warn_of_manual_failover(result: VolumeResult, requested_fence: str | None) -> VolumeResult:
+    """Add a warning if the command has left a quorum disk with a fence level that the operator did not name."""
+    is_manual = result.quorum and result.mode is Mode.REPLICATED and result.fence != AUTO_FAILOVER
+    if not (is_manual and result.is_changed and requested_fence is None):
+        return result
+    warning = (
+        f"group {result.group} keeps its fence level {result.fence}, so the loss of a site needs an operator;"
+        f" for automatic failover, run pairvol volume set {result.group} --auto-failover"
+    )
+    return replace(result, warning=warning)
 
 
 def choose_local_group(groups: Groups, name: str, settings: VolumeSettings) -> str:

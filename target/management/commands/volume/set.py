@@ -31,6 +31,7 @@ from target.management.commands.volume.grouping import (
     choose_local_group,
     choose_reads,
     list_schedule_losses,
+    warn_of_manual_failover,
 )
 from target.management.commands.volume.remove import (
     check_disks,
@@ -99,14 +100,18 @@ async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResul
             await context.present(Plan())
         sites = change.sites[:1] if settings.mode is Mode.LOCAL else change.sites
         result = add.describe_result(name, before[: len(sites)], await inspect_sites(sites, name))
-    return result if settings.mode is Mode.LOCAL else await add.wait_until_protected(context, result)
+    if settings.mode is Mode.LOCAL:
+        return result
+    return await add.wait_until_protected(context, warn_of_manual_failover(result, request.fence))
 
 
 def _select_group(context: Context, request: VolumeSetRequest) -> list[str]:
     """Return the replicated volumes of a group if ``request`` applies to them all. Raises UserError."""
     groups = context.array.volumes.groups
     named = groups.members.get(request.name)
-    if named is not None and (request.fence is None or not named.pair):
+    control = open_volume(context, request.name).control
+    is_paired = control is not None and control.replica.role is not PairRole.SMPL
+    if named is not None and (request.fence is None or not is_paired):
         return []
     if (group := groups.by_name.get(request.name if named is None else named.group)) is None:
         return []
@@ -314,9 +319,9 @@ async def _plan_settings(
             f"volume {name} is {control.replica.state.label}, and its settings can change only while it is in sync",
             fix="repeat the command when it is; see pairvol health",
         )
-    if not control.settings.can_enter(settings.group):
+    if settings.needs_arbiter and not control.settings.can_enter(settings.group):
         raise UserError(
-            f"group {settings.group} is not ready to fail over, so volume {name} would lose its protection there",
+            f"group {settings.group} is not ready to fail over, so volume {name} would not be protected there",
             fix="repeat the command when all volumes of the group are in sync; see pairvol health",
         )
     await check_disks(replicas, name)
