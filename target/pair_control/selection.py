@@ -71,9 +71,9 @@ async def find_volume(pairs: PairAccess, name: str) -> UnitReport:
 
 
 async def fetch_problems(pairs: PairAccess, units: Sequence[PairUnit]) -> tuple[str, ...]:
-    """Return the array's problems if they can explain a failure: a pair is disconnected, unpaired or active/active."""
+    """Return the array's problems if they can explain a failure: a pair is disconnected, unpaired or can fail over."""
     for status in (unit.status for unit in units):
-        if StatusFlag.LINK_UP not in status.flags or status.state is PairState.SMPL or status.is_active_active:
+        if StatusFlag.LINK_UP not in status.flags or status.state is PairState.SMPL or status.has_auto_failover:
             return (await pairs.report_array()).problems
     return ()
 

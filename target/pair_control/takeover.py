@@ -94,7 +94,7 @@ def plan_takeover(status: PairStatus, *, force: bool, owner: ITNexus | None = No
         raise _refusal_error(EX_CMDRJE, Refusal.ISOLATED, status)
     if status.image is not None and status.image.state is ImageState.RESTORING:
         return TakeoverPlan(TakeoverMethod.NONE, TakeoverResult.NOP)  # an earlier takeover has started that restore
-    # An active/active P-VOL that waits for the witness, or has lost the tiebreak, blocks I/O and needs a takeover too.
+    # A P-VOL that waits for the witness, or has lost the tiebreak, blocks I/O and needs a takeover too.
     is_blocked = status.state is PairState.PSUE and status.host_service is HostService.NONE
     has_new_owner = find_claim(status, owner) is not None
     stopped = not linked and (status.arbiter or is_blocked or StatusFlag.STALE in status.flags or has_new_owner)

@@ -37,6 +37,7 @@ class RestoredPairs:
     """The pairs ``restored``, which are of one group and may be none, during one restore.
 
     ``controls`` also has the other members of an active/active group, because its P-VOLs move and fail over together.
+    Those of an active/passive group keep mirroring, because a split would let a rival win its quorum disk.
     """
 
     def __init__(self, restored: Sequence[PairControl], group: Sequence[PairControl]) -> None:

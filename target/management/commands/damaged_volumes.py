@@ -366,9 +366,10 @@ def _plan_takeover(context: Context, replicas: Sequence[Member]) -> Plan:
 
 
 def _list_followers(array: Array, replicas: Sequence[Member]) -> Iterator[Member]:
-    """Yield the other pairs that a takeover of ``replicas`` affects, because an active/active group moves as one."""
+    """Yield the other pairs that a takeover of ``replicas`` affects, because a group with an arbiter moves as one."""
     first = replicas[0]
-    if first.mode is Mode.ACTIVE_ACTIVE:
+    settings = array.metadata.load_pair(first.pair).settings
+    if first.mode is Mode.ACTIVE_ACTIVE or (settings is not None and settings.has_auto_failover):
         others = array.volumes.groups.list_others(first.group, first.volume)
         yield from (each for each in others if each not in replicas and _is_replica(array, each))
 

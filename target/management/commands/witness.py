@@ -76,7 +76,7 @@ async def set_witness(context: Context, request: WitnessSettings) -> WitnessResu
         return not any(replica.protection in _WAITING_FOR_WITNESS for replica in peer.replicas)
 
     if not is_settled():
-        context.progress("waiting until the active/active volumes are protected again")
+        context.progress("waiting until the volumes with automatic failover are protected again")
     if not await wait_until(is_settled, PROTECTION_WAIT_SECONDS):
         raise UserError(
             "both sites have the new witness, but the pairs are not protected yet", fix="see pairvol health"
@@ -109,9 +109,9 @@ async def plan_removal(context: Context, request: Request) -> Plan:
     if config.witness is None:
         return Plan()
     await context.run(check_not_hand_written, request)
-    active_active = ", ".join(pair.volume for pair in config.pairs if pair.is_active_active)
-    loss = Loss(LossKind.REDUNDANCY, f"{active_active} would no longer fail over automatically")
-    return Plan((f"remove the witness and its credentials at {context.site}",), (loss,) if active_active else ())
+    groups = ", ".join(sorted({pair.group for pair in config.pairs if pair.needs_arbiter}))
+    loss = Loss(LossKind.REDUNDANCY, f"{groups} would no longer fail over automatically")
+    return Plan((f"remove the witness and its credentials at {context.site}",), (loss,) if groups else ())
 
 
 @step("witness.check", is_read_only=True)

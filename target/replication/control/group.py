@@ -187,8 +187,8 @@ class PairGroup:
             return await self.requests.receive(name, frame)
         raise RemoteProtocolError(f"{frame.type.name} is not a valid frame type for a consistency group", 0)
 
-    async def hand_over(self) -> bool:
-        """Let the peer continue alone with the P-VOLs of this group, without the witness.
+    async def hand_over(self, *, to_peer: bool = True) -> bool:
+        """Let the peer, or else this array, continue alone with the P-VOLs of this group, without the witness.
 
         One two-phase commit both moves the P-VOLs and ends mirroring, so the peer stays failover-ready until it has
         taken over. Returns False if no pair is in PAIR with automatic failover, or if the commit fails.
@@ -196,7 +196,8 @@ class PairGroup:
         replica = next((each for each in self.replicas.members if each.is_failover_mirror), None)
         if replica is None or not replica.is_connected:
             return False
-        request = PairRequest(PairVerb.HAND_OVER, replica.identity.serial, group=True)
+        leaving_serial = replica.identity.serial if to_peer else replica.identity.peer_serial
+        request = PairRequest(PairVerb.HAND_OVER, leaving_serial, group=True)
         self.replicas.wake_waiters()  # the commit must drain the write gates
         try:
             await self.requests.request(replica.identity.name, request)

@@ -57,13 +57,17 @@ def has_own_writes(record: PairRecord, serial: str, replica: Replica | None) -> 
     return is_ahead and not (is_copy_target(record, record.committed.role_at(serial)) or serial in record.rolled_back)
 
 
-async def hand_over_p_vol(control: PairControl) -> None:
-    """Move the P-VOLs of an active/active group to the peer, if this array has them in PAIR. Raises UserError."""
+async def suspend_failover(control: PairControl) -> None:
+    """Suspend a group with automatic failover by agreement, if this array has its P-VOLs in PAIR. Raises UserError.
+
+    An active/active group moves to the peer. An active/passive one stays here, with its hosts and its quorum's owner.
+    """
     replica = control.replica
-    if replica.is_failover_mirror and replica.role is PairRole.P_VOL and not await control.group.hand_over():
-        raise UserError(
-            f"pair {replica.identity.name}: {replica.sites.peer} could not take over", fix="repeat the command"
-        )
+    if not (replica.is_failover_mirror and replica.role is PairRole.P_VOL):
+        return
+    if not await control.group.hand_over(to_peer=replica.identity.is_active_active):
+        problem = f"pair {replica.identity.name}: {replica.sites.peer} did not agree to suspend it"
+        raise UserError(problem, fix="repeat the command")
 
 
 @asynccontextmanager
@@ -90,7 +94,7 @@ async def locked_for_store_change(control: PairControl, *, force: bool, needs_pe
         if needs_peer:
             check_settled(replica)
         if replica.is_failover_ready and replica.role is PairRole.P_VOL:
-            raise UserError(f"pair {name}: the primary has returned to this site", fix="repeat the command")
+            raise UserError(f"pair {name}: it has resumed mirroring from this site", fix="repeat the command")
         if not force and has_own_writes(replica.record, replica.identity.serial, replica):
             raise UserError(
                 f"pair {name}: this replica now has writes that the other lacks; nothing was changed",

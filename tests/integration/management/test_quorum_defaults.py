@@ -1,4 +1,4 @@
-"""The mode and the fence level that ``volume add`` and ``volume set`` give a quorum disk and its group."""
+"""The mode and the failover setting that ``volume add`` and ``volume set`` give a quorum disk and its group."""
 
 import json
 from pathlib import Path
@@ -9,26 +9,46 @@ from tests.support.management import local_cli
 
 
 async def run_volume_command(site: ManagedSite, line: str) -> tuple[str, str]:
-    """Return the volume's mode, and the fence level that its pair has committed."""
+    """Return the volume's mode, and the failover setting that its pair has committed."""
     status, output, error = await local_cli(site.state, "volume", *line.split(), "--json")
     assert status == 0, error
     result = json.loads(output)
-    return result["mode"], (await site.status(result["lun"])).fence.name.lower()
+    pair = await site.status(result["lun"])
+    return result["mode"], "auto" if pair.has_auto_failover else pair.fence.name.lower()
 
 
-async def test_quorum_disk_and_new_volumes_of_its_group_default_to_fence_level_data(tmp_path: Path) -> None:
+async def test_volume_inherits_the_setting_of_its_group_or_gets_the_default(tmp_path: Path) -> None:
     async with ManagedSites(tmp_path, has_witness=False) as sites:
         for line, mode, fence in (
-            ("add early 1M --active-passive --group cluster", "active/passive", "never"),
-            ("add quorum 1M --quorum --group cluster", "active/passive", "data"),
-            ("add early 1M --active-passive --group cluster", "active/passive", "never"),
-            ("add data 1M --active-passive --group cluster", "active/passive", "data"),
-            ("add scratch 1M --active-passive --group cluster --fence never", "active/passive", "never"),
+            ("add quorum 1M --quorum --group cluster", "active/passive", "auto"),
+            ("add data 1M --active-passive --group cluster", "active/passive", "auto"),
             ("add outside 1M --active-passive", "active/passive", "never"),
-            ("add second 1M --quorum --active-active", "active/active", "never"),
-            ("set second --active-passive --force", "active/passive", "data"),
+            ("add opted 1M --auto-failover --reads lease --force", "active/passive", "auto"),
+            ("set opted --fence status", "active/passive", "status"),
+            ("set data --group opted", "active/passive", "status"),
+            ("set data --group new", "active/passive", "status"),
+            ("set data --group cluster", "active/passive", "auto"),
+            ("add second 1M --quorum --active-active", "active/active", "auto"),
+            ("set second --active-passive --force", "active/passive", "auto"),
         ):
             assert await run_volume_command(sites.berlin, line) == (mode, fence), line
+
+
+async def test_command_that_contradicts_the_group_names_the_fix(tmp_path: Path) -> None:
+    async with ManagedSites(tmp_path, has_witness=False) as sites:
+        for line, expected_status, text in (
+            ("add db 1M --active-passive --fence data --group old", 0, "fence level data"),
+            ("add q1 1M --quorum --auto-failover --group old", 2, "pairvol volume set old --auto-failover"),
+            ("add q1 1M --quorum --group old", 0, "run pairvol volume set old --auto-failover"),
+            ("add q2 1M --quorum --group old", 2, "group old already has the quorum disk q1"),
+            ("add q2 1M --quorum --group new", 0, "without a witness, the loss of the primary site needs"),
+            ("set q2 --group old", 2, "group old already has the quorum disk q1"),
+            ("set db --group new --fence data", 2, "--fence data contradicts group new, which has automatic failover"),
+            ("set db --reads lease", 2, "give --active-active or --auto-failover"),
+            ("set old --local", 2, "run the command for each of its volumes"),
+        ):
+            status, output, error = await local_cli(sites.berlin.state, "volume", *line.split())
+            assert status == expected_status and text in output + error, f"{line}: {output}{error}"
 
 
 async def test_quorum_disk_at_a_single_site_is_refused_with_the_fix(tmp_path: Path) -> None:

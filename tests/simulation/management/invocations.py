@@ -62,6 +62,8 @@ async def _fill_in(world: World, line: str, token: str) -> str:
 
 
 _ADD_NEW = "volume add new 1M --active-active"
+_ADD_QUORUM = "volume add new 1M --quorum --group log"
+_CLUSTER = _ADD_QUORUM, "volume set log --auto-failover"
 _SNAPSHOT = "snapshot create log first"
 _EXPORT = f"snapshot export log first --host {_OTHER}"
 _ADD_OTHER = f"host add {_OTHER} --volume db"
@@ -91,6 +93,9 @@ INVOCATIONS = (
     Invocation("set-passive-group", "volume set log --group other", site="paris"),
     Invocation("set-reads", "volume set db --reads lease --force"),
     Invocation("set-fence", "volume set log --fence data", prepare=("pair swap log --to paris",)),
+    Invocation("set-auto-failover", "volume set log --auto-failover", prepare=(_ADD_QUORUM,)),
+    Invocation("set-manual-failover", "volume set log --fence data", prepare=_CLUSTER),
+    Invocation("move-cluster", "volume move log --site berlin --force", prepare=_CLUSTER),
     Invocation("move", "volume move db --site berlin --force"),
     Invocation("move-secondary", "volume move log --site paris --force"),
     Invocation("host-add", _ADD_OTHER),
@@ -102,6 +107,7 @@ INVOCATIONS = (
     Invocation("export", _EXPORT, prepare=(_SNAPSHOT, _ADD_OTHER)),
     Invocation("unexport", "snapshot unexport log first", prepare=(_SNAPSHOT, _ADD_OTHER, _EXPORT)),
     Invocation("restore", "snapshot restore log first --force", prepare=(_SNAPSHOT,)),
+    Invocation("restore-cluster", "snapshot restore log first --force", prepare=(*_CLUSTER, _SNAPSHOT)),
     Invocation("restore-local", "snapshot restore solo first --force", prepare=("snapshot create solo first",)),
     Invocation(
         "restore-secondary", "snapshot restore log first --force", site="paris", prepare=(f"{_SNAPSHOT} --site paris",)

@@ -33,7 +33,7 @@ from target.pair_control.takeover import (
 
 _TAKEOVER_EPILOG = """\
 Run this on the array that should get the P-VOL. A pair in PAIR swaps without leaving that state, and a pair in PSUS is
-swapped and resynced. An active/active pair swaps with its consistency group. If the peer is unreachable, --force
+swapped and resynced. A pair with automatic failover swaps with its group. If the peer is unreachable, --force
 is required and prompts for the name. A forced takeover supersedes the peer's replica, which keeps its data until you
 choose the resync source: pairresync NAME --good p or --good s.
 

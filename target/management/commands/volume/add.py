@@ -121,6 +121,7 @@ async def add_volume(context: Context, request: VolumeAddRequest) -> VolumeResul
     async with changing_catalog(context, needs_peer=True) as change:
         with suppress(UserError):  # this command cancels a removal that is stuck, or reports it
             await change.wait_for_removal(name)
+        settings = parse_settings(context, request, wanted)  # again, because the group may have changed meanwhile
         before = await inspect_sites(change.sites, name)
         _check_same_options(context, request)
         settings = replace(settings, size_bytes=await _find_size(context, request, wanted, before))

@@ -52,9 +52,9 @@ from target.replication.control.control import PairControl
 from target.replication.control.store_change import (
     check_settled,
     find_source_problem,
-    hand_over_p_vol,
     locked_for_store_change,
     start_rebuild,
+    suspend_failover,
 )
 from target.replication.data_path.status_report import build_pair_status
 from target.replication.replica.replica import Replica
@@ -348,11 +348,14 @@ async def _switch(context: Context, move: _Move, volume_id: str) -> None:
 
     @asynccontextmanager
     async def guard(control: PairControl) -> AsyncIterator[None]:
-        await hand_over_p_vol(control)
+        await suspend_failover(control)
         async with locked_for_store_change(control, force=force):
             yield
 
-    if control is not None and control.replica.is_failover_ready and control.replica.role is PairRole.P_VOL:
+    is_ready_p_vol = (
+        control is not None and control.replica.is_failover_ready and control.replica.role is PairRole.P_VOL
+    )
+    if is_ready_p_vol and pair.is_active_active:
         with suppress(UserError):  # the handover in guard remains, which may fail commands at the peer
             await context.peer.run(take_p_vols, _PairRequest(pair.name))
     async with hosts_held(array, volume):

@@ -321,7 +321,7 @@ async def _plan_settings(
         )
     if settings.needs_arbiter and not control.settings.can_enter(settings.group):
         raise UserError(
-            f"group {settings.group} is not ready to fail over, so volume {name} would not be protected there",
+            f"group {settings.group} is not ready to fail over, so volume {name} would lose its protection there",
             fix="repeat the command when all volumes of the group are in sync; see pairvol health",
         )
     await check_disks(replicas, name)
