@@ -71,7 +71,7 @@ _DEFAULT_HINTS = {
     Refusal.WRONG_DIRECTION: (
         "; to copy in the other direction, run the same command at {peer_name}. To discard the data, add --overwrite"
     ),
-    Refusal.FENCES_DIFFER: "; choose one with --fence",
+    Refusal.FENCES_DIFFER: "; choose one with --fence (never, if the pair has automatic failover)",
     Refusal.DISK_FAILED: "; rewrite it from a host or with FORMAT UNIT, or create the pair from the other volume",
 }
 _NEEDS_RESYNC_SOURCE = (Refusal.SUSPENDED_BY_ERROR, Refusal.BOTH_WRITTEN, Refusal.INCONSISTENT, Refusal.ROLLED_BACK)

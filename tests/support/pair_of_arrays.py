@@ -12,7 +12,7 @@ from scripts.harness.configuration import PairSpec
 from scripts.harness.sites import OPERATOR, SiteArray, TwoSites
 from storage_model.nexus import ITNexus
 from storage_model.pair.protection import Protection
-from storage_model.pair.states import PairState
+from storage_model.pair.states import FenceLevel, PairState
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut, encode_claim
 from storage_model.protocol.pair_status import PairStatus
 from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
@@ -83,11 +83,12 @@ class ArrayUnderTest(SiteArray):
         *,
         epoch: int = 0,
         claim: ITNexus | None = None,
+        fence: FenceLevel | None = None,
     ) -> None:
         """Send a pair control command. Raises PairRefused if the array rejects it."""
         assert self.session is not None
         parameter_list = b"" if claim is None else encode_claim(claim)
-        command = PairControlOut(action, options, None, epoch, len(parameter_list))
+        command = PairControlOut(action, options, fence, epoch, len(parameter_list))
         await send_pair_control(self.session, lun, command, parameter_list, 10.0)
 
     async def until(self, lun: int, state: PairState, within: float = 15.0) -> PairStatus:

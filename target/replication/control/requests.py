@@ -29,7 +29,7 @@ from storage_model.pair.request import (
     next_epoch,
     proposed_epochs,
 )
-from storage_model.pair.states import TRANSITIONS, PairRole, PairState, PairVerb, Refusal, Side
+from storage_model.pair.states import TRANSITIONS, FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.pair.tiebreak import is_failover_ready, make_forced_epoch, takeover_logs
 from storage_model.pair.timeouts import COMMIT_TIMEOUT_SECONDS, FORWARD_MARGIN_SECONDS
 from storage_model.protocol.link_frames import Answer, Frame, FrameType, ReadyFlag
@@ -643,9 +643,14 @@ def _with_fence_level(pair: Pair, request: PairRequest) -> PairRequest:
     Raises PairRefused if the arrays are configured with different levels, because the result must not depend on which
     array received the request.
     """
-    if request.verb is not PairVerb.CREATE or request.fence is not None:
+    if request.verb is not PairVerb.CREATE:
         return request
     replica = pair.replica
+    if replica.identity.has_auto_failover and request.fence not in (None, FenceLevel.NEVER):
+        raise PairRefused(Refusal.FENCES_DIFFER, "automatic failover requires the level never")
+    if request.fence is not None:
+        return request
+
     own = replica.identity.fence
     advertised = pair.handshake.peer_pair
     if advertised is not None and advertised.fence is not own:

@@ -12,7 +12,7 @@ import pytest
 
 from initiator_shim.pair_client import PairCommandFailed
 from scripts.harness.configuration import PairSpec
-from storage_model.pair.states import PairState, Refusal
+from storage_model.pair.states import FenceLevel, PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import StatusFlag
 from target.harness.waiting import wait_until
@@ -273,6 +273,18 @@ async def test_volume_is_trusted_again_when_the_original_file_is_back(tmp_path: 
         await arrays.linked()
         assert StatusFlag.ROLLED_BACK not in (await arrays.b.status(0)).flags
         assert StatusFlag.ROLLED_BACK in (await arrays.b.status(1)).flags
+
+
+async def test_create_with_a_fence_level_is_rejected_with_automatic_failover(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("data", fence="data")) as arrays:
+        for array in (arrays.a, arrays.b):
+            array.config.write_text(array.config.read_text().replace('fence = "data"', "auto_failover = true"))
+            await array.stop()
+            await array.start()
+        await arrays.linked()
+        with pytest.raises(PairCommandFailed) as refused:
+            await arrays.a.control(0, PairOut.CREATE, fence=FenceLevel.DATA)
+        assert refused.value.refusal is Refusal.FENCES_DIFFER
 
 
 async def test_create_is_rejected_at_both_arrays_if_fence_levels_differ(tmp_path: Path) -> None:
