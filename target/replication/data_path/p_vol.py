@@ -480,7 +480,7 @@ class PrimaryVolume:
     async def check_fence_level(self) -> None:
         """Wait for any tiebreak, then raise an exception if the fence level or the peer's takeover blocks writes."""
         replica = self._replica
-        if not replica.is_joining:
+        if not (replica.is_joining or replica.state is PairState.PSUS):  # no tiebreak decides for such a pair
             await replica.group.wait_for_tiebreak(inside=True)
         is_status = replica.record.effective_fence is FenceLevel.STATUS
         if is_status and not (replica.is_fetching or replica.peer.is_suspended) and await replica.send_suspended():

@@ -168,6 +168,23 @@ async def test_vault_without_room_serves_a_point_and_copies_it_later(
     assert [(oslo.state / "drill.img").read_bytes()] == backed_up
 
 
+async def test_restore_keeps_automatic_failover_and_adds_no_second_quorum_disk(installation: Installation) -> None:
+    berlin = installation.sites.berlin
+    settings = {"size": "1M", "mode": "active/passive", "group": "cluster"}
+    await berlin.manage("volume add", name="vote", quorum=True, **settings)
+    await berlin.manage("volume add", name="files", **settings)
+    await installation.add_backup("cluster")
+    for name in ("files", "cluster"):
+        await berlin.manage("backup restore", name=name, force=True)
+        await berlin.manage("pair wait", name="cluster", state="in-sync", timeout=SECONDS)
+
+    await berlin.manage("volume remove", name="vote", erase=True, force=True)
+    await berlin.manage("volume add", name="successor", quorum=True, **settings)
+    restored = await berlin.manage("backup restore", name="vote", force=True)
+    assert "volume vote is in no group, because cluster already has a quorum disk" in restored["notes"]
+    assert restored["replicate_commands"] == ["pairvol volume set vote --active-passive --group vote --auto-failover"]
+
+
 async def test_promotion_keeps_its_settings_and_its_point(installation: Installation) -> None:
     berlin = installation.sites.berlin
     oslo = installation.oslo

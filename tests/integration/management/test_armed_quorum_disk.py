@@ -1,11 +1,15 @@
 """Management commands work on a quorum disk without an owner, and leave it armed and its group's data in sync."""
 
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
+from storage_model.errors import UserError
+from storage_model.protocol.hello_frames import AUTO_FAILOVER_VERSION
 from target.harness.waiting import wait_until
+from target.management.setup import exchange
 from tests.support.management import local_cli
 
 
@@ -79,6 +83,7 @@ async def test_commands_treat_an_armed_disk_as_mirrored_until_it_is_split(tmp_pa
         await add_group(sites.berlin)
         await run(sites.paris, "cci paircurchk cluster")
         assert "only one replica" in await refuse(sites.berlin, "volume move quorum --site paris")
+        await run(sites.berlin, "volume set cluster --fence data")  # at which a reconnection fails writes
         assert "pairvol pair split " in await refuse(sites.berlin, "site reconnect")
 
         await run(sites.paris, "pair split cluster")
@@ -97,6 +102,11 @@ async def test_disk_is_armed_after_a_site_is_replaced(tmp_path: Path, lost: str)
         survivor = sites.paris if lost == "berlin" else sites.berlin
         await run(survivor, "pair takeover cluster --force")
         token = (await survivor.manage("site replace", name=lost, force=True))["token"]
+        with (
+            patch.object(exchange, "VERSIONS", (AUTO_FAILOVER_VERSION - 1,)),
+            pytest.raises(UserError, match="install the version of"),
+        ):
+            await sites.new_machine(lost).join(token)
         await sites.new_machine(lost).join(token)
         await sites[lost].start()
         await until_armed(sites, "site replace")

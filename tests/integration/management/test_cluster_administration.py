@@ -10,7 +10,7 @@ import pytest
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSites
-from storage_model.standards.scsi_status import ScsiStatus
+from storage_model.standards.scsi_task import ScsiStatus
 from target.harness.waiting import wait_until
 from tests.support.management import local_cli
 from tests.support.quorum_sites import QUORUM_LUN, QuorumSites
@@ -27,9 +27,11 @@ async def execute(session: IscsiSession, lun: int, cdb: bytes, data: bytes = b""
     while True:
         outcome = await execute_with_ua_retry(session, lun, cdb, data, length, TIMEOUT_SECONDS)
         if outcome.status == ScsiStatus.GOOD:
-            return bytes(outcome.data)
+            return bytes(outcome.data_in)
         is_in_transition = outcome.sense and (outcome.sense[2], *outcome.sense[12:14]) == IN_TRANSITION
-        assert outcome.status == ScsiStatus.BUSY or is_in_transition, f"{cdb.hex()}: {outcome}"
+        assert outcome.status in (ScsiStatus.BUSY, ScsiStatus.TASK_SET_FULL) or is_in_transition, (
+            f"{cdb.hex()}: {outcome}"
+        )
         await asyncio.sleep(ROUND_SECONDS)
 
 
