@@ -35,6 +35,7 @@ from tests.upgrade.frozen import (
     CHAP,
     CHAP_HOST,
     CHAP_SECRET,
+    QUORUM,
     VERSIONS_DIRECTORY,
     WITNESS_PORT,
     Expected,
@@ -113,6 +114,7 @@ async def _populate(sites: Installation) -> Expected:
     for line in (
         f"volume add aa {VOLUME_BYTES} --lun {ACTIVE_ACTIVE} --active-active",
         f"volume add ap {VOLUME_BYTES} --lun {ACTIVE_PASSIVE} --active-passive",
+        f"volume add quorum 1M --lun {QUORUM} --quorum",
         f"host add {node.iqn} --volume aa ap --no-chap",
         f"host add {CHAP_HOST} --volume ap --chap-user {CHAP.user} --chap-secret-file {secret}",
     ):

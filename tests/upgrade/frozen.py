@@ -31,7 +31,8 @@ from tests.matrix.hosts import GOOD, Host
 VERSIONS_DIRECTORY = Path(__file__).with_name("versions")
 ACTIVE_ACTIVE = 0
 ACTIVE_PASSIVE = 1
-"""The LUNs of the volumes ``aa`` and ``ap``."""
+QUORUM = 2
+"""The LUNs of the volumes ``aa``, ``ap`` and, since state format 8, ``quorum``."""
 CHAP_HOST = "iqn.2026-11.org.example:backup"
 CHAP_SECRET = "test-only-chap-secret"
 CHAP = ChapCredentials("backup", Secret(CHAP_SECRET.encode()))

@@ -12,7 +12,7 @@ from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedS
 from storage_model.errors import UserError
 from storage_model.process.locations import SITE_RECORD_FILE
 from storage_model.process.version import VERSION
-from storage_model.protocol.hello_frames import VERSIONS
+from storage_model.protocol.hello_frames import AUTO_FAILOVER_VERSION, VERSIONS
 from target.harness.processes import ProcessResult, run_to_end
 from target.harness.waiting import wait_until
 from target.model.health.report import Finding, Health, Kind, Level
@@ -98,6 +98,24 @@ async def test_both_sites_report_a_refused_version_until_the_fix_is_applied(
     await upgrade(sites[older], NOW + 1)
     await sites.linked()
     assert Health.decode((await sites[newer].cli("health", "--json")).output).findings == ()
+
+
+async def test_hand_written_automatic_failover_is_refused_until_the_peer_is_upgraded(sites: ManagedSites) -> None:
+    await upgrade(sites.paris, AUTO_FAILOVER_VERSION - 1)
+    await sites.berlin.stop()
+    pair = '[[volumes]]\nname = "db"\nsize = "1M"\nfile = "db.img"\n[[pairs]]\nname = "db"\nvolume = "db"\n'
+    file = sites.berlin.use_file(pair)
+    await sites.berlin.start()
+    await sites.linked()
+
+    file.write_text(pair + "auto_failover = true\n")
+    checked = await run_module("target", "config", "check", *sites.berlin.arguments)
+    for refused in (checked, await sites.berlin.cli("config", "reload")):
+        assert refused.status == 2 and "upgrade paris first, or omit the key auto_failover" in refused.error
+
+    await upgrade(sites.paris, *VERSIONS)
+    await sites.linked()
+    assert (await sites.berlin.cli("config", "reload")).status == 0
 
 
 async def collect_refusals(directory: Path, format_number: int) -> list[str]:

@@ -17,7 +17,7 @@ from initiator_shim.initiator.logical_units import report_luns
 from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.process.version import VERSION
-from storage_model.protocol.hello_frames import VERSIONS
+from storage_model.protocol.hello_frames import AUTO_FAILOVER_VERSION, VERSIONS
 from target.harness.processes import ROOT
 from target.harness.waiting import wait_until
 from target.model.health.report import Level
@@ -30,6 +30,7 @@ from tests.upgrade.frozen import (
     ACTIVE_PASSIVE,
     CHAP,
     CHAP_HOST,
+    QUORUM,
     FrozenVersion,
     Installation,
     installation_in,
@@ -110,6 +111,10 @@ async def test_frozen_state_is_served_with_the_same_data_wwids_and_reservation(
     await sites.make_primary(paris)
     for lun, view in expected.volumes["paris"].items():
         assert await sites.observe(paris, lun) == view
+
+    if version.numbers["link"] >= AUTO_FAILOVER_VERSION:
+        await sites.run(berlin, "pair wait quorum armed -t 30")
+        assert (await paris.status(QUORUM)).has_auto_failover
 
     session = await IscsiSession.connect(*paris.address, paris.iqn, CHAP_HOST, chap=CHAP)
     assert await report_luns(session, 10) == [ACTIVE_PASSIVE]
@@ -216,6 +221,44 @@ async def test_rolling_upgrade_loses_no_write(
             now = await sites.observe(site, lun)
             assert (now.wwid, now.reservation) == (view.wwid, view.reservation)
             assert now.regions[:FROZEN_REGIONS] == view.regions[:FROZEN_REGIONS]
+
+
+@pytest.mark.parametrize("order", [("berlin", "paris"), ("paris", "berlin")], ids="-".join)
+@pytest.mark.parametrize(
+    "old", [each for each in VERSIONS_WITH_CODE if each.numbers["link"] < AUTO_FAILOVER_VERSION], indirect=True, ids=str
+)
+async def test_existing_cluster_gets_automatic_failover_only_by_command_after_both_upgrades(
+    sites: Installation, old: tuple[FrozenVersion, Path], order: tuple[str, str]
+) -> None:
+    """The group has two quorum disks and two fence levels, which commands no longer allow."""
+    sites.unpack(old[0])
+    first, second = (getattr(sites, name) for name in order)
+    sites.use_code(old[1])
+    await sites.start()
+    for volume in ("db 1M --active-passive", "q1 1M --quorum", "q2 1M --quorum"):
+        await sites.run(sites.berlin, f"volume add {volume} --group shop")
+
+    async def upgrade(site: ManagedSite) -> None:
+        await site.stop()
+        site.root = ROOT
+        await site.start()
+        await sites.run(site, "pair wait shop -t 30")
+
+    async def list_fences() -> list[str]:
+        return [each["fence"] for each in (await second.manage("volume list"))["volumes"] if each["group"] == "shop"]
+
+    await upgrade(first)
+    for line in ("volume set shop --auto-failover", "volume add new 1M --quorum"):
+        refused = await first.cli(*line.split())
+        assert refused.status == 2 and f"upgrade {second.site} first, or use --fence data" in refused.error
+    await sites.run(first, "volume add new 1M --quorum --fence data")
+    await sites.run(first, "volume add log 1M --active-passive --group shop")
+
+    await upgrade(second)
+    assert await list_fences() == ["never", "data", "data", "data"]
+    assert "protected:" in (await sites.run(first, "volume set shop --auto-failover")).output
+    assert await list_fences() == ["auto"] * 4
+    await sites.run(first, "volume set q2 --group other")
 
 
 async def check_backups_continue(version: FrozenVersion, directory: Path, **roots: Path) -> None:
