@@ -30,6 +30,8 @@ def describe_change(before: PairRecord, after: PairRecord, identity: PairIdentit
     elif before.state is not after.state:
         is_suspended = after.state is PairState.PSUE
         cause = f"{fault or 'unknown fault'}; mirroring is suspended" if is_suspended else "the copy is complete"
+    elif before.awaits_handshake(identity.serial) and not after.awaits_handshake(identity.serial):
+        cause = f"{identity.sites.peer} has not taken over during the restart"
     elif before.is_restoring and not after.is_restoring:
         cause = "the resync image was restored"
     else:

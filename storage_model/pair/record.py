@@ -8,6 +8,7 @@ COPY or PAIR becomes PSUE after a fault.
 
 from collections.abc import Collection
 from dataclasses import replace
+from enum import Enum
 from hashlib import sha256
 from typing import Annotated
 
@@ -195,6 +196,16 @@ class PendingRestore(Stored, frozen=True):
     """True if the restore was given up, so that no host has seen its writes."""
 
 
+class Restart(Enum):
+    """The doubt that a restart has left about the local replica (``storage_model.pair.restart``)."""
+
+    NONE = "none"
+    RESTARTED = "restarted"
+    """The peer may have taken over from this P-VOL."""
+    LOST_POWER = "lost_power"
+    """The replica may also lack writes that were acknowledged, but not flushed."""
+
+
 class PairRecord(Stored, frozen=True):
     """The state of a pair that one array keeps in its metadata store."""
 
@@ -241,6 +252,8 @@ class PairRecord(Stored, frozen=True):
     """The Unix time, by this array's clock, at which a fault stopped mirroring. 0 if none did or if it is unknown."""
     is_clean: bool = False
     """True for a failover-ready replica whose disk has no unflushed writes, so that a power loss loses none."""
+    restart: Restart = Restart.NONE
+    """Any other value than NONE fences a P-VOL. An S-VOL only reports its power loss to the peer."""
     is_peer_ahead_assumed: bool = False
     """True if the peer is in ``ahead`` only because it may continue alone. No write of the peer is known."""
     mismatches: Extents = ()
@@ -350,6 +363,10 @@ class PairRecord(Stored, frozen=True):
         """Return True if the peer of the array ``serial`` is known to have all acknowledged writes."""
         is_consistent = self.was_in_sync and not self.rolled_back and not self.committed.superseded
         return is_consistent and serial not in self.ahead and all(each == serial for each in self.disk_failed)
+
+    def awaits_handshake(self, serial: str) -> bool:
+        """Return True if the local array ``serial`` has the P-VOL, and a restart has fenced it."""
+        return self.restart is not Restart.NONE and self.committed.p_serial == serial
 
     def is_known_stale(self, serial: str) -> bool:
         """Return True if the replica at the array ``serial`` is known to lack acknowledged writes."""
@@ -497,6 +514,9 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
     P-VOL of a pair with an arbiter, the new P-VOL is fenced, because the old one may still win the witness. So is a
     new P-VOL whose disk has failed since the proposal, because only the old one has reliable data.
     """
+    if value.superseded or value.p_serial != record.committed.p_serial:
+        record = replace(record, restart=Restart.NONE)  # a takeover accepts the data, and a swap has flushed it
+
     if value.state is PairState.PAIR and record.state is PairState.PSUE:
         old_p_serial = record.committed.p_serial
         is_unsafe = bool(value.arbiter) or value.p_serial in record.disk_failed
@@ -533,6 +553,7 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
         mismatches=() if value.state is PairState.SMPL or value.is_repair else record.mismatches,
         is_suspect=record.is_suspect and value.state in SUSPENDED_STATES,
         is_clean=record.is_clean and value.state is PairState.PAIR,
+        restart=record.restart if is_psue else Restart.NONE,
         is_peer_ahead_assumed=record.is_peer_ahead_assumed and is_psue and not value.superseded,
         pending_restore=pending and replace(pending, wwid=""),
         grown_bytes=record.grown_bytes if stays_larger else 0,

@@ -101,7 +101,7 @@ class WriteMode(Enum):
     FORWARD = auto()
     """Forward the write to the P-VOL's array: the S-VOL of an active/active pair."""
     BLOCK = auto()
-    """Reject the write: a read-only S-VOL, or a P-VOL that is fenced because the peer has taken over."""
+    """Reject the write: a read-only S-VOL, or a P-VOL that is fenced because the peer may have taken over."""
 
 
 class ReadMode(Enum):
@@ -205,7 +205,9 @@ def _data_state(record: PairRecord, serial: str, role: PairRole) -> DataState:
         return DataState.STALE if record.is_known_stale(serial) else DataState.UNKNOWN
     if role is PairRole.S_VOL and record.state not in MIRRORED_STATES:
         return DataState.UNKNOWN
-    return DataState.SUSPECT if record.is_suspect else DataState.UP_TO_DATE
+    if record.is_suspect:
+        return DataState.SUSPECT
+    return DataState.UNKNOWN if record.awaits_handshake(serial) else DataState.UP_TO_DATE
 
 
 def _write_mode(record: PairRecord, identity: PairIdentity, role: PairRole) -> WriteMode:
@@ -217,7 +219,8 @@ def _write_mode(record: PairRecord, identity: PairIdentity, role: PairRole) -> W
         return WriteMode.LOCAL
     if record.state in MIRRORED_STATES:
         return WriteMode.MIRROR
-    return WriteMode.BLOCK if _is_peer_ahead(record, identity.serial) else WriteMode.LOCAL
+    is_fenced = _is_peer_ahead(record, identity.serial) or record.awaits_handshake(identity.serial)
+    return WriteMode.BLOCK if is_fenced else WriteMode.LOCAL
 
 
 def _arbiter(record: PairRecord) -> Arbiter:

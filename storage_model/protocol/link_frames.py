@@ -246,6 +246,8 @@ class PeerStatusFlag(IntFlag):
     """A region in which a verify has found different data is dirty at the sender."""
     UNSHARED_WWID = 2048
     """The sender rejects forwarded commands until the resync (``PairRecord.has_unshared_wwid``)."""
+    LOST_POWER = 4096
+    """The sender's machine has lost power with unflushed writes, and no resync has started since."""
 
 
 class ReadyFlag(IntFlag):

@@ -55,6 +55,7 @@ from target.model.health.facts import (
 from target.model.health.report import Health, Kind
 from target.model.management.backup import ScheduleKind
 from target.network.certificates import list_expiry_dates
+from target.replication.control.restart import describe_restart_fence
 from target.replication.data_path.status_report import build_pair_status, get_host_service
 from target.runtime.background_tasks import BackgroundTasks
 from target.scsi.unit.logical_unit import GatewayRole, LogicalUnit
@@ -532,7 +533,9 @@ class HealthMonitor:
                 return Service.HELD, "the array is waiting for the first contact with its peer"
             return Service.REFUSED, self._remote.peer.first_contact.problem
         service = _get_service(control.replica)
-        return service, "" if service is Service.READ_WRITE else control.group.problem
+        if service is Service.READ_WRITE:
+            return service, ""
+        return service, describe_restart_fence(control.replica) or control.group.problem
 
     def _observe_link(self, peer: Peer, now: float) -> LinkFacts:
         link = peer.link

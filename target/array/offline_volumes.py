@@ -10,6 +10,7 @@ from typing import NoReturn
 
 from storage_model.errors import UserError
 from storage_model.pair.record import MIRRORED_STATES, PairRecord, fence_record
+from storage_model.pair.restart import restart_records
 from storage_model.pair.states import PairState
 from storage_model.pair.tiebreak import is_failover_ready
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
@@ -127,22 +128,28 @@ def check_none_added(before: OfflineSet, offline: OfflineSet) -> None:
         raise min(causes, key=lambda cause: cause.kind is CauseKind.GROUP).error
 
 
-async def fence_offline_pairs(metadata: MetadataStore, offline: OfflineSet) -> None:
+async def fence_offline_pairs(metadata: MetadataStore, offline: OfflineSet, *, has_lost_power: bool) -> None:
     """At startup, keep the offline replicas from serving hosts unchecked when they return. Raises MediumFailure.
 
-    A failover-ready one misses the check for a power loss, so it must not win a tiebreak. One without its store is
-    suspect.
+    They restart like the others. In addition, one without its store is suspect, and a failover-ready one concedes the
+    tiebreak, which it cannot run.
     """
-    fenced = {}
-    for name in offline.pairs:
-        record = metadata.load_pair(name)
+    stored = {name: metadata.load_pair(name) for name in offline.pairs}
+    groups: dict[tuple[str, bool, str], dict[str, PairRecord]] = {}
+    for name, record in stored.items():
         parameters = metadata.load_known_pairs(name)[name].parameters
         metadata.save_pair_parameters(name, parameters, record.rolled_back)  # each later save needs them
         if name in offline.pairs_without_store and record.state is not PairState.SMPL:
-            fenced[name] = record = replace(record, is_suspect=True)
+            record = replace(record, is_suspect=True)
         if is_failover_ready(record):
-            fenced[name] = fence_record(record, parameters.peer_serial)
-    if fenced:
+            record = fence_record(record, parameters.peer_serial)
+        groups.setdefault((parameters.group, parameters.active_active, parameters.peer_serial), {})[name] = record
+
+    fenced: dict[str, PairRecord] = {}
+    for (_, is_active_active, peer_serial), records in groups.items():
+        serials = metadata.serial, peer_serial
+        fenced |= restart_records(records, serials, 0, is_active_active=is_active_active, has_lost_power=has_lost_power)
+    if fenced != stored:
         await metadata.save_pairs(fenced)
 
 

@@ -7,7 +7,7 @@ import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 
 from storage_model.errors import UserError
 from storage_model.pair.generation import Generation
@@ -32,6 +32,7 @@ from target.replication.control.control import PairControl
 from target.replication.control.first_contact import FirstContact, Hold
 from target.replication.control.group import PairGroup
 from target.replication.control.replacement import Replacement
+from target.replication.control.restart import fence_after_restart, wait_until_resumed
 from target.replication.failover.enrolment import EnrolmentCheck
 from target.replication.failover.monitor import FailoverMonitor
 from target.replication.failover.self_fencing import SelfFencing
@@ -48,6 +49,7 @@ from target.replication.resync.resync_queue import ResyncQueue
 from target.replication.witness.registers import WitnessRegisters
 from target.replication.witness.signed_store import SignedStore
 from target.replication.witness.store import KeyValueStore, StoreUnreachable
+from target.runtime.background_tasks import gather_all
 from target.runtime.machine_identity import read_boot_id
 from target.scsi.unit.alua import TargetPortGroups
 from target.state.metadata_store import MetadataStore
@@ -152,15 +154,12 @@ class Peer:
         self._failover = self._create_failover_monitor()
 
     def _create_failover_monitor(self) -> FailoverMonitor:
-        store = self._store
         return FailoverMonitor(
             self.controls,
             self.link,
             self._registers,
             Heartbeat(time.monotonic),
             self._self_fencing,
-            lambda: store.has_lost_power(read_boot_id()),
-            lambda: store.record_startup(read_boot_id()),
             asyncio.sleep,
         )
 
@@ -291,13 +290,27 @@ class Peer:
     def _groups_containing(self, pairs: Collection[str]) -> list[PairGroup]:
         return [group for group in self.groups if not group.replicas.keys().isdisjoint(pairs)]
 
+    @property
+    def has_lost_power(self) -> bool:
+        """True if the machine crashed or lost power during the previous run, until :meth:`enable_failover`."""
+        return self._store.has_lost_power(read_boot_id())
+
+    async def fence_after_restart(self) -> None:
+        """Apply the array's start to the records of all groups, before their pairs start. Raises VolumeError."""
+        has_lost_power = self.has_lost_power
+        await gather_all(fence_after_restart(group.replicas, has_lost_power=has_lost_power) for group in self.groups)
+
     async def enable_failover(self) -> None:
         """Start the failover tasks of new groups, and the polls of the witness if a pair needs them.
 
         Call this after adding pairs and before starting them, and after changing their settings.
         """
         self._follow_witness_use()
-        await self._failover.watch(self.groups, self._config.peer_serial)
+        self._failover.watch(self.groups)
+
+        # This follows the fences, so that a start that ends before they are durable is repeated.
+        if self.controls or self.offline_pairs:
+            self._store.record_startup(read_boot_id())
 
     async def on_regrouped(self) -> None:
         """Handle the move of a pair to another consistency group, which may be new."""
@@ -309,6 +322,8 @@ class Peer:
         self._failover.start()
         uses_witness = any(replica.identity.needs_arbiter for replica in self.replicas)
         self.first_contact.start(knows_peer=self._peer_identity is not None, uses_witness=uses_witness)
+        if fenced := [replica for replica in self.replicas if replica.awaits_handshake]:
+            self.first_contact.extend(partial(wait_until_resumed, fenced))
         await self.link.bind(self._config.listen)
 
     async def start(self) -> None:

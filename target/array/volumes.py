@@ -184,7 +184,10 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         self.attach_pairs(config.pairs, peer)
         for volume in self.values():
             self._show_to_hosts(volume)
-        await fence_offline_pairs(self._context.storage.metadata, offline)
+        has_lost_power = peer is not None and peer.has_lost_power
+        await fence_offline_pairs(self._context.storage.metadata, offline, has_lost_power=has_lost_power)
+        if peer is not None:
+            await peer.fence_after_restart()
         for name in offline.pairs_without_store:
             await self.verifications.doubt(name)
         self.set_offline(offline, peer)

@@ -316,6 +316,8 @@ class MetadataStore:
 
     def record_startup(self, boot_id: str) -> None:
         """Durably record that the array is running. This erases the evidence for :meth:`has_lost_power`."""
+        if self._has_recorded_startup:
+            return
         self._database.write_blocking("INSERT OR REPLACE INTO running (rowid, boot) VALUES (1, ?)", boot_id)
         self._has_recorded_startup = True
 

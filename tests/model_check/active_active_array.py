@@ -24,12 +24,12 @@ from target.replication.control.group import PairGroup
 from target.replication.data_path.confirmed_reads import ConfirmedReads
 from target.replication.failover import arbiter_selection, monitor, tiebreak
 from target.replication.failover.forced_takeover import ForcedTakeover
-from target.replication.failover.monitor import enable_failover, fence_unless_clean
+from target.replication.failover.monitor import enable_failover
 from target.replication.link.heartbeat import Heartbeat
 from target.replication.witness import registers
 from target.replication.witness.store import GuardedResult
 from target.scsi.unit.task import ScsiTask, TaskOutcome
-from tests.model_check.array_machine import SERIALS, ActiveActiveView, ArrayMachine, DiskImage, Output, View
+from tests.model_check.array_machine import ActiveActiveView, ArrayMachine, DiskImage, Output, View
 from tests.model_check.array_ports import (
     BLOCK,
     CachedNumber,
@@ -119,7 +119,6 @@ class ActiveActiveArray(ArrayMachine):
 
     def __init__(self, site: int, image: DiskImage, hosts: tuple[int, ...], kind: Kind) -> None:
         self.kind = kind
-        self._lost_power = image.lost_power
         self._reservations = self._saving_reservations = image.reservations
         self.asked: Future[GuardedResult | None] | None = None
         self.sleeping: list[tuple[float, Future[None]]] = []
@@ -154,15 +153,12 @@ class ActiveActiveArray(ArrayMachine):
         return ReservationRecord(ReservationUpdate.decode(committed), *map(ReservationProposal.decode, prepared))
 
     async def _start(self) -> None:
-        """Enable failover, and self-fence after a power loss, as the real array and ``Peer`` do."""
+        """Enable failover, as the real array and ``Peer`` do."""
         if self.kind.congested:
             self.link.scheduler = FullLinkScheduler(self.pass_time)
         self.server.transports.append(self)
         for group in self.groups:
             self.watch(group)
-            if self._lost_power:
-                await fence_unless_clean(group.replicas, SERIALS[1 - self.site])
-        self._lost_power = False
         await super()._start()
 
     def watch(self, group: PairGroup) -> None:

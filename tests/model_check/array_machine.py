@@ -26,6 +26,7 @@ from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from storage_model.volume import VolumeError
 from target.replication.control.assembly import PairAssembly
 from target.replication.control.group import PairGroup
+from target.replication.control.restart import fence_after_restart
 from target.replication.replica.dirty_regions import DirtyRegions
 from target.replication.replica.replica import ReplicaHooks
 from target.replication.replica.throttle import Throttle
@@ -296,6 +297,7 @@ class ArrayMachine:
         self.site = site
         self._grouped = grouped
         self._recovers = recovers
+        self._lost_power = image.lost_power
         self.records = dict(zip(PAIRS, image.records, strict=False))
         self.pending_save: tuple[dict[str, PairRecord], Future[None]] | None = None
         self.waiting: list[Future[None]] = []
@@ -389,6 +391,9 @@ class ArrayMachine:
         return PairIdentity(name, group, name, SERIALS[site], SERIALS[1 - site], ldev(lun, site), lun == LUN, fence)
 
     async def _start(self) -> None:
+        for group in self.groups:
+            await fence_after_restart(group.replicas, has_lost_power=self._lost_power)
+        self._lost_power = False
         for member in self.members.values():
             await member.control.start()
 

@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from storage_model.pair.record import PairRefused
+from storage_model.pair.record import PairRefused, Restart
 from storage_model.pair.replacement import can_rebuild_peer
 from storage_model.pair.replica_state import WriteMode
 from storage_model.pair.request import PairRequest
@@ -255,9 +255,18 @@ class AutoResync:
 
         With ``to_bad_disk``, a pair is resynced even if the disk that would receive the copy has lost writes.
         """
+        # A host may have flushed the suspended P-VOL alone. Its writes must be durable at the source too.
+        for replica in filter(_has_lost_power, self._find_due(to_bad_disk)):
+            if not await replica.flush_peer():
+                return True
+
         suspended = [name for name, pair in self._pairs.items() if _needs_resync(pair.replica)]
         if not suspended:
             return False
+
+        # One request has one source, and a joining pair may have writes of its own.
+        has_one_source = len({_has_lost_power(self._pairs[name].replica) for name in suspended}) == 1
+
         # Resync a group in one commit, so that its S-VOLs stay mutually consistent until the copy starts.
         replicas = [pair.replica for pair in self._pairs.values()]
         as_group = any(self._pairs[name].replica.is_member for name in suspended) and all(
@@ -265,6 +274,7 @@ class AutoResync:
             for replica in replicas
             if replica.is_member or (replica.is_joining and replica.is_leader)
         )
+        as_group = as_group and has_one_source
         eligible = [name for name in suspended if _can_auto_resync(self._pairs[name], to_bad_disk)]
         if as_group:
             due = [] if len(eligible) < len(suspended) else eligible[:1]
@@ -312,7 +322,13 @@ def _make_request(replica: Replica, group: bool) -> PairRequest:
     return PairRequest(PairVerb.RECOVER, serial, epoch, good_side=source, group=group)
 
 
+def _has_lost_power(p_vol: Replica) -> bool:
+    return p_vol.record.restart is Restart.LOST_POWER
+
+
 def _resync_source(replica: Replica) -> Side:
+    if replica.awaits_handshake:
+        return Side.S_VOL if _has_lost_power(replica) else Side.P_VOL
     if replica.is_fenced:
         return Side.S_VOL  # its array won the tiebreak, even if it has not taken over
     return Side.P_VOL if replica.record.was_in_sync else replica.record.committed.source

@@ -7,6 +7,7 @@ predecessor.
 
 Nor can an array tell that its state directory is a restored backup, or that it was replaced. Its replicas are held
 until the peer and the witness have been queried once, and for longer if either reports that they are outdated.
+If the restart has fenced a primary, the hold also covers the handshake, so that an ordinary restart fails no command.
 """
 
 import logging
@@ -74,6 +75,7 @@ class FirstContact:
         """Set when a brief hold has ended."""
         self._on_change = on_change
         self._informant = ""
+        self._is_extended = False
 
     @property
     def problem(self) -> str:
@@ -107,6 +109,17 @@ class FirstContact:
         if uses_witness:
             self.use_witness()
 
+    def extend(self, wait: Callable[[], Awaitable[None]]) -> None:
+        """Keep the hold of a restarted array until ``wait`` returns, but not beyond ``FIRST_CONTACT_SECONDS``."""
+
+        async def end_hold() -> None:
+            await wait()
+            self._is_extended = False
+            self.on_checked()
+
+        self._is_extended = True
+        self._tasks.add(create_task(end_hold()))
+
     def use_witness(self) -> None:
         """Start consulting the witness, because the array has an active/active pair. Further calls do nothing."""
         if self._consulting is None:
@@ -123,11 +136,12 @@ class FirstContact:
     def on_contact(self) -> None:
         """End the hold. The caller has applied the peer's list of pairs, and has recorded any rollback."""
         self._has_contact = self._has_contact_since_start = True
-        self._set(Hold.NONE)
+        if not (self.hold is Hold.RESTARTING and self._is_extended):
+            self._set(Hold.NONE)
 
     def on_checked(self) -> None:
         """End the hold of a restarted array, because neither the peer nor the witness has objected."""
-        if self.hold is Hold.RESTARTING:
+        if self.hold is Hold.RESTARTING and not self._is_extended:
             self._set(Hold.NONE)
 
     def on_outdated(self, informant: str) -> None:

@@ -8,7 +8,7 @@ import logging
 from dataclasses import replace
 
 from storage_model.formats import encode_json
-from storage_model.pair.record import MIRRORED_STATES, SUSPENDED_STATES, PairEpoch, PairRefused
+from storage_model.pair.record import MIRRORED_STATES, SUSPENDED_STATES, PairEpoch, PairRefused, Restart
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.hello_frames import AdvertisedPair
 from storage_model.protocol.link_frames import Frame, FrameType, PeerStatusFlag, encode_parts, pair_status_frame
@@ -234,6 +234,8 @@ class Handshake:
             flags |= PeerStatusFlag.DIRTY_MISMATCH
         if record.has_unshared_wwid:
             flags |= PeerStatusFlag.UNSHARED_WWID
+        if record.restart is Restart.LOST_POWER:
+            flags |= PeerStatusFlag.LOST_POWER
         return flags
 
     def stays_rolled_back(self, status: PeerStatus) -> bool:

@@ -24,6 +24,9 @@ ROLLBACK_FLAGS = (
     | PeerStatusFlag.WAS_IN_SYNC
     | PeerStatusFlag.RECEIVER_WRITTEN
 )
+_OBJECTION_FLAGS = (
+    PeerStatusFlag.SUSPECT | PeerStatusFlag.DIRTY_MISMATCH | PeerStatusFlag.UNSHARED_WWID | PeerStatusFlag.LOST_POWER
+)
 
 
 class StatusExtras(Message, frozen=True):
@@ -44,7 +47,7 @@ class PeerStatus:
     - ``sender_lost_writes``, ``receiver_lost_writes``: the peer's disk, or the local one, lost acknowledged writes.
     - ``is_repaired``: the writes that the peer's disk lost have all been overwritten.
     - ``grown_bytes``: its ``PairRecord.grown_bytes``.
-    - ``objections``: the flags SUSPECT, DIRTY_MISMATCH and UNSHARED_WWID of the frame.
+    - ``objections``: the ``_OBJECTION_FLAGS`` of the frame.
     """
 
     committed: PairEpoch
@@ -82,7 +85,7 @@ class PeerStatus:
             for flag in (PeerStatusFlag.DISK_FAILED, PeerStatusFlag.PEER_DISK_FAILED, PeerStatusFlag.DISK_RECOVERED)
         )
         extras = decode_payload(StatusExtras, rest[0], "the peer's pair status") if rest else StatusExtras()
-        objections = flags & (PeerStatusFlag.SUSPECT | PeerStatusFlag.DIRTY_MISMATCH | PeerStatusFlag.UNSHARED_WWID)
+        objections = flags & _OBJECTION_FLAGS
         return cls(*fields, lost, peer_lost, repaired, extras.grown_bytes, objections)
 
 

@@ -11,6 +11,7 @@ from storage_model.pair.record import PairRefused
 from storage_model.protocol.hello_frames import AdvertisedPair
 from target.replication.control.messages import PeerStatus
 from target.replication.control.pair import Pair
+from target.replication.control.restart import lift_restart_fence
 from target.replication.control.votes import Votes
 from target.replication.replica.replica_group import ReplicaGroup
 
@@ -142,6 +143,7 @@ class Reconnection:
         for name, pair in agreed.items():
             await pair.handshake.merge_rollback_flags(statuses[name])
             await pair.handshake.adopt_reservations(statuses[name])
+        await lift_restart_fence(self._replicas, {name: statuses[name] for name in agreed})
         for name in [name for name, pair in agreed.items() if await pair.handshake.merge_size(statuses[name])]:
             agreed[name].handshake.on_connected(statuses[name])
         if any(pair.handshake.needs_resend for pair in pairs.values()):

@@ -49,6 +49,7 @@ class AccessCase(Enum):
     S_VOL_NOT_CURRENT = "S-VOL in COPY or PSUE"
     S_VOL_ACTIVE_ACTIVE = "active_active S-VOL, while the P-VOL is reachable and has all data"
     FENCED = "fenced P-VOL of an active/active pair, after the peer took over"
+    RESTARTED = "P-VOL after a restart, until the handshake or a forced takeover"
     ISOLATED = "failover-ready replica, while its array cannot write to the state directory"
     ROLLED_BACK = "rolled-back replica, or the active/active S-VOL of one"
     RESTORING = "replica whose resync image is being restored after a forced takeover"
@@ -64,6 +65,7 @@ class Verdict(Enum):
     WAIT_FOR_LINK = "NOT READY (2/04/00) until the link returns"
     IN_TRANSITION = "NOT READY, ALUA transition (2/04/0A)"
     RETRY_THEN_PROTECT = "NOT READY (2/04/0A) for 20 s after a link loss, then DATA PROTECT (7/27/00)"
+    RETRY_THEN_FAIL_PATH = "NOT READY (2/04/0A) for 20 s, then NOT READY, unavailable (2/04/0C)"
     USE_PEER_PATH = "NOT READY, standby (2/04/0B)"
     READ_ONLY = "NOT READY, standby (2/04/0B), or DATA PROTECT (7/27/00) if both arrays use the same portal group tags"
     NEEDS_OPERATOR = "NOT READY (2/04/03) until an operator chooses the resync source"
@@ -89,13 +91,16 @@ ACCESS_TABLE = {
     AccessCase.S_VOL_NOT_CURRENT: AccessVerdicts(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
     AccessCase.S_VOL_ACTIVE_ACTIVE: AccessVerdicts(Verdict.ALLOW, Verdict.ALLOW),
     AccessCase.FENCED: AccessVerdicts(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
+    AccessCase.RESTARTED: AccessVerdicts(Verdict.RETRY_THEN_FAIL_PATH, Verdict.RETRY_THEN_FAIL_PATH),
     AccessCase.ISOLATED: AccessVerdicts(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
     AccessCase.ROLLED_BACK: AccessVerdicts(Verdict.NEEDS_OPERATOR, Verdict.NEEDS_OPERATOR),
     AccessCase.SUSPECT: AccessVerdicts(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
     AccessCase.RESTORING: AccessVerdicts(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
 }
 _NOT_CURRENT = frozenset(
-    case for case, rule in ACCESS_TABLE.items() if rule.reads in (Verdict.NO_DATA, Verdict.NEEDS_OPERATOR)
+    case
+    for case, rule in ACCESS_TABLE.items()
+    if rule.reads in (Verdict.NO_DATA, Verdict.NEEDS_OPERATOR, Verdict.RETRY_THEN_FAIL_PATH)
 )
 
 
@@ -105,6 +110,8 @@ def classify_access(replica: Replica) -> AccessCase:
         return AccessCase.ROLLED_BACK
     if replica.record.is_restoring:
         return AccessCase.RESTORING
+    if replica.awaits_handshake:
+        return AccessCase.SUSPECT if replica.record.is_suspect else AccessCase.RESTARTED
     if replica.is_fenced:
         return AccessCase.FENCED
     if replica.is_isolated:
@@ -293,6 +300,13 @@ def _raise_fence_level(replica: Replica) -> None:
     raise ReplicationRefused(f"fence level {fence}: the write cannot be mirrored")
 
 
+def _raise_restarted(replica: Replica) -> None:
+    # A host with one path must survive a slow link. TEST UNIT READY fails, so multipath software avoids this path.
+    if replica.peer.is_in_grace_period:
+        raise InTransition(f"the array has restarted, and is waiting for {replica.sites.peer}")
+    raise path_unavailable()
+
+
 def _raise_use_peer_path(replica: Replica) -> None:
     raise CheckCondition(SenseKey.NOT_READY, _STANDBY)
 
@@ -311,6 +325,7 @@ _VERDICT_HANDLERS: dict[Verdict, Callable[[Replica], None]] = {
     Verdict.WAIT_FOR_LINK: _raise_wait_for_link,
     Verdict.IN_TRANSITION: _raise_in_transition,
     Verdict.RETRY_THEN_PROTECT: _raise_fence_level,
+    Verdict.RETRY_THEN_FAIL_PATH: _raise_restarted,
     Verdict.USE_PEER_PATH: _raise_use_peer_path,
     Verdict.READ_ONLY: _raise_read_only,
     Verdict.NEEDS_OPERATOR: _raise_needs_operator,

@@ -46,7 +46,7 @@ The tasks of a protected, idle group have no timer: they wait for ``ReplicaGroup
 A group's tasks end with ``PairGroup.stop``, because a reload can remove its last pair while the array runs.
 
 Power loss: an array may take part in a tiebreak afterwards only if it had no unflushed writes.
-``target.replication.replica.save_state`` keeps the evidence for each replica.
+``target.replication.replica.save_state`` keeps the evidence, and ``storage_model.pair.restart`` has the rules.
 """
 
 import logging
@@ -86,8 +86,7 @@ class FailoverWitness(TiebreakRegisters, WitnessHealth, TakeoverRegisters, Proto
 class FailoverMonitor:
     """The failover tasks of one array.
 
-    ``controls`` is the live mapping of all pairs, by name. ``has_lost_power`` returns True if the machine crashed or
-    lost power during the previous run, until ``record_startup`` has been called.
+    ``controls`` is the live mapping of all pairs, by name.
     """
 
     def __init__(
@@ -97,8 +96,6 @@ class FailoverMonitor:
         witness: WitnessRegisters,
         heartbeat: Heartbeat,
         self_fencing: SelfFencing,
-        has_lost_power: Callable[[], bool],
-        record_startup: Callable[[], None],
         sleep: Callable[[float], Awaitable[None]],
     ) -> None:
         self._controls = controls
@@ -106,8 +103,6 @@ class FailoverMonitor:
         self._witness = witness
         self._claims = PartitionClaims(witness, controls, link, sleep)
         self._heartbeat = heartbeat
-        self._has_lost_power = has_lost_power
-        self._record_startup = record_startup
         self._sleep = sleep
         self._self_fencing = self_fencing
         self._is_witness_responding_at_peer = False
@@ -119,14 +114,11 @@ class FailoverMonitor:
         self._self_fencing_tasks.add(create_task(self._self_fencing.detect_faults()))
         self._self_fencing_tasks.add(create_task(self._self_fencing.recover()))
 
-    async def watch(self, groups: Iterable[PairGroup], peer_serial: str) -> None:
+    def watch(self, groups: Iterable[PairGroup]) -> None:
         """Start the failover tasks of each group in ``groups`` that does not have them yet.
 
-        Call this after the pairs have been added to their groups and before they are started. If the machine crashed or
-        lost power, groups that had unflushed writes also stop serving hosts (self-fence).
+        Call this after the pairs have been added to their groups and before they are started.
         """
-        is_first_call = self._heartbeats is None
-        has_lost_power = False
         for group in groups:
             if group.tiebreak is None:
                 group.replicas.set_isolated(bool(self._self_fencing.reason))
@@ -143,11 +135,6 @@ class FailoverMonitor:
                 group.replicas.get_protection = partial(self._assess_protection, group)
                 if self._heartbeats is None:
                     self._heartbeats = create_task(self._heartbeat_loop())
-                    has_lost_power = self._has_lost_power()
-                if has_lost_power:
-                    await fence_unless_clean(group.replicas, peer_serial)
-        if is_first_call and self._heartbeats is not None:
-            self._record_startup()  # last, so that a start that ends before the fences are durable is repeated
 
     def _can_save(self) -> bool:
         return self._self_fencing.is_state_directory_usable
@@ -280,23 +267,6 @@ def _quorum_site(replicas: Iterable[Replica]) -> str:
     """Return the serial number of the array that has the owners of all owned active/active quorum volumes; else ""."""
     sites = {each.quorum_owner.serial for each in replicas if each.identity.is_active_active and each.quorum_owner}
     return sites.pop() if len(sites) == 1 else ""
-
-
-async def fence_unless_clean(replicas: ReplicaGroup, peer_serial: str) -> None:
-    """After a power loss or a machine crash, self-fence the group if any failover-ready replica had unflushed writes.
-
-    Acknowledged writes that were in the page cache then exist only at the peer.
-    """
-    ready = [name for name, replica in replicas.items() if replica.is_failover_ready]
-    if unclean := [name for name in ready if not replicas[name].record.is_clean]:
-        log.warning(
-            "pair %s: the machine stopped with unflushed writes; waiting for %s",
-            ", ".join(unclean),
-            replicas.sites.peer,
-        )
-        await replicas.self_fence(peer_serial)
-    elif ready:
-        log.info("pair %s: the machine stopped with all writes flushed; this replica has lost none", ", ".join(ready))
 
 
 async def flush_when_idle(replicas: ReplicaGroup, sleep: Callable[[float], Awaitable[None]]) -> None:

@@ -33,7 +33,7 @@ class PeerState:
         self.has_snapshots = False
         """True if the peer's replica had a snapshot when it last acknowledged an unmap."""
         self.objections = PeerStatusFlag.NONE
-        """The flags SUSPECT, DIRTY_MISMATCH and UNSHARED_WWID of the peer's last status, until a resync starts."""
+        """The ``objections`` of the peer's last status, until a resync starts."""
         self.differing_offset: int | None = None
         """The byte offset of a region in which the local replica, while it was suspect, differed from the peer's."""
         self.comparison_obstacle = ""

@@ -33,7 +33,7 @@ from storage_model.pair.record import (
 from storage_model.pair.replica_state import DataState, PairIdentity, ReadMode, WriteMode, compute_replica_state
 from storage_model.pair.request import needs_new_wwid
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState, Side
-from storage_model.protocol.link_frames import Answer, Frame, FrameType
+from storage_model.protocol.link_frames import Answer, Frame, FrameType, WriteFlag
 from storage_model.protocol.pair_json import describe_lost_record
 from storage_model.protocol.pair_status import ARMED, ImageStatus
 from storage_model.site_names import SiteNames
@@ -429,8 +429,14 @@ class Replica:
 
     @property
     def is_fenced(self) -> bool:
-        """True for a P-VOL that must not serve hosts because the peer has taken over."""
+        """True for a P-VOL that must not serve hosts because the peer may have taken over."""
         return self.current.write is _BLOCK and self.role is PairRole.P_VOL
+
+    @property
+    def awaits_handshake(self) -> bool:
+        """True for a P-VOL that is fenced only because of a restart (``storage_model.pair.restart``)."""
+        serial = self.identity.serial
+        return self.record.awaits_handshake(serial) and not self.record.is_stale(serial)
 
     @property
     def is_isolated(self) -> bool:
@@ -626,6 +632,10 @@ class Replica:
     async def send_suspended(self, flags: int = 0) -> bool:
         """Notify the S-VOL's array that mirroring has stopped or is about to. Return True if it now shows PSUE."""
         return await self._request_ack(self.make_frame(FrameType.STATE, length_bytes=PairState.PSUE, flags=flags))
+
+    async def flush_peer(self) -> bool:
+        """Flush the S-VOL of a suspended pair. Return True if that has succeeded."""
+        return await self._request_ack(self.make_frame(FrameType.DISK_PROBE, flags=WriteFlag.FUA))
 
     async def _request_ack(self, frame: Frame) -> bool:
         try:

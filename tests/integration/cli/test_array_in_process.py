@@ -253,7 +253,7 @@ async def test_aptpl_registrations_follow_the_backing_store(tmp_path: Path) -> N
 
 @pytest.mark.parametrize(
     "failing_step",
-    ["target.array.volumes.ServedVolumes.record_files", "target.replication.failover.monitor.fence_unless_clean"],
+    ["target.array.volumes.ServedVolumes.record_files", "target.array.peer.fence_after_restart"],
 )
 async def test_power_loss_is_remembered_after_a_failed_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing_step: str
@@ -266,8 +266,8 @@ async def test_power_loss_is_remembered_after_a_failed_start(
         patch.setattr(failing_step, Mock(side_effect=UserError("a failed start")))
         with pytest.raises(UserError, match="a failed start"):
             await Array.open(active_active).start()
-    monkeypatch.setattr("target.replication.failover.monitor.fence_unless_clean", fence := AsyncMock())
+    monkeypatch.setattr("target.array.peer.fence_after_restart", fence := AsyncMock())
     for _ in range(2):
         async with started_array(active_active):
             pass
-        assert fence.await_count == 1
+    assert [call.kwargs["has_lost_power"] for call in fence.await_args_list] == [True, False]

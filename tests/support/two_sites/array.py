@@ -21,6 +21,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.replication.control.assembly import PairAssembly
 from target.replication.control.control import PairControl
 from target.replication.control.group import PairGroup
+from target.replication.control.restart import fence_after_restart
 from target.replication.data_path.paired_volume import PairedVolume
 from target.replication.failover.monitor import enable_failover
 from target.replication.failover.tiebreak import PartitionClaims
@@ -211,7 +212,7 @@ class Array:
         """Resync automatically, also after a restart. ``sleep`` waits for the backoff."""
         self._resync_sleep = sleep
 
-    async def start(self) -> None:
+    async def start(self, *, has_lost_power: bool = False) -> None:
         """Build all pairs from the persisted state, and start them."""
         self._units: dict[int, LogicalUnit] = {}
         self.groups: dict[tuple[str, bool], PairGroup] = {}
@@ -235,6 +236,8 @@ class Array:
         )
         for member in self.members.values():
             await self.attach(member)
+        for group in self.groups.values():
+            await fence_after_restart(group.replicas, has_lost_power=has_lost_power)
         self._watch_groups()
         for member in self.members.values():
             await member.control.start()

@@ -114,7 +114,8 @@ async def test_pairs_of_different_modes_never_share_a_tiebreak(groups: tuple[str
             _configure(_sides(sites, pair), group=moves[pair])
             await _until_in_force(sites)
             assert [side.control.group.tiebreak for side in _sides(sites, "passive")] == [None, None]
-        sites.wire.cut()
+        await sites.disconnect()
+        assert await write(_sides(sites, "passive")[0], 1, "alone")
         await sites.arrays[0].restart()
         await wait_until(lambda: not any(each.group.is_partitioned for each in sites.replicas), what="the tiebreaks")
         assert [await write(side, 1, side.name) for side in _sides(sites, "passive")] == [True, False]

@@ -8,7 +8,7 @@ import pytest
 
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.pair.timeouts import DISK_IO_TIMEOUT_TICKS
-from target.replication.failover.monitor import fence_unless_clean
+from target.replication.control.restart import fence_after_restart
 from target.volumes.memory_volume import MemoryVolume
 from tests.support.two_sites.array import Array, Site
 from tests.support.two_sites.hosts import read, write_with_retry
@@ -172,7 +172,7 @@ async def test_swap_of_one_pair_moves_the_whole_group_in_pair(group: ActiveActiv
 async def test_one_unflushed_pair_fences_the_whole_group_after_a_power_loss(group: ActiveActiveGroup) -> None:
     for name, member in group.b.members.items():
         member.replica.set_record(replace(member.replica.record, is_clean=name != "log"))
-    await fence_unless_clean(group.b.group.replicas, group.a.serial)
+    await fence_after_restart(group.b.group.replicas, has_lost_power=True)
     assert not any(member.replica.is_failover_ready for member in group.b.members.values())
 
 

@@ -11,7 +11,6 @@ from storage_model.protocol.link_frames import FrameType
 from storage_model.volume import DirectVolume, MediumFailure, VolumeError
 from target.harness.waiting import wait_until
 from target.replication.failover import monitor
-from target.replication.failover.monitor import fence_unless_clean
 from target.replication.replica.save_state import MAX_SAVES_UNDER_LOAD
 from tests.support.plain_write import submit_write
 from tests.support.two_sites.array import BLOCK, Site, block
@@ -35,8 +34,7 @@ async def pair(idle_seconds: float, monkeypatch: pytest.MonkeyPatch) -> AsyncIte
 
 async def power_on(pair: ActiveActive, site: Site) -> None:
     site.disk.volume.power_cut()
-    await site.start()
-    await fence_unless_clean(site.control.group.replicas, site.peer_serial)
+    await site.start(has_lost_power=True)
 
 
 async def blackout(pair: ActiveActive, returning: Site) -> None:

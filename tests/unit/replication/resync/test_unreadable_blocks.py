@@ -133,13 +133,13 @@ async def test_block_is_repaired_after_a_crash_only_if_the_s_vol_is_known_to_be_
         for site in (pair.a, pair.b) if doubt == "S-VOL restart" else (pair.a,):
             await site.crash()
             await site.start()
+        await pair.connect()
         if doubt == "unmirrored write":
             await pair.a.volume.write(BAD, b"u" * SKIP_BYTES)
         elif doubt == "snapshot":
             name = pair.a.identity.volume_name
             await pair.a.array.snapshots.create([name], name, "nightly")
         pair.a.disk.volume.unreadable = {BAD}
-        await pair.connect()
         await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL)
         if doubt:
             await until_reported(pair)

@@ -1,0 +1,116 @@
+"""The fence of a restarted primary, from the array's start to the handshake. [C]
+
+``storage_model.pair.restart`` has the rules. A resync or a takeover also ends the fence, with its new epoch.
+"""
+
+import logging
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+
+from storage_model.pair.agreement import RecordsByPair
+from storage_model.pair.record import Restart
+from storage_model.pair.restart import has_peer_all_writes, restart_records
+from storage_model.pair.states import PairState
+from storage_model.protocol.link_frames import PeerStatusFlag
+from target.replication.control.messages import PeerStatus
+from target.replication.replica.replica import Replica
+from target.replication.replica.replica_group import ReplicaGroup
+
+log = logging.getLogger("pairvol.pair")
+
+_UNFIT_SOURCE = PeerStatusFlag.SUSPECT | PeerStatusFlag.LOST_POWER
+
+
+async def fence_after_restart(replicas: ReplicaGroup, *, has_lost_power: bool) -> None:
+    """Apply the restart to the records of a group, before its pairs start. Raises VolumeError."""
+    identity = next(iter(replicas.values())).identity
+
+    def restart(records: RecordsByPair) -> RecordsByPair:
+        return restart_records(
+            records,
+            (identity.serial, identity.peer_serial),
+            replicas.now(),
+            is_active_active=identity.is_active_active,
+            has_lost_power=has_lost_power,
+        )
+
+    # Each start repeats the fence, but only the first one after a power loss can detect that loss.
+    cause = "the machine stopped with unflushed writes" if has_lost_power else "the array was restarted"
+    await replicas.save(restart, list(replicas), must_be_durable=has_lost_power, faults=dict.fromkeys(replicas, cause))
+
+    fenced = [replica for replica in replicas.values() if replica.awaits_handshake]
+    for replica in fenced:
+        replica.peer.start_grace_period()
+    if fenced:
+        log.warning(
+            "pair %s: fenced: %s, which may have newer data; if that site is certainly off, run"
+            " pairvol pair takeover %s --force",
+            ", ".join(replica.identity.name for replica in fenced),
+            describe_restart_fence(fenced[0]),
+            replicas.name,
+        )
+
+
+def describe_restart_fence(replica: Replica) -> str:
+    """Return the reason why a restart keeps ``replica`` from serving hosts, or "" if it does not."""
+    if not replica.awaits_handshake:
+        return ""
+    event = "lost power" if replica.record.restart is Restart.LOST_POWER else "restarted"
+    return f"the primary has {event}, and is waiting for {replica.sites.peer}"
+
+
+async def lift_restart_fence(replicas: ReplicaGroup, statuses: Mapping[str, PeerStatus]) -> None:
+    """Lift the fence of the P-VOLs that the peer has not taken over, unless they must first be resynced from it.
+
+    The caller has merged the peer's ``statuses`` into the records.
+    """
+    fenced = {name: replica for name, replica in replicas.items() if replica.awaits_handshake}
+    reported = {name: status for name, status in statuses.items() if name in fenced}
+    if not reported:
+        return
+
+    lost = [name for name, replica in fenced.items() if replica.record.restart is Restart.LOST_POWER]
+    if lost and not _is_peer_better(fenced.values(), reported.values()):
+        log.warning(
+            "pair %s: unflushed writes may be lost: this machine has lost power, and %s cannot replace them",
+            ", ".join(lost),
+            replicas.sites.peer,
+        )
+        await _save(replicas, lost, Restart.RESTARTED)
+
+    confirmed = []
+    for name, status in reported.items():
+        record = fenced[name].record
+        fenced[name].peer.start_grace_period()  # hosts retry until the resync has started
+
+        # A peer that is still saving an epoch, which may be a takeover, sends another status afterwards.
+        if record.restart is Restart.RESTARTED and status.has_nothing_prepared and status.committed == record.committed:
+            confirmed.append(name)
+    await _save(replicas, confirmed, Restart.NONE)
+
+
+def _is_peer_better(fenced: Collection[Replica], statuses: Collection[PeerStatus]) -> bool:
+    """Return True if the S-VOLs have all writes. After their own power loss, they may lack even flushed ones."""
+    serial = next(iter(fenced)).identity.serial
+    is_unfit = any(status.objections & _UNFIT_SOURCE for status in statuses)
+    return not is_unfit and has_peer_all_writes([replica.record for replica in fenced], serial)
+
+
+async def _save(replicas: ReplicaGroup, names: Collection[str], restart: Restart) -> None:
+    def change(records: RecordsByPair) -> RecordsByPair:
+        fenced = {name: record for name, record in records.items() if record.restart is not Restart.NONE}
+        return {name: replace(record, restart=restart) for name, record in fenced.items()}
+
+    await replicas.save(change, names, must_be_durable=False)
+
+
+async def wait_until_resumed(fenced: Collection[Replica]) -> None:
+    """Wait until the resync of each replica in ``fenced`` has started, or it serves hosts without the peer."""
+
+    async def wait(replica: Replica) -> None:
+        await replica.group.changes.wait_until(
+            lambda: not (replica.awaits_handshake or (replica.link.is_up and replica.state is PairState.PSUE))
+        )
+
+    for replica in fenced:
+        await wait(replica)
