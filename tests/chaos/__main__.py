@@ -1,10 +1,11 @@
-"""Command line of ``scripts/chaos``, which has one command for each kind of pair, and the soak test."""
+"""Command line of ``scripts/chaos``, which has one command for each chaos test."""
 
 import argparse
 import sys
 
 from tests.chaos.active_active import command as active_active
 from tests.chaos.pairs import command as active_passive
+from tests.chaos.quorum import command as quorum
 from tests.chaos.soak import command as soak
 
 
@@ -14,7 +15,8 @@ def main() -> int:
         prog="scripts/chaos", description="Inject faults into real arrays under load, and check what the hosts see."
     )
     commands = parser.add_subparsers(required=True, metavar="MODE")
-    for name, module in ("active-passive", active_passive), ("active-active", active_active), ("soak", soak):
+    modes = {"active-passive": active_passive, "active-active": active_active, "quorum": quorum, "soak": soak}
+    for name, module in modes.items():
         command = commands.add_parser(name, help=module.SUMMARY, description=module.DESCRIPTION, epilog=module.EPILOG)
         module.add_arguments(command)
         command.set_defaults(run=module.run)

@@ -11,14 +11,17 @@ import sys
 import time
 import warnings
 from collections import Counter
+from collections.abc import Callable
 from types import FrameType
 
 from tests.simulation.campaign import SEEDS, results
 from tests.simulation.catching_seeds import refresh_catching_seeds
 from tests.simulation.mutants import MUTANTS, apply_mutant
+from tests.simulation.quorum_mutants import QUORUM_MUTANTS
+from tests.simulation.run import Result
 from tests.simulation.vault.mutants import BACKUP_MUTANTS
 from tests.simulation.vault.world import run_backup_seed
-from tests.simulation.world import run_seed
+from tests.simulation.world import run_quorum_seed, run_seed
 
 _FAILED = 1
 _USAGE = 2
@@ -45,8 +48,13 @@ def _arguments() -> argparse.ArgumentParser:
         "--active-active", action="store_true", help="run only odd seeds, which have active/active pairs"
     )
     parser.add_argument("--backups", action="store_true", help="simulate backups to a vault instead of replication")
+    parser.add_argument(
+        "--quorum", action="store_true", help="simulate a cluster on a quorum disk with automatic failover"
+    )
     parser.add_argument("--keep-going", action="store_true", help="list all failing seeds; do not stop at the first")
-    parser.add_argument("--variant", metavar="NAME", help=f"apply a mutant: {', '.join(MUTANTS | BACKUP_MUTANTS)}")
+    parser.add_argument(
+        "--variant", metavar="NAME", help=f"apply a mutant: {', '.join(MUTANTS | BACKUP_MUTANTS | QUORUM_MUTANTS)}"
+    )
     parser.add_argument(
         "--refresh-mutants",
         action="store_true",
@@ -66,7 +74,9 @@ def _check(options: argparse.Namespace) -> str:
         return "--minutes must be a finite number greater than 0"
     if options.backups and (options.active_active or options.refresh_mutants):
         return "--backups cannot be combined with --active-active or --refresh-mutants"
-    mutants = BACKUP_MUTANTS if options.backups else MUTANTS
+    if options.quorum and (options.backups or options.active_active or options.refresh_mutants):
+        return "--quorum cannot be combined with --backups, --active-active or --refresh-mutants"
+    mutants = BACKUP_MUTANTS if options.backups else QUORUM_MUTANTS if options.quorum else MUTANTS
     if options.variant is not None and options.variant not in mutants:
         return f"--variant {options.variant}: not one of {', '.join(mutants)}"
     if not 1 <= options.jobs <= _JOBS_MAX:
@@ -76,11 +86,17 @@ def _check(options: argparse.Namespace) -> str:
     return ""
 
 
+def _select_world(options: argparse.Namespace) -> Callable[..., Result]:
+    if options.backups:
+        return run_backup_seed
+    return run_quorum_seed if options.quorum else run_seed
+
+
 def _one(options: argparse.Namespace) -> int:
     """Run a single seed, print its digest and any violation, and return the exit status."""
     lines = _TAIL_LINES if options.log is None else options.log
     with apply_mutant(options.variant):
-        result = (run_backup_seed if options.backups else run_seed)(options.seed, verbose=True, digest=True, tail=lines)
+        result = _select_world(options)(options.seed, verbose=True, digest=True, tail=lines)
     if result.violations or options.log is not None:
         print("\n".join(result.tail))
     print(f"seed {result.seed}: {result.events} events, {result.virtual_seconds:.1f} virtual seconds")
@@ -100,7 +116,7 @@ def _many(options: argparse.Namespace) -> int:
     outcomes: Counter[str] = Counter()
     events = checked = explained = done = failed = 0
     seeds = range(first | 1, first + 2 * count, 2) if options.active_active else range(first, first + count)
-    for result in results(seeds, options.variant, options.jobs, run_backup_seed if options.backups else run_seed):
+    for result in results(seeds, options.variant, options.jobs, _select_world(options)):
         done += 1
         events += result.events
         checked += result.checked
@@ -112,9 +128,10 @@ def _many(options: argparse.Namespace) -> int:
             print(f"seed {result.seed}: {result.violations[0].splitlines()[0]}", flush=True)
         elif result.violations:
             print(f"seed {result.seed} failed (run {done} of {count})\n")
-            _one(argparse.Namespace(seed=result.seed, variant=options.variant, log=None, backups=options.backups))
+            _one(argparse.Namespace(**vars(options) | {"seed": result.seed}))
             name = f" --variant {options.variant}" if options.variant else ""
             name += " --backups" if options.backups else ""
+            name += " --quorum" if options.quorum else ""
             print(f"to reproduce: scripts/simulate --seed {result.seed}{name}", flush=True)
             return _FAILED
         if time.monotonic() > end:

@@ -340,14 +340,15 @@ class SimulatedArray:
                 name=name,
                 group="group" if name in features.group else name,
                 volume=name,
-                fence=FenceLevel.DATA if name == "quorum0" and not features.is_active_active else features.fence,
+                fence=FenceLevel.DATA if name == "quorum0" and not features.needs_arbiter else features.fence,
                 is_active_active=features.is_active_active,
-                uses_read_lease=features.uses_leases,
+                uses_read_lease=features.uses_leases and features.needs_arbiter,
+                has_auto_failover=features.has_auto_failover,
             )
             for name in features.pairs
         )
         portals = (Address(self.name, PORTAL),)
-        has_tag_2 = features.is_active_active and self.name > self.peer  # multipath needs distinct portal group tags
+        has_tag_2 = features.has_multipath and self.name > self.peer  # multipath needs distinct portal group tags
         return ArrayConfig(
             iqn=IQN,
             serial=self.serial,

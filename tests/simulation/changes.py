@@ -24,7 +24,9 @@ _FIRST_LEFTOVER = 1 << 40
 """A write number that no host uses."""
 
 
-async def _edit_files(sites: Sites, edit: Callable[[SimulatedArray], None]) -> None:
+async def edit_files(sites: Sites, edit: Callable[[SimulatedArray], None]) -> None:
+    """Edit the configuration of each array at a random time, and return when both have applied it."""
+
     async def edit_and_reload(array: SimulatedArray, delay: float) -> None:
         await asyncio.sleep(delay)
         edit(array)
@@ -43,7 +45,7 @@ async def grow_volumes(sites: Sites) -> None:
         is_uneven = sites.features.is_active_active and not sites.features.grows_alone
         array.sizes[DATA] += added if is_uneven else REGION_BYTES
 
-    await (_grow_alone if sites.features.grows_alone else _edit_files)(sites, enlarge)
+    await (_grow_alone if sites.features.grows_alone else edit_files)(sites, enlarge)
 
 
 async def _grow_alone(sites: Sites, enlarge: Callable[[SimulatedArray], None]) -> None:
@@ -127,7 +129,7 @@ class Changes:
             await self._repeat(f"{DELETE} {LOG}", until_paired=False)
         if LOG not in group:
             self._sites.images.on_group_left(LOG)
-        await _edit_files(self._sites, lambda array: setattr(array, "features", replace(array.features, group=group)))
+        await edit_files(self._sites, lambda array: setattr(array, "features", replace(array.features, group=group)))
         if is_in_place:
             await self._until_regrouped(is_grouped=LOG in group)
         else:
@@ -154,6 +156,6 @@ class Changes:
 
     async def _replace_witness(self) -> None:
         successor = self._sites.etcd.make_successor(is_copy=self._random.random() < 0.7)
-        await _edit_files(self._sites, lambda array: setattr(array, "etcd", successor))
+        await edit_files(self._sites, lambda array: setattr(array, "etcd", successor))
         successor.late_rate = self._sites.etcd.late_rate
         self._sites.etcd = successor

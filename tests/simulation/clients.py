@@ -3,6 +3,7 @@
 import asyncio
 from dataclasses import dataclass
 
+from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
@@ -27,6 +28,8 @@ class Client:
     port: int
     keepalive: float | None = 2.0
     counts: bool = False
+    target: str = IQN
+    chap: ChapCredentials | None = None
 
     def __post_init__(self) -> None:
         self._session: IscsiSession | None = None
@@ -54,7 +57,14 @@ class Client:
                 if self.counts:
                     self.isid = (int.from_bytes(self.isid) + 1).to_bytes(6)
                 self._session = await IscsiSession.connect(
-                    self.host, self.port, IQN, self.name, self.isid, _LOGIN_SECONDS, keepalive=self.keepalive
+                    self.host,
+                    self.port,
+                    self.target,
+                    self.name,
+                    self.isid,
+                    _LOGIN_SECONDS,
+                    keepalive=self.keepalive,
+                    chap=self.chap,
                 )
             return self._session
 

@@ -51,7 +51,7 @@ class Faults:
             self._kinds = {"link reset": self._link_reset, "side files fail": self._side_files_fail}
             self._in_resync = 0.5
             self._at_decisions = 0.0
-        if not sites.features.is_active_active:  # those have a schedule of their own for this
+        if not sites.features.needs_arbiter:  # those have a schedule of their own for this
             sites.images.overwriting = self._on_overwriting
             sites.images.restoring = self._on_restoring
 
@@ -78,7 +78,7 @@ class Faults:
                 "shim killed": self._shim_killed,
                 "shim paused": self._shim_paused,
             }
-        if not features.is_active_active:
+        if not features.needs_arbiter:
             kinds["disk fails"] = self._disk_fails
         elif not features.uses_leases:  # leases are unsafe if a clock stops
             kinds["machine paused"] = self._machine_paused
@@ -243,8 +243,9 @@ class Faults:
         self._begin(kind, array.name, array.start, 4.0)
 
     def _power_lost(self) -> None:
-        """Cut an array's power. Active/active pairs must be mirroring, so that no cached write may be lost."""
-        if not self._sites.features.is_active_active or self._sites.is_failover_ready:
+        """Cut an array's power. With automatic failover, it must not have the only copy of a cached write."""
+        features = self._sites.features
+        if not features.needs_arbiter or features.writes_through or self._sites.is_failover_ready:
             self._array_down(self._random.choice(self._arrays), power=True)
 
     def _roll_back_array(self, backups: Backups) -> None:

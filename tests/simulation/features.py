@@ -83,6 +83,21 @@ class Features:
     """Probability that the cluster software logs in again as a new nexus. With 0, it keeps one nexus."""
     lossy: bool = False
     """Whether failed flushes are the only fault, so that no other resync hides the lost writes."""
+    has_cluster: bool = False
+    """Whether the hosts are the nodes of a cluster on the quorum disk, and there is no operator."""
+    has_auto_failover: bool = False
+    switches_failover: bool = False
+    """Whether the group has a fence level for a part of the transient faults."""
+    writes_through: bool = False
+    """Whether all writes of the cluster have FUA, so that they must survive any number of power losses."""
+
+    @property
+    def needs_arbiter(self) -> bool:
+        return self.is_active_active or self.has_auto_failover
+
+    @property
+    def has_multipath(self) -> bool:
+        return self.is_active_active or self.has_cluster
 
     @property
     def has_witness(self) -> bool:
@@ -113,6 +128,25 @@ def draw_features(seed: int) -> Features:
         features = replace(features, regroups_in_place=Random(f"regroup in {seed}").random() < 0.5)
         return add_change(features, random) if random.random() < 0.25 else features
     return replace(features, change=Change.GROWTH) if Random(f"growth in {seed}").random() < 0.1 else features
+
+
+def draw_quorum_features(seed: int) -> Features:
+    """Return the features of a run of ``scripts/simulate --quorum``."""
+    random = Random(f"quorum features of {seed}")
+    pairs = random.choice(((QUORUM, DATA), (QUORUM, DATA), (QUORUM, DATA, LOG)))
+    return Features(
+        pairs,
+        group=pairs,
+        uses_leases=random.random() < 0.3,
+        copy_rate=random.choice((0, 0, 1 << 17)),
+        schedule=random.choice((Schedule.TRANSIENT, Schedule.PERSISTENT)),
+        has_host_faults=random.random() < 0.5,
+        reports_staleness=random.random() < 0.7,
+        has_cluster=True,
+        has_auto_failover=True,
+        switches_failover=random.random() < 0.4,
+        writes_through=random.random() < 0.4,
+    )
 
 
 def add_change(features: Features, random: Random) -> Features:

@@ -39,6 +39,7 @@ from target.state.metadata_store import MetadataStore
 from target.volumes.unflushed_writes import UnflushedWrites
 from tests.simulation.active_active_mutants import ACTIVE_ACTIVE_MUTANTS, Patch
 from tests.simulation.image_mutants import IMAGE_MUTANTS
+from tests.simulation.quorum_mutants import QUORUM_MUTANTS
 from tests.simulation.state_directory import SimulatedBitmapFile
 from tests.simulation.vault.mutants import BACKUP_MUTANTS
 
@@ -383,7 +384,7 @@ MUTANTS: dict[str, tuple[Patch, ...]] = {
 def apply_mutant(name: str | None) -> Iterator[None]:
     """Apply the named mutant for the duration of the context. None applies no patches."""
     with ExitStack() as undo:
-        for owner, attribute, mutate in (MUTANTS | BACKUP_MUTANTS)[name] if name is not None else ():
+        for owner, attribute, mutate in (MUTANTS | BACKUP_MUTANTS | QUORUM_MUTANTS)[name] if name is not None else ():
             original = getattr(owner, attribute)
             setattr(owner, attribute, mutate(original))
             undo.callback(setattr, owner, attribute, original)

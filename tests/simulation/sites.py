@@ -52,7 +52,7 @@ class Sites(Environment):
         for path in self.link:  # higher latencies widen the race windows
             path.delay = random.choice((0.0003, 0.0003, 0.005, 0.05))
         for array in self.arrays:
-            slowness = random.choice((1.0, 1.0, 10.0) if features.is_active_active else (1.0, 1.0, 10.0, 40.0))
+            slowness = random.choice((1.0, 1.0, 10.0) if features.needs_arbiter else (1.0, 1.0, 10.0, 40.0))
             array.disk.device.slowness = array.state.device.slowness = slowness
             array.disk.tardy = features.tardy
 

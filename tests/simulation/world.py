@@ -5,8 +5,9 @@ from collections.abc import Awaitable, Callable
 from tests.simulation.active_active import ActiveActiveCluster
 from tests.simulation.active_passive import ActivePassiveCluster
 from tests.simulation.arrays import substituted
-from tests.simulation.features import Features, draw_features
+from tests.simulation.features import Features, draw_features, draw_quorum_features
 from tests.simulation.promises import checking_promises
+from tests.simulation.quorum_cluster import QuorumCluster
 from tests.simulation.run import Result, run_until_violation, summarize_run, surroundings
 from tests.simulation.sites import Sites
 from tests.simulation.user_snapshots import UserSnapshots
@@ -30,7 +31,7 @@ def run_seed(
     journal includes the arrays' and shims' INFO and WARNING log lines.
     """
     sites = Sites(seed, features or draw_features(seed))
-    cluster = ActiveActiveCluster(sites) if sites.features.is_active_active else ActivePassiveCluster(sites)
+    cluster = _make_cluster(sites)
     journal = sites.journal
 
     async def scenario() -> None:
@@ -46,3 +47,14 @@ def run_seed(
     with substituted(sites.random), checking_promises(sites), surroundings(sites, seed, verbose=verbose):
         run_until_violation(sites, scenario())
     return summarize_run(sites, seed, cluster.checked, digest=digest, tail=tail)
+
+
+def run_quorum_seed(seed: int, *, verbose: bool = False, digest: bool = False, tail: int = 0) -> Result:
+    """Run one seed with a cluster on a quorum disk that has automatic failover."""
+    return run_seed(seed, features=draw_quorum_features(seed), verbose=verbose, digest=digest, tail=tail)
+
+
+def _make_cluster(sites: Sites) -> ActiveActiveCluster | ActivePassiveCluster | QuorumCluster:
+    if sites.features.has_cluster:
+        return QuorumCluster(sites)
+    return ActiveActiveCluster(sites) if sites.features.is_active_active else ActivePassiveCluster(sites)

@@ -14,6 +14,7 @@ from target.cli.main import main
 from target.volumes.file_volume import FileVolume
 from tests.simulation.active_active_mutants import Patch
 from tests.simulation.mutants import MUTANTS as SIMULATED
+from tests.simulation.quorum_mutants import QUORUM_MUTANTS
 
 _EVERY = 50
 
@@ -38,6 +39,6 @@ VARIANTS: dict[str, tuple[Patch, ...]] = {
 
 
 if __name__ == "__main__":
-    for owner, attribute, wrong in VARIANTS[sys.argv[2]]:
+    for owner, attribute, wrong in (VARIANTS | QUORUM_MUTANTS)[sys.argv[2]]:
         setattr(owner, attribute, wrong(getattr(owner, attribute)))
     sys.exit(main([sys.argv[1], *sys.argv[3:]]))

@@ -31,6 +31,8 @@ class Request(Enum):
     SPLIT = auto()
     RESYNC = auto()
     """A resync by the operator, which claims no ownership."""
+    FAILOVER = auto()
+    """A fault of a group with automatic failover. While it lasts, the disk may lose its owner once."""
 
 
 class Answer(Enum):
@@ -132,6 +134,8 @@ class _World:
                 yield _Stage.DONE, *released
             case Request.WRITE, _Stage.OPEN if owner in (None, who):
                 yield _Stage.DONE, owner, armed
+            case Request.FAILOVER, _Stage.OPEN:
+                yield _Stage.DONE, None, True
             case Request.SPLIT, _Stage.OPEN:
                 yield _Stage.DONE, owner, True
             case Request.RESYNC, _Stage.OPEN:

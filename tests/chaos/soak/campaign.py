@@ -14,7 +14,7 @@ from target.harness.waiting import WaitTimeout, wait_until
 from target.model.health.report import Level
 from tests.chaos.pairs.cluster_hosts import OwnershipRecorder, short_name
 from tests.chaos.pairs.journal import Journal
-from tests.chaos.pairs.ownership_history import OwnershipHistory
+from tests.chaos.pairs.ownership_history import Answer, OwnershipHistory, Request
 from tests.chaos.soak.faults import FAULTS, Fault
 from tests.chaos.soak.hosts import QuorumHost, WriterLog
 from tests.chaos.soak.installation import SITES, VAULT, VOLUME_MIB, VOLUMES, CommandFailed, Installation
@@ -87,7 +87,7 @@ class Soak:
         print("setting up two sites, a witness, a vault and two Linux hosts", flush=True)
         await self._installation.start(self._cleanup.enter_context(guest_files()))
         for name, host in self._installation.hosts.items():
-            self._writers += [WriterLog(name, host, each, self.journal, may_fail=each == "data") for each in VOLUMES]
+            self._writers += [WriterLog(name, host, each, self.journal) for each in VOLUMES]
             self._quorum_hosts.append(
                 QuorumHost(name, host, self._recorder, self.journal, Random(self._random.random()))
             )
@@ -106,10 +106,12 @@ class Soak:
         async with asyncio.TaskGroup() as tasks:
             for host in self._quorum_hosts:
                 tasks.create_task(host.run(stop))
+            failover = self._recorder.begin(Request.FAILOVER, fault.machine)
             injection = tasks.create_task(self._inject(fault, self._random.uniform(0, 2 * len(commands)), seconds))
             await self._operate(machine, commands, injection)
             await injection
             await self._until_healthy()
+            self._recorder.end(failover, Request.FAILOVER, fault.machine, Answer.UNKNOWN)
             await self._check_replicas()
             if number % _ROUNDS_PER_RESTORE == 1:
                 await self._check_recovery_point(machine)

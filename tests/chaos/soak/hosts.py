@@ -18,15 +18,14 @@ _CHALLENGER_ACTIONS = {"RESERVE": 50, "WRITE": 45, "RESET": 5}
 
 
 class WriterLog:
-    """The progress of the writer of one host on one volume. ``may_fail`` is true if a fence level rejects writes."""
+    """The progress of the writer of one host on one volume."""
 
-    def __init__(self, name: str, host: HostMachine, volume: str, journal: Journal, *, may_fail: bool) -> None:
+    def __init__(self, name: str, host: HostMachine, volume: str, journal: Journal) -> None:
         self.name = f"{name} on {volume}"
         self.volume = volume
         self.ring = Ring(host.guest.number)
         self._file: Path = host.share / f"{volume}.records"
         self._journal = journal
-        self._may_fail = may_fail
         self._position = 0
         self._acknowledged = 0
 
@@ -46,8 +45,6 @@ class WriterLog:
             self._journal.counts["writes"] += 1
         elif event == "wrong":
             self._journal.violated(f"{self.name}: the read of record {number} returned other data")
-        elif self._may_fail:
-            self._journal.counts["fenced requests"] += 1
         else:
             self._journal.violated(f"{self.name}: I/O error at record {number}: {text}")
 

@@ -1,0 +1,67 @@
+"""Tests of ``scripts/chaos quorum`` and of its checker."""
+
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from tests.chaos.active_active.history import EMPTY, Kind, Operation
+from tests.chaos.quorum.campaign import Fault
+from tests.chaos.quorum.history import ClusterHistory, Success
+from tests.support.client_tools import run_script
+
+run_races = partial(run_script, "tests.chaos", "quorum", "--seed", "1", seconds=280.0)
+
+
+@pytest.mark.slow
+async def test_races_with_every_fault_find_no_violation(tmp_path: Path) -> None:
+    status, output = await run_races("--races", str(len(Fault)), "--directory", str(tmp_path / "races"))
+
+    assert status == 0, output
+    assert all(f": {fault} at " in output for fault in Fault), output
+
+
+@pytest.mark.slow
+async def test_renewal_that_is_answered_locally_is_detected(tmp_path: Path) -> None:
+    options = "--variant", "renewal-answered-locally", "--fault", "freeze"
+    status, output = await run_races(*options, "--directory", str(tmp_path / "races"))
+
+    assert status == 1 and "VIOLATION: two owners" in output, output
+
+
+@pytest.mark.parametrize(
+    ("renewed_at", "has_released", "is_violation"), [(3.0, False, True), (3.0, True, False), (5.0, False, False)]
+)
+def test_win_is_a_violation_only_within_a_tenure(renewed_at: float, has_released: bool, is_violation: bool) -> None:
+    violations: list[str] = []
+    history = ClusterHistory(violations.append)
+
+    history.on_reserved(Success("owner", 0.0, 0.1))
+    if has_released:
+        history.end_tenure("owner")
+    history.on_reserved(Success("rival", 1.0, 1.1))
+    history.on_reserved(Success("owner", renewed_at, renewed_at + 0.1))
+
+    assert bool(violations) is is_violation
+
+
+@pytest.mark.parametrize(("sent_at", "is_violation"), [(2.5, False), (3.5, True)])
+def test_write_is_a_violation_if_it_was_sent_after_the_fencing(sent_at: float, is_violation: bool) -> None:
+    violations: list[str] = []
+    history = ClusterHistory(violations.append)
+    history.acquisitions += [Success("old", 0.0, 1.0), Success("new", 2.0, 3.0)]
+
+    history.check_data_write(Success("old", sent_at, 4.0), history.acquisitions[0])
+
+    assert bool(violations) is is_violation
+
+
+def test_lost_write_is_a_violation() -> None:
+    violations: list[str] = []
+    history = ClusterHistory(violations.append)
+    history.blocks[1, 0].append(Operation("old", Kind.WRITE, 7, EMPTY, 0.0, 1.0))
+    history.blocks[1, 0].append(Operation("new", Kind.READ, EMPTY, EMPTY, 2.0, 3.0))
+
+    history.check_blocks()
+
+    assert "lost write" in violations[0]

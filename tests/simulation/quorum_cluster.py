@@ -1,0 +1,353 @@
+"""The nodes and fault schedules of a run with an active/passive group that has a quorum disk and automatic failover.
+
+No operator repairs anything. ``tests.chaos.quorum.history`` checks safety, and this module checks liveness.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import replace
+from functools import partial
+from itertools import product
+from typing import TypeVar
+
+from initiator_shim.initiator.transport import DEFAULT_ISID
+from initiator_shim.resource_agent.ownership import RENEWAL_TIMEOUT_SECONDS
+from storage_model.pair.protection import Protection
+from storage_model.pair.record import PairRecord, is_handover
+from storage_model.pair.request import PairRequest
+from storage_model.pair.states import FenceLevel, PairState, PairVerb
+from storage_model.pair.timeouts import HOST_PATH_TIMEOUT_SECONDS
+from tests.chaos.quorum.history import ClusterHistory
+from tests.chaos.quorum.nodes import Cluster, Node
+from tests.simulation.arrays import LUNS, PORTAL, SimulatedArray
+from tests.simulation.changes import edit_files
+from tests.simulation.clients import Client
+from tests.simulation.disks import BLOCK
+from tests.simulation.durability import Durability
+from tests.simulation.faults import Faults
+from tests.simulation.features import QUORUM, Features, Schedule
+from tests.simulation.host_machine import SHIM, HostMachine
+from tests.simulation.persistent_faults import Fault, Mode, Part, PersistentFaults
+from tests.simulation.sites import Sites
+
+T = TypeVar("T")
+
+_FAILOVER_SECONDS = 60.0
+_RECOVERY_SECONDS = 150.0
+_DETECTION_SECONDS = 8.0
+"""Time after which the arrays have noticed a fault or its repair, and all delayed messages have arrived."""
+_CALM_PAUSE_SECONDS = 1.0
+_PAIRS = {lun: pair for pair, lun in LUNS.items()}
+
+
+class _CheckedNode(Node):
+    """A node that also reports its writes to the checkers of durability and of resync images."""
+
+    def __init__(self, name: str, array: SimulatedArray, sites: Sites, cluster: Cluster) -> None:
+        connect = partial(Client, f"iqn.2026-11.org.pairvol:{name}", DEFAULT_ISID, keepalive=HOST_PATH_TIMEOUT_SECONDS)
+        super().__init__(name, array.name, connect(name, SHIM), connect(array.peer, PORTAL), cluster)
+        self._durability = Durability(sites.journal, sites.arrays, sites.order)
+
+    async def _write(self, path: Client, lun: int, lba: int, value: int, *, fua: bool) -> None:
+        write = self._durability.begin_write(_PAIRS[lun], value)
+        await super()._write(path, lun, lba, value, fua=fua)
+        self._durability.on_write_acknowledged(write, fua=fua)
+
+
+class _NodeMachine(HostMachine):
+    def __init__(self, name: str, array: SimulatedArray, sites: Sites, cluster: Cluster) -> None:
+        super().__init__(name, array.name, sites.network)
+        self._nodes = cluster.nodes
+        self._make_node = partial(_CheckedNode, name, array, sites, cluster)
+
+    async def _run_cluster(self) -> None:
+        self._nodes[self.name] = self._make_node()
+        await self._nodes[self.name].run()
+
+
+class QuorumCluster:
+    """Two nodes with shims at each site."""
+
+    def __init__(self, sites: Sites) -> None:
+        self._sites = sites
+        self._random = sites.random
+        self._journal = journal = sites.journal
+        self._features = features = sites.features
+        self._history = ClusterHistory(journal.violated)
+        luns = [LUNS[pair] for pair in features.data_pairs]
+        self._cluster = Cluster(
+            self._history, sites.random, journal.note, journal.outcomes, luns, BLOCK, _CALM_PAUSE_SECONDS
+        )
+        if features.writes_through:
+            self._cluster.fua_share = 1.0
+
+        self._hosts = [
+            _NodeMachine(f"node-{array.name[-1]}{number}", array, sites, self._cluster)
+            for array in sites.arrays
+            for number in (1, 2)
+        ]
+        self._faults = PersistentFaults(sites, self._hosts)
+
+        self._records = {array.serial: PairRecord() for array in sites.arrays}
+        self._voted = asyncio.Event()
+        for array in sites.arrays:
+            array.state.saved = partial(self._on_saved, array.serial)
+
+    @property
+    def checked(self) -> tuple[int, int]:
+        """The numbers of checked reads and writes, and of successful commands to the quorum disk."""
+        return sum(map(len, self._history.blocks.values())), len(self._history.quorum_commands)
+
+    def _on_saved(self, serial: str, records: Mapping[str, PairRecord]) -> None:
+        before = self._records[serial]
+        record = self._records[serial] = records.get(QUORUM, before)
+        if record.prepared != before.prepared or record.committed != before.committed:
+            self._voted.set()
+        if step := _name_step(serial, before, record):
+            self._journal.note(serial, step)
+            self._journal.outcomes[step] += 1
+
+    # ------------------------------------------------------------------------------------------------ start and finish
+
+    async def start(self) -> None:
+        """Create the pairs as ``pairvol volume add`` does, and start the nodes."""
+        await asyncio.sleep(2.0)
+        array = self._random.choice(self._sites.arrays)
+        assert array.process is not None
+        for pair in self._features.pairs:
+            request = PairRequest(PairVerb.CREATE, array.serial, should_arm=pair == QUORUM)
+            await array.process.start(array.controls[pair].request(request))
+        await self._within(_RECOVERY_SECONDS, self._until_ready(), "the new group is not failover-ready")
+
+        for host in self._hosts:
+            host.start_shim()
+            host.start_cluster()
+        self._cluster.is_enabled.set()
+        await self._expect_service("the start")
+
+    async def finish(self) -> None:
+        """Check the history, and that both replicas are equal."""
+        owner = await self._expect_service("the recovery")
+        await self._find_machine(owner).call(owner.read_everything)
+        await self._within(_RECOVERY_SECONDS, self._cluster.disable(), "the nodes cannot stop")
+        self._history.check_blocks()
+
+        for pair in self._features.pairs:
+            one, other = (array.disk.volumes[pair].live for array in self._sites.arrays)
+            if one != other:
+                self._journal.violated(f"{pair}: the replicas differ although the pair is in sync")
+
+    async def _recover(self) -> None:
+        """Repair all faults, and wait until the group is failover-ready."""
+        self._faults.repair_all()
+        self._journal.note("everything is healed")
+        self._cluster.pause = _CALM_PAUSE_SECONDS
+        self._cluster.patience = RENEWAL_TIMEOUT_SECONDS
+
+        await asyncio.sleep(_DETECTION_SECONDS)
+        await self._within(_RECOVERY_SECONDS, self._until_ready(), "the group is not failover-ready after the repair")
+
+    async def _until_ready(self) -> None:
+        def is_protected() -> bool:
+            controls = [control for array in self._sites.arrays for control in array.controls.values()]
+            if any(each.replica.record.committed.is_joining for each in controls):
+                return False
+            return not self._features.has_witness or all(
+                each.replica.protection is Protection.PROTECTED for each in controls
+            )
+
+        while not (self._sites.is_failover_ready and is_protected()):  # noqa: ASYNC110 (time is virtual)
+            await asyncio.sleep(0.5)
+
+    async def _expect_service(self, event: object) -> Node:
+        problem = f"no node owns the quorum disk and writes within {_FAILOVER_SECONDS:g} s after: {event}"
+        return await self._within(_FAILOVER_SECONDS, self._cluster.wait_for_service(), problem)
+
+    async def _within(self, seconds: float, work: Awaitable[T], otherwise: str) -> T:
+        try:
+            return await asyncio.wait_for(work, seconds)
+        except TimeoutError:
+            self._journal.violated(otherwise)
+            raise
+
+    def _find_machine(self, node: Node) -> HostMachine:
+        return next(host for host in self._hosts if host.name == node.name)
+
+    # ------------------------------------------------------------------------------------------------- fault schedules
+
+    async def inject_faults(self) -> None:
+        """Run the schedule. After transient faults, the group must again survive a persistent one."""
+        if self._features.schedule is Schedule.TRANSIENT:
+            await self._inject_transient_faults()
+            await self._recover()
+
+        owner = await self._expect_service("the recovery")
+        chance = self._random.random()
+        if chance < 0.15:
+            await self._stop_array(owner)
+        elif chance < 0.3:
+            await self._lose_site(owner)
+        elif chance < 0.6:
+            await self._interrupt_race()
+        else:
+            await self._fail_part(owner)
+
+    async def _inject_transient_faults(self) -> None:
+        """Inject overlapping faults, often during a vote, while the service moves and the setting is switched."""
+        random = self._random
+        faults = Faults(self._sites, self._hosts)
+        self._sites.etcd.late_rate = 0.02
+        self._cluster.pause = random.choice((0.15, 0.4))
+        self._cluster.patience = random.choice((0.0, 2.0, RENEWAL_TIMEOUT_SECONDS))
+
+        async def strike_at_votes() -> None:
+            while True:
+                await self._wait_for_vote()
+                faults.decided()
+
+        tasks = [asyncio.create_task(each) for each in (strike_at_votes(), self._move_service_forever())]
+        switching = asyncio.create_task(self._switch_setting()) if self._features.switches_failover else None
+        await faults.run(random.choice((6.0, 15.0)), random.choice((0.5, 1.5, 4.0)))
+        faults.heal()
+        self._sites.etcd.late_rate = 0.0
+        for task in tasks:
+            task.cancel()
+
+        if switching is not None:
+            await self._within(_RECOVERY_SECONDS, switching, "the arrays do not accept the setting")
+
+    async def _wait_for_vote(self) -> None:
+        self._voted.clear()
+        await self._voted.wait()
+
+    async def _move_service_forever(self) -> None:
+        while True:
+            await asyncio.sleep(self._random.expovariate(0.4))
+            for node in self._cluster.nodes.values():
+                node.is_serving = False
+
+    async def _switch_setting(self) -> None:
+        """Give the group a fence level, and then automatic failover again."""
+        manual = replace(self._features, has_auto_failover=False, fence=self._random.choice(tuple(FenceLevel)))
+        for features in (manual, self._features):
+            await edit_files(self._sites, partial(_set_features, features))
+            await asyncio.sleep(self._random.uniform(0.0, 4.0))
+
+    async def _stop_array(self, owner: Node) -> None:
+        """Stop an array with SIGTERM. It must hand the group over, with or without a witness."""
+        array = self._random.choice(self._sites.arrays)
+        self._journal.fault("array stopped", array.name)
+        with self._expect_no_restart(owner) if array.name != owner.site else nullcontext():
+            await array.stop()
+            owner = await self._expect_service(f"the stop of {array.name}")
+
+        await self._replace_owner(owner)
+        array.start()
+        await self._recover()
+
+    async def _lose_site(self, owner: Node) -> None:
+        """Disconnect a site from everything else, while its array and nodes run, restart or have no power."""
+        array = self._random.choice([each for each in self._sites.arrays if self._can_lose(each, owner)])
+        near = [array.name, *(host.name for host in self._hosts if host.array == array.name)]
+        far = [name for name in self._sites.network.machines if name not in near]
+        directions = [*product(near, far), *product(far, near)]
+
+        self._journal.fault("site isolated", array.name)
+        for direction in directions:
+            self._sites.network.block(*direction)
+        await asyncio.sleep(0.2)  # packets in flight still arrive
+        if self._random.random() < 0.5:
+            self._faults.inject(Fault(Part.ARRAY, Mode.DEAD, array))
+
+        with self._expect_no_restart(owner) if array.name != owner.site else nullcontext():
+            await self._expect_service(f"the loss of the site of {array.name}")
+            self._faults.repair_all()  # the array returns before its network
+            await asyncio.sleep(_DETECTION_SECONDS)
+            owner = await self._expect_service(f"the return of {array.name} without its network")
+
+        await self._replace_owner(owner)
+        for direction in directions:
+            self._sites.network.unblock(*direction)
+        await self._recover()
+
+    async def _interrupt_race(self) -> None:
+        """Inject a persistent fault while the nodes claim the free disk. With a witness, one must still win."""
+        await self._within(_FAILOVER_SECONDS, self._cluster.disable(), "the nodes cannot stop")
+        self._cluster.start_race(0.5)
+
+        with suppress(TimeoutError):
+            for _ in range(self._random.randint(1, 3)):
+                await asyncio.wait_for(self._wait_for_vote(), 1.0)
+        fault = self._faults.draw((*Part, *[Part.LINK, Part.ARRAY] * 3))
+        self._faults.inject(fault)
+
+        await asyncio.sleep(_DETECTION_SECONDS)
+        if self._features.has_witness:
+            await self._expect_service(f"{fault} during a claim")
+        await self._recover()
+
+    async def _fail_part(self, owner: Node) -> None:
+        """Inject a persistent fault under a running owner, which must notice only those of its own site."""
+        fault = self._faults.draw((*Part, Part.LINK, Part.ARRAY))
+        spares_owner = fault.part in (Part.LINK, Part.WITNESS) or fault.array.name != owner.site
+
+        with self._expect_no_restart(owner) if spares_owner else nullcontext():
+            self._faults.inject(fault)
+            await asyncio.sleep(self._random.choice((1, 1, 3)) * _DETECTION_SECONDS)
+            if spares_owner or fault.part is Part.HOST or self._features.has_witness:
+                await self._expect_service(fault)
+            await self._recover()
+            await self._expect_service(f"the repair of {fault}")
+
+    async def _replace_owner(self, owner: Node) -> None:
+        """End the service at an array that is alone, by a release or a crash. That array must accept a new owner."""
+        machine = self._find_machine(owner)
+        if self._random.random() < 0.5:
+            owner.is_serving = False
+            await asyncio.sleep(2 * _CALM_PAUSE_SECONDS)
+            await self._expect_service("a release at a standalone array")
+        else:
+            self._journal.fault("host lost power", machine.name)
+            machine.crash()
+            await self._expect_service("the loss of the owner at a standalone array")
+            machine.boot()
+
+    def _can_lose(self, array: SimulatedArray, owner: Node) -> bool:
+        return self._features.has_witness or array.name != owner.site
+
+    @contextmanager
+    def _expect_no_restart(self, owner: Node) -> Iterator[None]:
+        before = len(self._history.acquisitions), owner.io_errors
+        yield
+        if (len(self._history.acquisitions), owner.io_errors) != before:
+            self._journal.violated(f"the service on {owner.name} has restarted or had an I/O error at a healthy site")
+        self._journal.outcomes["owner undisturbed"] += 1
+
+
+def _set_features(features: Features, array: SimulatedArray) -> None:
+    array.features = features
+
+
+def _name_step(serial: str, before: PairRecord, record: PairRecord) -> str:
+    """Name a saved change of the quorum disk at its primary, to count the paths that runs reach; "" for others."""
+    old = before.committed
+    new = record.committed
+    if new.p_serial != serial or old.settings is None:
+        return ""
+    if new.settings != old.settings:
+        return "setting switched"
+    if record.state is not PairState.PSUE:
+        return "claim with both votes" if new.owner not in (None, old.owner) else ""
+
+    if new != old and is_handover(old, new):
+        return "handover"
+    if before.prepared is not None and record.prepared is None and before.prepared.owner != old.owner:
+        return "failover with an owner in doubt"
+    if old.p_serial != serial:
+        return "takeover by the secondary"
+    if before.state is PairState.PAIR:
+        return "primary suspends"
+    if new.owner != old.owner:
+        return "release alone" if new.owner is None else "claim alone"
+    return "arming alone" if new.should_arm and not old.should_arm else ""
