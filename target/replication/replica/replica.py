@@ -468,6 +468,9 @@ class Replica:
 
         It has won the tiebreak, was handed the group, or has taken over by force. The peer may be connected, for
         example with a failed disk. A group that was split or copying had no arbiter, so its owner can only renew.
+
+        After an interrupted resync, a connected peer takes the arbiter's place. Otherwise a peer whose disk keeps
+        failing would end the service of the array that has taken over from it.
         """
         if not (self.identity.is_won_by_claim and self.state is PairState.PSUE and self.accepts_unmirrored_writes):
             return False
@@ -477,7 +480,9 @@ class Replica:
             return self.has_auto_failover or not self.is_connected
 
         return self.is_member and all(
-            each.has_auto_failover and each.state is PairState.PSUE and each.record.was_in_sync
+            each.has_auto_failover
+            and each.state is PairState.PSUE
+            and (each.record.was_in_sync or (each.is_connected and not each.record.may_lack_data(self.identity.serial)))
             for each in self.group.members
         )
 

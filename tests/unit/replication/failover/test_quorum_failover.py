@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Refusal
+from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.pair.timeouts import QUORUM_DEFENCE_SECONDS
 from storage_model.protocol.link_frames import FrameType
 from target.harness.waiting import wait_until
@@ -136,6 +136,24 @@ async def test_standalone_array_arbitrates_challenges_and_releases() -> None:
         assert not await owner.write()
         assert await rival.send(RELEASE)
         assert await owner.reserve()
+
+
+@pytest.mark.parametrize("is_connected", [True, False])
+async def test_host_wins_after_an_interrupted_resync_only_while_the_peer_is_connected(is_connected: bool) -> None:
+    async with running_cluster() as (cluster, _):
+        assert await cluster.a.group.hand_over()
+        data = cluster.b.members["data"]
+        assert await data.write(0, "alone")
+
+        cluster.a.members["data"].disk.volume.fail("write")
+        await cluster.b.do(PairVerb.RECOVER, good_side=Side.P_VOL)
+        await wait_until(lambda: cluster.b.states == {(PairRole.P_VOL, PairState.PSUE)})
+        assert not data.replica.record.was_in_sync
+        if not is_connected:
+            await cluster.disconnect()
+
+        assert not await cluster.host("a").reserve()
+        assert await cluster.host("b").reserve() is is_connected
 
 
 async def test_split_group_lets_only_its_owner_renew() -> None:
