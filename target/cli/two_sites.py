@@ -68,7 +68,7 @@ def _check_options(options: argparse.Namespace) -> None:
 
 def _start_sites(options: argparse.Namespace, directory: Path) -> ArrayPair | ActiveActivePair:
     size = str(parse_volume_option(options.volume[0], 0).size_bytes) if options.volume else None
-    kind = ArrayPair if options.quorum else ActiveActivePair
+    kind = partial(ArrayPair, witness=options.witness, fence=options.fence) if options.quorum else ActiveActivePair
     return kind(directory, size=size, access=_parse_access(options), configure=partial(_configure, options))
 
 

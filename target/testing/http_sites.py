@@ -40,18 +40,16 @@ class SiteResources:
             web.post("/link/delay", self._delay_link),
             web.post("/link/restore", partial(self._change, pair.link.restore)),
             web.get("/wait/mirrored", partial(self._wait, pair.wait_until_mirrored)),
+            web.get("/wait/failover", partial(self._wait, pair.wait_for_failover)),
+            web.get("/wait/protected", partial(self._wait, pair.wait_until_protected)),
+            # Without a witness, these requests get an error with the fix.
+            web.post("/witness/stop", partial(self._change, lambda: pair.witness.stop())),
+            web.post("/witness/start", partial(self._change, lambda: pair.witness.start())),
         ]
         if isinstance(pair, ArrayPair):
             routes += [
                 web.get("/owner", partial(self._report_owner, pair)),
                 web.get("/wait/armed", partial(self._wait, pair.wait_until_armed)),
-            ]
-        else:
-            routes += [
-                web.post("/witness/stop", partial(self._change, pair.witness.stop)),
-                web.post("/witness/start", partial(self._change, pair.witness.start)),
-                web.get("/wait/failover", partial(self._wait, pair.wait_for_failover)),
-                web.get("/wait/protected", partial(self._wait, pair.wait_until_protected)),
             ]
         for site in pair.a, pair.b:
             prefix = f"/sites/{site.name}"
@@ -95,7 +93,9 @@ class SiteResources:
         while True:
             with suppress(TimeoutError):
                 site = await self._call(partial(wait, 0))
-                return web.json_response({"site": site.name, "url": site.url}) if site else web.Response(status=204)
+                if site is None:
+                    return web.Response(status=204)
+                return web.json_response({"site": site.name, "url": site.public_urls[0]})
             if time.monotonic() > deadline:
                 raise web.HTTPGatewayTimeout(text=f"waited {seconds:g} s; {await self._call(self._pair.describe)}\n")
             await asyncio.sleep(_POLL_SECONDS)

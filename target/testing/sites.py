@@ -24,7 +24,7 @@ from target.configuration.access import AccessConfig
 from target.configuration.config import ArrayConfig
 from target.management.setup.commands import SiteOptions, init, join
 from target.model.management.catalog import Mode
-from target.model.management.volumes import VOLUME_ADD, VolumeAddRequest
+from target.model.management.volumes import VOLUME_ADD, Fence, VolumeAddRequest
 from target.model.management.witness import WitnessSettings
 from target.testing.network import Link, Witness, reserve_port
 from target.testing.site import Site
@@ -74,6 +74,11 @@ class TwoSites(ABC):
         """Stop both sites. May be called more than once."""
         self._exit_stack.close()
 
+    @property
+    def witness(self) -> Witness:
+        """The :class:`Witness`. Raises UserError if the sites have none."""
+        return self._require_witness()
+
     def wait_until(self, condition: Callable[[], _T], timeout: float = WAIT_SECONDS, *, what: str = "") -> _T:
         """Poll until ``condition`` returns a true value, and return that.
 
@@ -93,16 +98,46 @@ class TwoSites(ABC):
         """
         self.wait_until(lambda: self._holds_at_both(_is_mirrored), timeout, what="the pairs to be in sync")
 
+    def wait_for_failover(self, timeout: float = WAIT_SECONDS) -> Site:
+        """Wait until one site serves hosts alone, and return that site.
+
+        Call this before the lost site or link returns, because the resync ends that state. Raises TimeoutError after
+        ``timeout`` seconds, and AssertionError for a split brain.
+        """
+        winner, *others = self.wait_until(self._list_standalone, timeout, what="a failover")
+        assert not others, f"split brain: {self.describe()}"
+        return winner
+
+    def wait_until_protected(self, timeout: float = WAIT_SECONDS) -> None:
+        """Wait until each pair is in sync with the witness as its arbiter, so that either site can be lost.
+
+        Raises TimeoutError after ``timeout`` seconds, and UserError if the sites have no witness.
+        """
+        self._require_witness()
+        self.wait_until(lambda: self._holds_at_both(_is_protected), timeout, what="the pair to be protected")
+
+    def _list_standalone(self) -> list[Site]:
+        statuses = {site: site.status() for site in (self.a, self.b) if site.is_running}
+        serving = {site: each for site, each in statuses.items() if each.host_service is not HostService.NONE}
+        is_decided = all(
+            each.host_service is HostService.READ_WRITE and _is_suspended(each) for each in serving.values()
+        )
+        return list(serving) if is_decided else []
+
     def _set_up_sites(self) -> None:
         """Run ``pairvol init`` at ``a`` and ``pairvol join`` at ``b``, start both, and wait for the link."""
         state_a = self._directory / "state-a"
         state_b = self._directory / "state-b"
         if used := [path for path in (state_a, state_b) if path.exists()]:
             raise UserError(f"{used[0]} already exists", fix="give each pair of sites a new directory")
+
         options_a, _ = self._reserve_ports("a")
         options_b, link_address = self._reserve_ports("b")
         self.link = self._exit_stack.enter_context(closing(Link(link_address, self._wait_for_link_loss)))
-        token = JoinToken.decode(init(state_a, options_a, self._start_witness())["token"])
+        self._witness = self._start_witness()
+
+        witness_settings = None if self._witness is None else WitnessSettings((self._witness.url,))
+        token = JoinToken.decode(init(state_a, options_a, witness_settings)["token"])
         self.a = self._start_site("a", state_a)
         self.a.thread.run(join(state_b, options_b, token, files={}))
         self.b = self._start_site("b", state_b)
@@ -128,9 +163,30 @@ class TwoSites(ABC):
         config = replace(config, allow_faults=True, access=(*config.access, *self._access), remote_copy=link)
         return self._configure(site, config)
 
-    def _start_witness(self) -> WitnessSettings | None:
-        """Start the witness, if the sites have one, and return its settings for ``init``."""
-        return None
+    def _start_witness(self) -> Witness | None:
+        return self._exit_stack.enter_context(closing(Witness(self._directory / "witness")))
+
+    def _require_witness(self) -> Witness:
+        if self._witness is None:
+            fix = "use array_pair_factory(witness=True), or add --witness to pairvol run"
+            raise UserError("these sites have no witness", fix=fix)
+        return self._witness
+
+    def _add_volume(self, request: VolumeAddRequest) -> None:
+        adding = self.a.submit(VOLUME_ADD, request)
+        if self._witness is not None:
+            self.wait_until(lambda: adding.done() or self._advance_enrolment(), what="the enrolment at the witness")
+        adding.result()
+
+    def _advance_enrolment(self) -> bool:
+        """Make both arrays poll the witness now, and return True if both could already use it.
+
+        Enrolment takes several polls and heartbeats, which would add up to seconds at their normal intervals.
+        """
+        is_shared = self.a.peer.is_witness_shared and self.b.peer.is_witness_shared
+        for site in self.a, self.b:
+            site.thread.call(site.peer.poll_witness_now)
+        return is_shared
 
     @abstractmethod
     def _add_volumes(self, size: str | None) -> None:
@@ -147,20 +203,41 @@ class TwoSites(ABC):
         return self.a.is_running and self.b.is_running and all(map(condition, self._list_statuses()))
 
     def _wait_for_link_loss(self) -> None:
-        self.wait_until(lambda: not any(map(_is_linked, self._list_statuses())), what="the link to go down")
+        self.wait_until(lambda: all(map(_has_lost_link, self._list_statuses())), what="the link to go down")
 
     def describe(self) -> str:
-        """Return the state of both sites in one line."""
-        sites = "; ".join(f"site {site.name}: {_describe_site(site)}" for site in (self.a, self.b))
-        return f"{sites}; the link is cut" if self.link.is_cut else sites
+        """Return the state of both sites, the link and the witness in one line."""
+        facts = [f"site {site.name}: {_describe_site(site)}" for site in (self.a, self.b)]
+        if self.link.is_cut:
+            facts.append("the link is cut")
+        if self._witness is not None and not self._witness.is_running:
+            facts.append("the witness is stopped")
+        return "; ".join(facts)
 
 
 class ArrayPair(TwoSites):
-    """Two sites with shims, and the active/passive group ``cluster`` of two 16 MiB volumes at fence level data.
+    """Two sites with shims, and the active/passive group ``cluster`` of two 16 MiB volumes.
 
     LUN 0 is the quorum disk ``quorum``. It starts armed, so the first host to send RESERVE through a shim wins it.
     LUN 1 is the volume ``data``, whose P-VOL starts at ``a`` and moves to the site of each winner.
+
+    The group has automatic failover, unless ``fence`` gives it a fence level. With ``witness``, it then survives the
+    loss of either site, and otherwise only that of the secondary. The other arguments are those of :class:`TwoSites`.
     """
+
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        witness: bool = False,
+        fence: Fence | None = None,
+        size: str | None = None,
+        access: Sequence[AccessConfig] = (),
+        configure: Callable[[str, ArrayConfig], ArrayConfig] = lambda site, config: config,
+    ) -> None:
+        self._has_witness = witness
+        self._fence = fence
+        super().__init__(directory, size=size, access=access, configure=configure)
 
     @property
     def shim_urls(self) -> tuple[str, str]:
@@ -194,25 +271,27 @@ class ArrayPair(TwoSites):
         """
 
         def is_armed() -> bool:
+            if any(site.thread.call(partial(_is_armed_alone, site)) for site in (self.a, self.b)):
+                return True
             return self._holds_at_both(_is_mirrored) and self.a.status().is_armed and self.b.status().is_armed
 
         self.wait_until(is_armed, timeout, what="the quorum disk to be armed")
 
+    def _start_witness(self) -> Witness | None:
+        return super()._start_witness() if self._has_witness else None
+
     def _add_volumes(self, size: str | None) -> None:
-        for request in (
-            VolumeAddRequest("quorum", "16MiB", Mode.REPLICATED, group="cluster", quorum=True),
-            VolumeAddRequest("data", size or "16MiB", Mode.REPLICATED, group="cluster"),
-        ):
-            self.a.submit(VOLUME_ADD, request).result()
+        request = partial(VolumeAddRequest, mode=Mode.REPLICATED, group="cluster")
+        self._add_volume(request("quorum", "16MiB", quorum=True, fence=self._fence))
+        self._add_volume(request("data", size or "16MiB"))
+
         self.wait_until_armed()
+        if self._has_witness and self.a.status().has_auto_failover:
+            self.wait_until_protected()
 
     def _add_hosts(self, site: Site) -> None:
         site.add_host()
         site.start_shared_shim()
-
-    def _wait_for_link_loss(self) -> None:
-        super()._wait_for_link_loss()
-        self.wait_until(lambda: all(map(_is_suspended, self._list_statuses())), what="the pairs to be suspended")
 
 
 class ActiveActivePair(TwoSites):
@@ -227,54 +306,9 @@ class ActiveActivePair(TwoSites):
         """The two paths to the volume: its ``iscsi://`` URL at site ``a``, and at site ``b``."""
         return self.a.url, self.b.url
 
-    def wait_for_failover(self, timeout: float = WAIT_SECONDS) -> Site:
-        """Wait until one site serves the volume alone, and return that site.
-
-        Call this before the lost site or link returns, because the resync ends that state. Raises TimeoutError after
-        ``timeout`` seconds, and AssertionError for a split brain.
-        """
-        winner, *others = self.wait_until(self._list_standalone, timeout, what="a failover")
-        assert not others, f"split brain: {self.describe()}"
-        return winner
-
-    def wait_until_protected(self, timeout: float = WAIT_SECONDS) -> None:
-        """Wait until the pair is in state PAIR with the witness as its arbiter, so that either site can be lost.
-
-        Raises TimeoutError after ``timeout`` seconds.
-        """
-        self.wait_until(lambda: self._holds_at_both(_is_protected), timeout, what="the pair to be protected")
-
-    def _list_standalone(self) -> list[Site]:
-        statuses = {site: site.status() for site in (self.a, self.b) if site.is_running}
-        serving = {site: each for site, each in statuses.items() if each.host_service is not HostService.NONE}
-        is_decided = all(
-            each.host_service is HostService.READ_WRITE and _is_suspended(each) for each in serving.values()
-        )
-        return list(serving) if is_decided else []
-
-    def _start_witness(self) -> WitnessSettings | None:
-        self.witness = self._exit_stack.enter_context(closing(Witness(self._directory / "witness")))
-        return WitnessSettings((self.witness.url,))
-
     def _add_volumes(self, size: str | None) -> None:
-        adding = self.a.submit(VOLUME_ADD, VolumeAddRequest("data", size or "64MiB", Mode.ACTIVE_ACTIVE))
-        self.wait_until(lambda: adding.done() or self._advance_enrolment(), what="both arrays to enrol at the witness")
-        adding.result()
+        self._add_volume(VolumeAddRequest("data", size or "64MiB", Mode.ACTIVE_ACTIVE))
         self.wait_until_protected()
-
-    def _advance_enrolment(self) -> bool:
-        """Make both arrays poll the witness now, and return True if both could already use it.
-
-        Enrolment takes several polls and heartbeats, which would add up to seconds at their normal intervals.
-        """
-        is_shared = self.a.peer.is_witness_shared and self.b.peer.is_witness_shared
-        for site in self.a, self.b:
-            site.thread.call(site.peer.poll_witness_now)
-        return is_shared
-
-    def describe(self) -> str:
-        """Return the state of both sites and of the witness in one line."""
-        return super().describe() + ("" if self.witness.is_running else "; the witness is stopped")
 
 
 def _is_connected(site: Site) -> bool:
@@ -283,6 +317,19 @@ def _is_connected(site: Site) -> bool:
 
 def _is_linked(status: PairStatus) -> bool:
     return StatusFlag.LINK_UP in status.flags
+
+
+def _has_lost_link(status: PairStatus) -> bool:
+    """Return True if the pair has reacted to a link loss. A tiebreak is not awaited, because it may never end."""
+    return not _is_linked(status) and (status.has_auto_failover or _is_suspended(status))
+
+
+def _is_armed_alone(site: Site) -> bool:
+    """Return True if ``site`` has taken over, and would grant the next RESERVE. Call it in the site's thread."""
+    if not site.is_running:
+        return False
+    quorum = site.pairs[0].replica
+    return quorum.can_arbitrate_alone and quorum.record.committed.should_arm
 
 
 def _is_mirrored(status: PairStatus) -> bool:
@@ -309,6 +356,6 @@ def _describe_pair(status: PairStatus) -> str:
         f"link {'up' if _is_linked(status) else 'down'}",
         f"host I/O {status.host_service.name.lower().replace('_', '-')}",
     ]
-    if status.is_active_active:
+    if status.has_auto_failover:
         facts.append(status.protection.describe(status.sites.peer))
     return f"pair {status.pair_name} ({', '.join(facts)})"

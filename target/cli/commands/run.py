@@ -14,6 +14,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from storage_model.errors import UserError
+from storage_model.pair.states import FenceLevel
 from storage_model.process.service import configure_logging
 from target.array.fault_control.control import Testbed
 from target.array.served_volume import profile_log
@@ -66,6 +67,14 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--quorum", action="store_true", help="with --two-sites: serve a quorum disk and an active/passive volume"
     )
+    parser.add_argument(
+        "--witness", action="store_true", help="with --quorum: add a witness, so that either site can be lost"
+    )
+    parser.add_argument(
+        "--fence",
+        choices=[level.name.lower() for level in FenceLevel],
+        help="with --quorum: use this fence level instead of automatic failover",
+    )
     add_array_arguments(parser)
     parser.add_argument(
         "--strict", action="store_true", help="print violations; fail for a MUST rule, or if no initiator logs in"
@@ -89,6 +98,11 @@ def _run(options: argparse.Namespace) -> int:
     """Run the command while an array serves, and return its exit status. Raises UserError if the array cannot start."""
     if options.quorum and not options.two_sites:
         raise UserError("--quorum needs two sites, between which the disk decides", fix="add --two-sites")
+    if options.witness and not options.two_sites:
+        raise UserError("--witness needs two sites, between which it decides", fix="add --two-sites")
+    if options.fence and not options.quorum:
+        raise UserError("--fence applies only to the group of a quorum disk", fix="give --two-sites --quorum")
+
     options.fault_control = options.fault_control or _ANY_PORT
     if not (options.config or options.two_sites):
         options.portal = options.portal or [_ANY_PORT]

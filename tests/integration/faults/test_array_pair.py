@@ -13,6 +13,7 @@ READ = "28 00 00000000 00 0001 00"
 WRITE = "2a 00 00000000 00 0001 00"
 BLOCK = b"x" * 512
 CONFLICT = ScsiStatus.RESERVATION_CONFLICT
+PairFactory = Callable[..., ArrayPair]
 
 
 def test_race_has_one_winner(array_pair: ArrayPair) -> None:
@@ -84,6 +85,53 @@ def test_link_cut_gives_no_second_owner(array_pair: ArrayPair) -> None:
     array_pair.wait_until_mirrored()
     assert owner.send(RESERVE).is_good
     assert owner.send(WRITE, write=BLOCK).is_good
+
+
+@pytest.mark.parametrize("witness", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("lost", ["link", "standby"])
+def test_owner_continues_without_the_other_site(array_pair_factory: PairFactory, witness: bool, lost: str) -> None:
+    pair = array_pair_factory(witness=witness)
+    owner = pair.b.host()
+    assert owner.send(RESERVE).is_good
+    pair.wait_until_mirrored()
+
+    if lost == "link":
+        pair.link.cut()
+    else:
+        pair.a.kill()
+
+    assert owner.send(RESERVE).is_good
+    assert pair.wait_for_failover() is pair.b
+    assert pair.b.host(lun=1).send(WRITE, write=BLOCK).is_good
+    with pytest.raises(TimeoutError):
+        pair.wait_until_armed(timeout=0)
+
+
+def test_standby_wins_with_a_witness_after_the_loss_of_the_owners_site(array_pair_factory: PairFactory) -> None:
+    pair = array_pair_factory(witness=True)
+    assert pair.a.host().send(RESERVE).is_good
+    assert pair.a.host(lun=1).send(WRITE, write=BLOCK).is_good
+
+    pair.a.kill()
+    pair.wait_until_armed()
+
+    assert pair.b.host().send(RESERVE).is_good
+    assert pair.owner_site is pair.b
+    assert pair.b.host(lun=1).send(READ, read=512).data == BLOCK
+
+
+@pytest.mark.parametrize("witness", [False, True])
+def test_fence_level_data_rejects_writes_without_the_link(array_pair_factory: PairFactory, witness: bool) -> None:
+    pair = array_pair_factory(fence="data", witness=witness)
+    pair.link.cut()
+    assert pair.a.host(lun=1).send(WRITE, write=BLOCK).sense == "2/04/0A"
+
+
+def test_use_of_a_missing_witness_names_the_fix(array_pair: ArrayPair) -> None:
+    with pytest.raises(UserError, match="witness=True"):
+        array_pair.witness.stop()
+    with pytest.raises(UserError, match="witness=True"):
+        array_pair.wait_until_protected()
 
 
 def test_takeover_after_a_site_loss_names_the_new_owner(array_pair: ArrayPair) -> None:

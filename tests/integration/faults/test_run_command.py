@@ -111,6 +111,8 @@ def test_control_interface_is_reached_despite_a_proxy(monkeypatch: pytest.Monkey
         (["--two-sites", "--state-dir", "x", "--", "true"], 2, "--state-dir cannot be combined with --two-sites"),
         (["--two-sites", "--volume", "1G,full", "--", "true"], 2, "give only its size"),
         (["--quorum", "--", "true"], 2, "add --two-sites"),
+        (["--witness", "--", "true"], 2, "add --two-sites"),
+        (["--two-sites", "--fence=data", "--", "true"], 2, "give --two-sites --quorum"),
         (["--two-sites", "--quorum", "--access=read-only", "--", "true"], 2, "--access cannot be combined"),
         (["--two-sites", "--portal", "127.0.0.1:0", "--", "true"], 2, "give it twice"),
         (["--", "/no/such/program"], 127, "cannot execute /no/such/program"),
@@ -232,3 +234,24 @@ def test_quorum_disk_has_one_owner_at_the_urls_of_the_environment() -> None:
             assert not a.send(reserve).is_good
             assert json.loads(request(control, "GET /owner")[1]) == {"owner": b.initiator_name, "site": "b"}
             assert request(control, "GET /wait/armed?timeout=0")[0] == 504
+
+
+@pytest.mark.slow
+def test_quorum_disk_with_a_witness_fails_over_to_the_other_shim() -> None:
+    with running("--two-sites", "--quorum", "--witness") as (control, _, _, quorum_b, _):
+        request(control, "POST /sites/a/kill")
+        assert json.loads(request(control, "GET /wait/failover")[1]) == {"site": "b", "url": quorum_b}
+
+        request(control, "POST /sites/a/restart")
+        assert request(control, "GET /wait/protected") == (204, "")
+
+
+@pytest.mark.slow
+def test_quorum_disk_with_a_fence_level_needs_the_link() -> None:
+    with running("--two-sites", "--quorum", "--fence=data") as (control, _, data_a, _, _):
+        status, text = request(control, "POST /witness/stop")
+        assert status == 400 and "add --witness" in text
+
+        request(control, "POST /link/cut")
+        with Device(data_a, retry_unit_attention=True) as disk:
+            assert write(disk).sense == "2/04/0A"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from importlib import import_module
 from pathlib import Path
@@ -44,6 +44,17 @@ def array_pair(tmp_path: Path) -> Iterator[ArrayPair]:
     """Two running sites, each with an array and a shim, that replicate a quorum disk and a data volume."""
     with closing(_import_api().ArrayPair(tmp_path)) as pair:
         yield pair
+
+
+@pytest.fixture
+def array_pair_factory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[..., ArrayPair]]:
+    """A function that starts two sites, with the keyword arguments of :class:`ArrayPair`. They stop after the test.
+
+    Examples: ``array_pair_factory(witness=True)`` and ``array_pair_factory(fence="data")``.
+    """
+    start_pair = _import_api().ArrayPair
+    with ExitStack() as pairs:
+        yield lambda **options: pairs.enter_context(closing(start_pair(tmp_path_factory.mktemp("sites"), **options)))
 
 
 @pytest.fixture

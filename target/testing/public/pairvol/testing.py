@@ -6,6 +6,7 @@ itself. This module exports every name that a test needs.
 - ``iscsi_array``: an :class:`IscsiArray` with one 64 MiB volume in memory.
 - ``iscsi_array_factory``: a function that starts arrays with other volumes, ports, CHAP or login keys.
 - ``array_pair``: an :class:`ArrayPair`, two sites with shims, a quorum disk and an active/passive volume.
+- ``array_pair_factory``: a function that starts such sites with a witness or a fence level.
 - ``active_active_pair``: an :class:`ActiveActivePair`, two sites with an active/active volume and automatic failover.
 - ``witness_url``: the URL of a built-in witness.
 
