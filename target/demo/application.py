@@ -3,16 +3,18 @@
 import asyncio
 import itertools
 import time
+from contextlib import suppress
 
 from initiator_shim.initiator.session_errors import SessionError
 from storage_model.standards.scsi_task import ScsiStatus
-from target.demo.disk import DemoDisk, format_outcome
+from target.demo.disk import DemoDisk, ReadFailed
 from target.demo.sites import TIMEOUT_SECONDS
 from target.demo.transcript import Transcript
 from target.harness.waiting import wait_until
 
-_WRITE_INTERVAL_SECONDS = 0.01
-_RECORDS_PER_STEP = 25
+_WRITE_INTERVAL_SECONDS = 0.02
+_READ_RETRY_SECONDS = 0.1
+_RECORDS_PER_STEP = 10
 
 
 class Records:
@@ -22,11 +24,21 @@ class Records:
         self.numbers = itertools.count()
         self.acknowledged: dict[int, str] = {}
 
-    async def check_readable(self, disk: DemoDisk, site: str, transcript: Transcript) -> None:
+    async def check_readable(self, disk: DemoDisk, host: str, transcript: Transcript) -> None:
         """Check that ``disk`` has every record that was acknowledged so far. Raises CheckFailed."""
         expected = dict(self.acknowledged)
-        lost = [number for number, text in expected.items() if await disk.read(number) != text]
-        transcript.check(f"{site} has all {len(expected)} acknowledged records", not lost, f"{len(lost)} are lost")
+        lost = [number for number, text in expected.items() if await _read_record(disk, number) != text]
+        transcript.check(f"{host} reads all {len(expected)} acknowledged records", not lost, f"{len(lost)} are lost")
+
+
+async def _read_record(disk: DemoDisk, number: int) -> str:
+    """Read a block, with retries: an overloaded machine can drop the link, and a secondary then awaits its resync."""
+    deadline = time.monotonic() + TIMEOUT_SECONDS
+    while time.monotonic() < deadline:
+        with suppress(ReadFailed):
+            return await disk.read(number)
+        await asyncio.sleep(_READ_RETRY_SECONDS)
+    return await disk.read(number)
 
 
 class Application:
@@ -34,25 +46,18 @@ class Application:
 
     def __init__(self, host: str, disk: DemoDisk, records: Records) -> None:
         self.written = 0
-        self.slowest_write_seconds = 0.0
-        self.error = ""
-        """The result of the latest write that failed."""
         self._host = host
         self._disk = disk
         self._records = records
         self._is_stopped = False
         self._task = asyncio.create_task(self._run())
 
-    async def wait_for_progress(self) -> None:
-        """Wait until some more records are acknowledged. Raises WaitTimeout."""
-        goal = self.written + _RECORDS_PER_STEP
+    async def wait_for_progress(self, records: int = _RECORDS_PER_STEP) -> None:
+        """Wait until this many more ``records`` are acknowledged. Raises WaitTimeout."""
+        goal = self.written + records
         await wait_until(
             lambda: self.written >= goal, within=TIMEOUT_SECONDS, what=f"successful writes by {self._host}"
         )
-
-    async def wait_for_error(self) -> str:
-        """Wait until a write has failed, and return its result. Raises WaitTimeout."""
-        return await wait_until(lambda: self.error, what=f"a rejected write by {self._host}")
 
     async def stop(self) -> None:
         """Stop after the write in flight, so that its acknowledgement counts."""
@@ -60,20 +65,14 @@ class Application:
         await self._task
 
     async def _run(self) -> None:
-        try:
+        with suppress(SessionError):
             while not self._is_stopped:
                 await self._write_record(next(self._records.numbers))
                 await asyncio.sleep(_WRITE_INTERVAL_SECONDS)
-        except SessionError as error:
-            self.error = str(error)
 
     async def _write_record(self, number: int) -> None:
         text = f"record {number} from {self._host}"
-        started_at = time.monotonic()
         outcome = await self._disk.write(number, text)
-        self.slowest_write_seconds = max(self.slowest_write_seconds, time.monotonic() - started_at)
         if outcome.status == ScsiStatus.GOOD:
             self._records.acknowledged[number] = text
             self.written += 1
-        else:
-            self.error = format_outcome(outcome)

@@ -6,9 +6,7 @@ import time
 from initiator_shim.initiator.command_executor import parse_sense
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
-from initiator_shim.pair_client import send_pair_control
 from storage_model.errors import PairvolError
-from storage_model.protocol.pair_cdb import PairControlOut, PairOut
 from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
 from storage_model.standards.scsi_sense import SenseKey, format_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
@@ -18,6 +16,10 @@ _TIMEOUT_SECONDS = 30.0
 """The command timeout, as in Linux. An array holds a command for up to 20 s during a tiebreak."""
 _RETRY_SECONDS = 0.005
 _ALUA_TRANSITION = SenseKey.NOT_READY, 0x040A
+
+
+class ReadFailed(PairvolError):
+    """A READ has ended with another status than GOOD."""
 
 
 def format_outcome(outcome: ScsiOutcome) -> str:
@@ -50,19 +52,15 @@ class DemoDisk:
         """Send LOGICAL UNIT RESET, which stands for the patent's bus device reset."""
         await self._session.task_management(TaskFunction.LOGICAL_UNIT_RESET, self._lun, timeout=_TIMEOUT_SECONDS)
 
-    async def split(self) -> None:
-        """Send the vendor command SPLIT, which the array accepts from the owner of a quorum disk."""
-        await send_pair_control(self._session, self._lun, PairControlOut(PairOut.SPLIT), b"", _TIMEOUT_SECONDS)
-
     async def write(self, lba: int, text: str) -> ScsiOutcome:
         """Write one block, which holds ``text``."""
         return await self._execute(encode_block_cdb(OperationCode.WRITE_10, lba, 1), text.encode().ljust(_BLOCK_BYTES))
 
     async def read(self, lba: int) -> str:
-        """Return the text of one block. Raises PairvolError if the read fails."""
+        """Return the text of one block. Raises ReadFailed."""
         outcome = await self._execute(encode_block_cdb(OperationCode.READ_10, lba, 1), data_in_length=_BLOCK_BYTES)
         if outcome.status != ScsiStatus.GOOD:
-            raise PairvolError(f"READ of block {lba} at LUN {self._lun} failed with {format_outcome(outcome)}")
+            raise ReadFailed(f"READ of block {lba} at LUN {self._lun} failed with {format_outcome(outcome)}")
         return bytes(outcome.data_in).decode(errors="replace").rstrip()
 
     async def _execute(self, cdb: bytes, data_out: bytes = b"", data_in_length: int = 0) -> ScsiOutcome:

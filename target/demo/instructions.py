@@ -5,19 +5,19 @@ import shutil
 import sys
 from pathlib import Path
 
-from target.demo.sites import DATA, QUORUM, SHARED, DemoSite, Sites
+from target.demo.sites import DATA, QUORUM, DemoSite, Sites
 
 
 def print_instructions(sites: Sites) -> None:
     berlin = _format_command(sites.berlin)
-    luns = ", ".join(f"{volume.lun} is {volume.name}" for volume in (QUORUM, DATA, SHARED))
+    luns = ", ".join(f"{volume.lun} is {volume.name}" for volume in (QUORUM, DATA))
     transcript = sites.transcript
     transcript.begin_section(
         "Both sites stay up",
         "Run any command in another terminal. The last one admits your own initiator, and prints its login:",
         f"  {berlin} status",
         f"  {_format_command(sites.paris)} events",
-        f"  {berlin} host add iqn.2026-11.org.example:mine --volume shared",
+        f"  {berlin} host add iqn.2026-11.org.example:mine --volume data",
         "",
         f"Or log in as one of the demo's hosts, through its shim. LUN {luns}.",
     )

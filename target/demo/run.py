@@ -1,7 +1,7 @@
 """One run of ``pairvol demo``, from its temporary directory to its exit status. [IO]
 
 ``setup`` starts two arrays, two shims and a witness as child processes. The two hosts are simulated in this process,
-each with its own iSCSI sessions. ``quorum_disk`` and ``site_loss`` are the two parts, and read like their output.
+each with its own iSCSI sessions. ``quorum_disk`` has the steps, and reads like their output.
 """
 
 import asyncio
@@ -19,7 +19,6 @@ from target.demo.instructions import print_instructions
 from target.demo.options import Options
 from target.demo.quorum_disk import QuorumDiskScenario
 from target.demo.setup import DemoOperator
-from target.demo.site_loss import run_site_loss
 from target.demo.transcript import CheckFailed, Transcript
 from target.pair_control.exit_codes import INTERRUPTED, OK
 
@@ -27,7 +26,7 @@ _FAILED = 1
 _WATCH_PAUSE_SECONDS = 3.0
 _LEGEND = """\
 The figures are those of patent application JP2003-76592A. P-VOL is the primary replica, and S-VOL the secondary.
-PAIR is in sync, PSUS is split, and PSUE is suspended by a fault. A new epoch begins when the arrays commit a change."""
+PAIR is in sync, PSUS is armed (open for a race), and PSUE is suspended by a fault."""
 
 
 def run_demo(options: Options) -> int:
@@ -57,18 +56,18 @@ async def _run(options: Options, directory: Path) -> None:
     transcript.print("Two sites, berlin and paris, on this machine. Each has a storage array and a simulated host.")
     if options.is_verbose:
         transcript.print(_LEGEND)
+
     async with AsyncExitStack() as processes:
         sites = await DemoOperator(options, directory, transcript, processes).run()
         if options.is_watched:
-            transcript.print("", f"Open the web UI of paris, {sites.paris.web_ui}, and then press Enter.")
+            survivor = next(site for site in sites.both if site.name != options.first_site)
+            transcript.print("", f"Open the web UI of {survivor.name}, {survivor.web_ui}, and then press Enter.")
             await _wait_for_enter()
+
         async with AsyncExitStack() as sessions:
             await QuorumDiskScenario(sites, options, sessions).run()
-        if options.has_site_loss:
-            async with AsyncExitStack() as sessions:
-                await run_site_loss(sites, sessions)
-        await sites.wait_until_healthy()
         transcript.summarize()
+
         if options.should_keep:
             print_instructions(sites)
             with suppress(asyncio.CancelledError):  # Ctrl-C is the normal end

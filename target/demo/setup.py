@@ -6,10 +6,9 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
-from target.demo.options import SITE_NAMES, FailedComponent, Options
-from target.demo.sites import DATA, QUORUM, SHARED, TIMEOUT_SECONDS, DemoSite, Sites, run_command
+from target.demo.options import SITE_NAMES, Options
+from target.demo.sites import DATA, QUORUM, TIMEOUT_SECONDS, DemoSite, Sites
 from target.demo.transcript import Transcript
-from target.faults.proxy import CutMode, LinkProxy
 from target.harness.arrays import Program, Shim
 from target.harness.processes import ChildProcess, free_port
 from target.harness.site import SiteProcess
@@ -28,7 +27,6 @@ class DemoOperator:
         self._directory = directory
         self._transcript = transcript
         self._cleanup = cleanup
-        self._link_ports = {name: free_port() for name in SITE_NAMES}
         self._web_addresses = {name: f"{_LOOPBACK}:{free_port()}" for name in SITE_NAMES}
 
     async def run(self) -> Sites:
@@ -36,17 +34,17 @@ class DemoOperator:
         self._transcript.begin_section("Setup, with TLS and CHAP (addresses, ports and directories are not shown)")
         berlin = SiteProcess(self._directory, "berlin")
         paris = SiteProcess(self._directory, "paris")
+
         witness_token = await self._start_witness()
         initialized = await self._create_site(berlin, "init berlin --witness TOKEN", witness_token)
         await self._start(berlin, "berlin", "serve")
-        link = LinkProxy((_LOOPBACK, self._link_ports["paris"]))
-        translation = await self._start_proxy(link) if self._options.failure is FailedComponent.LINK else ()
-        await self._create_site(paris, "join paris TOKEN", initialized["token"], *translation)
+        await self._create_site(paris, "join paris TOKEN", initialized["token"])
         await self._start(paris, "paris", "serve")
+
         await self._add_volumes(berlin)
         sites = [await self._add_host(array) for array in (berlin, paris)]
         await asyncio.gather(*(self._start(site.shim, site.host, "shim TOKEN") for site in sites if site.shim))
-        return Sites(sites[0], sites[1], link, self._transcript)
+        return Sites(sites[0], sites[1], self._transcript)
 
     async def _start_witness(self) -> str:
         """Start the witness, and return its token."""
@@ -60,54 +58,48 @@ class DemoOperator:
         await witness.until_listening(port)
         return WitnessDirectory(state).read_token().encode()
 
-    async def _create_site(self, array: SiteProcess, command: str, token: str, *options: str) -> Any:
-        return await run_command(
+    async def _create_site(self, array: SiteProcess, command: str, token: str) -> Any:
+        return await self._run_command(
             array,
             command,
             f"--address={_LOOPBACK}",
             f"--iscsi-port={free_port()}",
-            f"--link-port={self._link_ports[array.name]}",
+            f"--link-port={free_port()}",
             f"--http={self._web_addresses[array.name]}",
-            *options,
-            transcript=self._transcript,
             token=token,
         )
-
-    async def _start_proxy(self, link: LinkProxy) -> tuple[str, ...]:
-        """Put the link of paris behind a proxy that can be cut, as behind NAT. Return the further options of join."""
-        _, port = await link.listen()
-        self._cleanup.push_async_callback(link.close)
-        self._cleanup.callback(link.cut, CutMode.RESET)
-        listen = f"--listen={_LOOPBACK}:{self._link_ports['paris']}"
-        self._link_ports["paris"] = port
-        return (listen,)
 
     async def _add_volumes(self, berlin: SiteProcess) -> None:
         async def is_connected() -> bool:
             return [site.is_reachable for site in (await berlin.fetch_health()).sites] == [True, True]
 
         await wait_until(is_connected, within=TIMEOUT_SECONDS, interval=0.1, what="the replication link")
+
         # A quorum disk refuses a RESERVE that bypasses the shim, so the patent's problem needs an ordinary volume.
         kind = "--quorum" if self._options.has_shims else "--active-passive"
-        for volume, settings in (
-            (QUORUM, f"16M {kind} --group cluster"),
-            (DATA, "64M --active-passive --group cluster"),
-            (SHARED, "64M --active-active"),
-        ):
-            await run_command(
-                berlin, f"volume add {volume.name} {settings}", f"--lun={volume.lun}", transcript=self._transcript
-            )
+        for volume, settings in (QUORUM, f"16M {kind}"), (DATA, "64M --active-passive"):
+            command = f"volume add {volume.name} {settings} --group cluster"
+            await self._run_command(berlin, command, f"--lun={volume.lun}")
 
     async def _add_host(self, array: SiteProcess) -> DemoSite:
         name = f"iqn.2026-11.org.example:{array.name}-host"
-        command = f"host add {name} --near {array.name} --volume quorum data shared"
-        host = HostAddResult.from_json(await run_command(array, command, transcript=self._transcript))
+        command = f"host add {name} --near {array.name} --group cluster"
+        host = HostAddResult.from_json(await self._run_command(array, command))
         assert host.chap is not None, "CHAP is the default"
         shim = None
         if host.shim is not None:
             listen = f"--listen={_LOOPBACK}:{free_port()}"
             shim = Shim(self._directory, host.shim.token, listen, name=f"{array.name}-shim")
         return DemoSite(array, f"http://{self._web_addresses[array.name]}/", name, host.chap, shim)
+
+    async def _run_command(self, array: SiteProcess, command: str, *unshown: str, token: str = "") -> Any:
+        """Print ``pairvol COMMAND``, run it at a site, and return its JSON result. Raises ProcessFailed.
+
+        The command also gets the options ``unshown``, and ``token`` in place of the word TOKEN.
+        """
+        self._transcript.report_command(array.name, command)
+        completed = await array.cli(*command.replace("TOKEN", token).split(), *unshown, "--json")
+        return completed.json()
 
     async def _start(self, program: Program, machine: str, command: str) -> None:
         self._transcript.report_command(machine, command)

@@ -4,16 +4,16 @@ import asyncio
 import time
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.initiator.transport import IscsiSession
 from storage_model.options.secret import Secret
+from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_status import PairStatus
 from target.demo.disk import DemoDisk
 from target.demo.transcript import Transcript
-from target.faults.proxy import LinkProxy
 from target.harness.arrays import NamedTarget, Shim
 from target.harness.site import SiteProcess
 from target.harness.waiting import wait_until
@@ -32,17 +32,6 @@ class DemoVolume(NamedTuple):
 
 QUORUM = DemoVolume("quorum", 0)
 DATA = DemoVolume("data", 1)
-SHARED = DemoVolume("shared", 2)
-
-
-async def run_command(array: SiteProcess, command: str, *unshown: str, transcript: Transcript, token: str = "") -> Any:
-    """Print ``pairvol COMMAND``, run it at a site, and return its JSON result. Raises ProcessFailed.
-
-    The command also gets the options ``unshown``, and ``token`` in place of the word TOKEN.
-    """
-    transcript.report_command(array.name, command)
-    completed = await array.cli(*command.replace("TOKEN", token).split(), *unshown, "--json")
-    return completed.json()
 
 
 def shorten_iqn(initiator_name: str) -> str:
@@ -82,25 +71,23 @@ class DemoSite:
         cleanup.callback(session.close)
         return DemoDisk(session, volume.lun)
 
-    async def kill_host(self) -> None:
-        """Kill the shim, which ends all sessions of the host."""
+    async def kill(self) -> None:
+        """Kill the array and the shim, which ends all sessions of the host."""
         assert self.shim is not None
-        await self.shim.kill()
+        await asyncio.gather(self.array.kill(), self.shim.kill())
 
     async def restart(self) -> None:
-        """Start the processes that were killed."""
-        for program in (self.array, self.shim):
-            if program is not None and not program.running:
-                await program.start()
+        assert self.shim is not None
+        await self.array.start()
+        await self.shim.start()
 
 
 @dataclass(frozen=True, slots=True)
 class Sites:
-    """Both sites. The replication link passes through the proxy ``link`` only with --fail link."""
+    """Both sites, and the transcript that shows their state."""
 
     berlin: DemoSite
     paris: DemoSite
-    link: LinkProxy
     transcript: Transcript
 
     @property
@@ -110,25 +97,36 @@ class Sites:
     async def wait_for_state(self, volume: DemoVolume, state: PairState, *, is_detail: bool = False) -> PairStatus:
         """Wait until the running arrays agree that ``volume`` is in ``state``, print it, and return one's status.
 
-        Raises WaitTimeout.
+        Unless it is suspended, the volume must also be protected. Raises WaitTimeout.
         """
         arrays = [site.array for site in self.both if site.array.running]
 
         async def fetch_if_agreed() -> list[PairStatus]:
             statuses = await asyncio.gather(*(array.status(volume.lun) for array in arrays))
             views = {(each.state, each.epoch, each.owner, _name_primary(each)) for each in statuses}
-            return statuses if len(views) == 1 and statuses[0].state is state else []
+            is_settled = state is PairState.PSUE or all(map(_is_protected, statuses))
+            return statuses if is_settled and len(views) == 1 and statuses[0].state is state else []
 
         what = f"{volume.name} in state {state.name}"
         statuses = await wait_until(fetch_if_agreed, within=TIMEOUT_SECONDS, interval=0.1, what=what)
+
         status = min(statuses, key=lambda each: each.role)  # the primary's, if its array runs
         summary = f"{status.state_name}, primary {_name_primary(status)}"
         if volume is QUORUM:
             summary += f", owner {shorten_iqn(status.owner.initiator_name)}" if status.owner else ", no owner"
         self.transcript.report(volume.name, summary, is_detail=is_detail)
         replicas = ", ".join(f"{each.site} {each.role.cci_label} {each.state.name}" for each in statuses)
-        self.transcript.report("", f"{replicas}, epoch {status.epoch}", is_detail=True)
+        self.transcript.report("", replicas, is_detail=True)
         return status
+
+    async def wait_until_protected(self) -> None:
+        """Wait until the group would survive the loss of either site. Raises WaitTimeout."""
+
+        async def is_protected() -> bool:
+            statuses = await asyncio.gather(*(site.array.status(DATA.lun) for site in self.both))
+            return all(map(_is_protected, statuses))
+
+        await wait_until(is_protected, within=TIMEOUT_SECONDS, interval=0.1, what="a protected group")
 
     async def wait_until_healthy(self) -> None:
         """Wait until ``pairvol health`` has no finding that the demo has caused. Raises CheckFailed."""
@@ -142,6 +140,10 @@ class Sites:
             await asyncio.sleep(0.1)
         self.transcript.check("both sites have recovered", not problems, "; ".join(problems), is_detail=True)
         self.transcript.report("health", (await self.berlin.array.fetch_health()).format_headline())
+
+
+def _is_protected(status: PairStatus) -> bool:
+    return status.protection is Protection.PROTECTED
 
 
 def _name_primary(status: PairStatus) -> str:

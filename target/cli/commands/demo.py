@@ -4,19 +4,12 @@ import argparse
 
 from storage_model.errors import UserError
 from target.cli.command import LocalCommand
-from target.demo.options import SITE_NAMES, FailedComponent, Options
+from target.demo.options import SITE_NAMES, Options
 
 _EPILOG = """\
-The demo sets up two sites on loopback, in a temporary directory, and needs no root. In part 1, two cluster hosts race
-for a quorum disk, and their heartbeat is cut. In part 2, they write to an active/active volume, and a site is lost.
-
-failures (the owner is the host that wins the first race, and the standby is the other):
-  heartbeat      the hosts lose contact; one takes over, and the other is locked out
-  owner          the owner dies; the standby takes over
-  standby        the standby dies; the owner continues
-  link           the sites lose all contact; the owner keeps the quorum disk
-  owner-array    the owner's array dies; no host can win until the operator forces a takeover
-  standby-array  the standby's array dies; the owner keeps the quorum disk
+The demo sets up two sites and a witness on loopback, in a temporary directory, and needs no root. Two cluster hosts
+race for a quorum disk. Their heartbeat is cut, and the owner keeps the disk. Then the owner's site is lost, the other
+host takes over, and the site returns.
 
 exit status:
   0    all checks passed
@@ -33,24 +26,22 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--keep", action="store_true", help=text)
     text = "run slowly, to be followed in the web UI; implies --keep"
     parser.add_argument("--watch", action="store_true", help=text)
-    text = "run only part 1, with this failure; see below"
-    parser.add_argument("--fail", choices=[each.value for each in FailedComponent], metavar="FAILURE", help=text)
-    parser.add_argument("--first", choices=SITE_NAMES, help="give this site's host a head start in the first race")
-    text = "run only the first race, on an ordinary replicated volume: both hosts win"
+    parser.add_argument("--first", choices=SITE_NAMES, help="give this site's host a head start in the race")
+    text = "run only the race, on an ordinary replicated volume: both hosts win"
     parser.add_argument("--without-shims", action="store_true", help=text)
 
 
 def _run(args: argparse.Namespace) -> int:
-    for name in ("keep", "watch", "fail"):
+    for name in ("keep", "watch"):
         if args.without_shims and getattr(args, name):
-            raise UserError("--without-shims ends after the first race", fix=f"omit --{name}")
+            raise UserError("--without-shims ends after the race", fix=f"omit --{name}")
     from target.demo.run import run_demo  # slow to import, and --help does not need it
 
+    # The winner's site is killed, so a viewer must know in advance which web UI stays up.
+    default_first_site = SITE_NAMES[0] if args.watch else None
     options = Options(
-        failure=FailedComponent(args.fail or FailedComponent.HEARTBEAT),
-        first_site=args.first,
+        first_site=args.first or default_first_site,
         has_shims=not args.without_shims,
-        has_site_loss=args.fail is None,
         is_verbose=args.verbose,
         is_watched=args.watch,
         should_keep=args.keep or args.watch,

@@ -11,21 +11,23 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.managed_sites import run_module
-from target.demo.options import FailedComponent
+from target.demo.options import SITE_NAMES
 
 TRANSCRIPTS = Path(__file__).with_name("transcripts")
-VARYING_NUMBER = re.compile(r"\d+(?= ms$| (more |acknowledged )?records)", re.MULTILINE)
-CASES = [*((failure, "berlin") for failure in FailedComponent), (FailedComponent.HEARTBEAT, "paris")]
+VARYING_NUMBER = re.compile(r"[\d.]+(?= ms$| s after the loss| acknowledged records)", re.MULTILINE)
+HEALTH = re.compile(r"^ +health .*\n", re.MULTILINE)
+"""The line that also depends on the free space and the speed of this machine's disk."""
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("failure", "first"), CASES)
-async def test_demo_matches_the_golden_transcript(failure: FailedComponent, first: str) -> None:
-    status, output, errors = await run_module("target", "demo", "-v", "--fail", failure, "--first", first)
+@pytest.mark.parametrize("first", SITE_NAMES)
+async def test_demo_matches_the_golden_transcript(first: str) -> None:
+    status, output, errors = await run_module("target", "demo", "-v", "--first", first)
     assert (status, errors) == (0, ""), output
-    figures = output[output.index("  Figure 7") : output.rindex("    health")]
-    text = VARYING_NUMBER.sub("N", figures)
-    golden = TRANSCRIPTS / f"{failure}-first-{first}.txt"
+
+    figures = output[output.index("  Figure 7") : output.rindex("\nall ")]
+    text = VARYING_NUMBER.sub("N", HEALTH.sub("", figures))
+    golden = TRANSCRIPTS / f"first-{first}.txt"
     if os.environ.get("PAIRVOL_REWRITE") == "1":
         golden.write_text(text)
     assert text == golden.read_text()

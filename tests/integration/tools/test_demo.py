@@ -1,4 +1,4 @@
-"""``pairvol demo`` as a visitor runs it, and each way to stop it. Its failures are in tests/integration/scenarios."""
+"""``pairvol demo`` as a visitor runs it, and each way to stop it. Its full output is in tests/integration/scenarios."""
 
 import os
 import pty
@@ -82,17 +82,17 @@ def open_printed(line: str) -> Device:
 
 def test_demo_fits_two_screens_and_keeps_usable_sites(tmp_path: Path) -> None:
     with start_demo(tmp_path, "--keep") as demo:
-        demo.read_until("Part 1")
+        demo.read_until("A cluster on a quorum disk")
         demo.process.send_signal(signal.SIGHUP)
-        demo.read_until("writes resumed after")
+        demo.read_until("writes resumed")
         demo.read_until("checks passed")
         lines = demo.output.splitlines()
         assert len(lines) <= TWO_SCREENS and max(map(len, lines)) <= 120
         assert not re.search(r"P-VOL|PSUS|PAIR|Figure|epoch|\x1b", demo.output)
 
         status = run_printed(demo.read_until(" status"))
-        final_states = dict(re.findall(r"^ +(quorum|data|shared) +(.+), primary", demo.output, re.MULTILINE))
-        assert len(final_states) == 3
+        final_states = dict(re.findall(r"^ +(quorum|data) +(.+), primary", demo.output, re.MULTILINE))
+        assert len(final_states) == 2
         for volume, state in final_states.items():
             assert re.search(rf"^{volume} .* {state}", status, re.MULTILINE), status
         assert "berlin" in run_printed(demo.read_until(" events"))
@@ -111,12 +111,17 @@ async def test_watch_serves_the_web_ui_and_prints_urls_for_libiscsi(
 ) -> None:
     require_tool("iscsi-inq")
     keyboard, terminal = pty.openpty()
-    with open(keyboard, "wb", 0) as keys, start_demo(tmp_path, "--watch", "--fail=owner", stdin=terminal) as demo:
+    with open(keyboard, "wb", 0) as keys, start_demo(tmp_path, "--watch", stdin=terminal) as demo:
         os.close(terminal)
         (url,) = re.findall(r"http://\S+/", demo.read_until("press Enter"))
         async with aiohttp.ClientSession() as client, client.get(url) as response:
             assert "<title>pairvol</title>" in await response.text()
         keys.write(b"\n")
+
+        demo.read_until("writes resumed")
+        async with aiohttp.ClientSession() as client, client.get(url) as response:
+            assert response.ok, "the web UI is that of the surviving site"
+
         assert "PAIRVOL" in run_printed(demo.read_until("iscsi-inq"))
         demo.read_until("Ctrl-C")
         demo.process.terminate()
@@ -153,7 +158,7 @@ def test_closed_output_pipe_ends_the_demo_quietly(tmp_path: Path) -> None:
 @pytest.mark.slow
 async def test_children_do_not_survive_a_killed_demo(tmp_path: Path) -> None:
     with start_demo(tmp_path) as demo:
-        demo.read_until("Part 1")
+        demo.read_until("A cluster on a quorum disk")
         assert len(demo.find_processes()) == 6  # the demo, the witness, two arrays and two shims
     await wait_until(lambda: not demo.find_processes())
 
@@ -173,7 +178,7 @@ def test_unexpected_failure_is_one_line_and_keeps_the_logs(tmp_path: Path) -> No
 
 @pytest.mark.parametrize(
     ("arguments", "fix"),
-    [("--fail everything", "heartbeat"), ("--first rome", "berlin"), ("--without-shims --keep", "omit --keep")],
+    [("--first rome", "berlin"), ("--without-shims --keep", "omit --keep")],
 )
 def test_invalid_arguments_get_one_line(arguments: str, fix: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["demo", *arguments.split()]) == 2
