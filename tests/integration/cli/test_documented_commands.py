@@ -249,6 +249,8 @@ class Reader:
         self.start_count += 1
         if command.startswith("pairvol witness serve"):
             return await read_witness_greeting(server)
+        if command.startswith("python "):  # a page's script prints one line, and keeps running
+            return (await asyncio.wait_for(server.read_line(), READY_SECONDS)).decode()
         return "\n".join([*await server.until_ready(READY_SECONDS), "ready\n"])
 
     async def finish(self, *words: str) -> str:
