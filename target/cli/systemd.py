@@ -82,7 +82,7 @@ ARRAY_SERVICE = SystemService(
     "pairvol", helper_units=("pairvol-paths.path", "pairvol-paths.target", "pairvol-paths.service")
 )
 WITNESS_SERVICE = SystemService("pairvol-witness")
-SHIM_SERVICE = SystemService("pairvol-shim", has_state=False)
+SHIM_SERVICE = SystemService("pairvol-shim", has_state=False, helper_units=("pairvol-login.service",))
 
 
 def install_file(path: Path, text: str, mode: int = 0o644) -> bool:

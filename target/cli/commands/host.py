@@ -176,6 +176,8 @@ def _format_added(host: HostAddResult) -> str:
     else:
         lines += ["", "# Then log in:"]
     settings = {"node.startup": "automatic"} | (_list_chap_settings(host) if host.chap else {})
+    if host.shim:  # a lost site then delays the boot by 15 s instead of 120 s, and pairvol-login.service keeps trying
+        settings["node.session.initial_login_retry_max"] = "1"
     for site in _list_logins(host):  # without discovery, which may require another account
         node = _format_node(site)
         lines += [f"{node} -p {shlex.quote(f'{portal.address},{portal.tag}')} -o new" for portal in site.portals]
