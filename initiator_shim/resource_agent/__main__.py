@@ -3,8 +3,12 @@
 ``start`` leaves a process behind, the defender, which renews the quorum disk. The monitor action cannot do that,
 because Pacemaker delays it under load and suspends it in maintenance mode. The resource is started as long as its
 state file exists. That file has the defender's pid and the node's reservation key, and the defender holds its lock.
+
+The state file also lists the paths that have the key. All others are kept out of their multipath maps, because
+dm-multipath does not retry a write that gets RESERVATION CONFLICT. The monitor action registers and adds them.
 """
 
+import contextlib
 import fcntl
 import os
 import signal
@@ -14,10 +18,10 @@ from collections.abc import Mapping
 from enum import IntEnum
 from functools import cached_property
 from pathlib import Path
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
-from initiator_shim.resource_agent import ownership
-from initiator_shim.resource_agent.linux import LinuxDisk, check_unused, find_disk, find_paths, set_queueing
+from initiator_shim.resource_agent import linux, ownership
+from initiator_shim.resource_agent.linux import LinuxDisk
 from initiator_shim.resource_agent.ownership import DiskError, NotOwner
 
 
@@ -29,6 +33,14 @@ class ExitStatus(IntEnum):
     ERR_UNIMPLEMENTED = 3
     ERR_CONFIGURED = 6
     NOT_RUNNING = 7
+
+
+class State(NamedTuple):
+    """The contents of the state file."""
+
+    defender_pid: int
+    key: int
+    registered_nexuses: list[str]
 
 
 class Resource:
@@ -55,20 +67,25 @@ class Resource:
             return status
         if self._state.exists():  # a node that has lost must not register again before it has been stopped
             return self.monitor()
-        volumes = [find_paths(each, self._quorum) for each in self._maps]
+
+        volumes = [linux.find_paths(each, self._quorum) for each in self._maps]
         for each in self._maps:
-            check_unused(each)
+            linux.check_unused(each)
+
         key = int.from_bytes(os.urandom(8)) or 1
         ownership.win(self._quorum, volumes)
         self._start_defender(key)
         try:
-            for volume in volumes:
-                ownership.acquire(self._quorum, volume, key)
+            for multipath_map, volume in zip(self._maps, volumes, strict=True):
+                registered = ownership.acquire(self._quorum, volume, key)
+                self._save_registered([disk for disk in linux.list_disks(multipath_map) if disk in registered])
+            self._remove_unregistered_paths()
         except (NotOwner, DiskError):
             self.stop()
             raise
+
         for each in self._maps:
-            set_queueing(each, is_enabled=True)
+            linux.set_queueing(each, is_enabled=True)
         return ExitStatus.SUCCESS
 
     def monitor(self) -> ExitStatus:
@@ -79,15 +96,20 @@ class Resource:
             self._check_ownership()
         except NotOwner:
             for each in self._maps:
-                set_queueing(each, is_enabled=False)
+                linux.set_queueing(each, is_enabled=False)
             raise
+
+        try:
+            self._remove_unregistered_paths()
+            self._register_returning_paths()
+        except (DiskError, OSError) as error:
+            self._warn(f"cannot register a returning path: {error}; continuing without it")
         return ExitStatus.SUCCESS
 
     def stop(self) -> ExitStatus:
         """Stop renewing the quorum disk, and release it if it is reachable."""
         if self._state.exists() and self._is_defended():
-            pid, _ = self._read_state()
-            os.kill(pid, signal.SIGKILL)
+            os.kill(self._read_state().defender_pid, signal.SIGKILL)
             with self._state.open() as state:
                 fcntl.flock(state, fcntl.LOCK_SH)  # the last RESERVE must not follow the RELEASE
             try:
@@ -95,21 +117,52 @@ class Resource:
             except DiskError as error:
                 self._warn(f"cannot release the quorum disk: {error}; the next node will challenge it")
         self._state.unlink(missing_ok=True)
+
+        for each in self._maps:
+            with contextlib.suppress(DiskError):
+                linux.check_unused(each)  # a removed path may have a key that this node registered after it was fenced
+                for disk in linux.list_disks(each):
+                    linux.add_to_map(disk)
         return ExitStatus.SUCCESS
 
     @cached_property
     def _quorum(self) -> LinuxDisk:
-        return find_disk(self._shim, self._lun)
+        return linux.find_disk(self._shim, self._lun)
 
     def _check_ownership(self) -> None:
         if not self._is_defended():
             raise NotOwner("this node no longer renews the quorum disk; see journalctl -t pairvol-quorum")
-        _, key = self._read_state()
+        key = self._read_state().key
         for each in self._maps:
             try:
-                ownership.fence_others(self._quorum, find_paths(each, self._quorum), key)
+                ownership.fence_others(self._quorum, linux.find_paths(each, self._quorum), key)
             except DiskError as error:
                 self._warn(f"cannot check the keys of {each}: {error}; continuing while the quorum disk is renewed")
+
+    def _list_unregistered(self, multipath_map: Path) -> list[LinuxDisk]:
+        """Return the paths that lack the key, except that through the shim, which only a start may register."""
+        registered = self._read_state().registered_nexuses
+        shim_path = linux.find_paths(multipath_map, self._quorum).shim_path
+        return [disk for disk in linux.list_disks(multipath_map) if disk != shim_path and disk.nexus not in registered]
+
+    def _remove_unregistered_paths(self) -> None:
+        for each in self._maps:
+            for disk in self._list_unregistered(each):
+                linux.remove_from_map(disk)
+
+    def _register_returning_paths(self) -> None:
+        """Register the paths that are online. The first error ends this, because each can take many seconds."""
+        key = self._read_state().key
+        for each in self._maps:
+            for disk in self._list_unregistered(each):
+                if not disk.is_online:
+                    continue
+
+                with linux.hold_unused(disk.path):  # not even a reconfigured multipathd can use the path meanwhile
+                    ownership.register_returning_path(self._quorum, linux.find_paths(each, self._quorum), disk, key)
+                linux.add_to_map(disk)
+                if disk.is_in_map:  # otherwise the next monitor action tries again
+                    self._save_registered([disk])
 
     def _start_defender(self, key: int) -> None:
         with self._state.open("w") as state:
@@ -139,9 +192,13 @@ class Resource:
                 return True
         return False
 
-    def _read_state(self) -> tuple[int, int]:
-        pid, key = self._state.read_text().split()
-        return int(pid), int(key, 16)
+    def _read_state(self) -> State:
+        pid, key, *nexuses = self._state.read_text().split()
+        return State(int(pid), int(key, 16), nexuses)
+
+    def _save_registered(self, disks: list[LinuxDisk]) -> None:
+        with self._state.open("a") as state:
+            state.writelines(f"{disk.nexus}\n" for disk in disks)
 
     def _warn(self, text: str) -> None:
         syslog.openlog("pairvol-quorum", facility=syslog.LOG_DAEMON)

@@ -3,11 +3,14 @@
 The commands use the kernel's own iSCSI sessions, because a registration is valid only for the session that made it.
 """
 
+import contextlib
 import ctypes
 import fcntl
 import os
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 from initiator_shim.resource_agent.ownership import DataVolume, DiskError, DiskReserved
 from storage_model.standards.scsi_sense_codes import SenseKey, format_sense
@@ -54,11 +57,24 @@ class _SgIoHeader(ctypes.Structure):
     )
 
 
-class LinuxDisk:
+class LinuxDisk(NamedTuple):
     """A SCSI disk such as /dev/sda. Each command opens it again, because a new login can rename the device."""
 
-    def __init__(self, path: Path) -> None:
-        self.path = path
+    path: Path
+
+    @property
+    def nexus(self) -> str:
+        """A name for the iSCSI session and the LUN. Like a registration, it survives a reconnect."""
+        device = (_find_sysfs(self.path) / "device").resolve()
+        return f"{device.parents[1].name}/{device.name}"
+
+    @property
+    def is_online(self) -> bool:
+        return (_find_sysfs(self.path) / "device/state").read_text().strip() == "running"
+
+    @property
+    def is_in_map(self) -> bool:
+        return any(_find_sysfs(self.path).glob("holders/*"))
 
     def execute(self, cdb: bytes, data_out: bytes = b"", data_in_length: int = 0) -> bytes:
         """Execute a command, repeating it after unit attentions, and return its data. Raises DiskError."""
@@ -127,19 +143,56 @@ def find_paths(multipath_map: Path, quorum: LinuxDisk) -> DataVolume:
     raise DiskError(f"{multipath_map} is not a multipath map with a path through the shim; see multipath -ll")
 
 
-def check_unused(multipath_map: Path) -> None:
-    """Raise DiskError if a file system or another device holds the map, and could thus have writes queued for it."""
+def list_disks(multipath_map: Path) -> list[LinuxDisk]:
+    """Return all paths to the volume of a map, including those that are not in the map. Raises DiskError."""
+    wwids = {_read_wwid(slave) for slave in _find_sysfs(multipath_map).glob("slaves/*")} - {None}
+    return [LinuxDisk(Path("/dev", disk.name)) for disk in Path("/sys/block").glob("sd*") if _read_wwid(disk) in wwids]
+
+
+@contextlib.contextmanager
+def hold_unused(device: Path) -> Iterator[None]:
+    """Keep file systems and maps off a device. Raises DiskError if one has it, and could thus have writes queued."""
     try:
-        os.close(os.open(multipath_map, os.O_RDONLY | os.O_EXCL))
+        descriptor = os.open(device, os.O_RDONLY | os.O_EXCL)
     except OSError as error:
-        raise DiskError(f"unmount it, and deactivate the devices on it: {error.strerror}: {multipath_map}") from None
+        raise DiskError(f"unmount it, and deactivate the devices on it: {error.strerror}: {device}") from None
+    try:
+        yield
+    finally:
+        os.close(descriptor)
+
+
+def check_unused(multipath_map: Path) -> None:
+    """Raise DiskError if a file system or another device holds the map."""
+    with hold_unused(multipath_map):
+        pass
 
 
 def set_queueing(multipath_map: Path, *, is_enabled: bool) -> None:
-    """Restore the map's ``no_path_retry`` setting, or make I/O without a usable path fail. Errors are only printed."""
-    verb = "restorequeueing" if is_enabled else "disablequeueing"
-    command = ["/sbin/multipathd", verb, "map", multipath_map.name]
-    subprocess.run(command, check=False)  # noqa: S603 - a fixed program, without a shell
+    """Restore the map's ``no_path_retry`` setting, or make I/O without a usable path fail."""
+    _run_multipathd("restorequeueing" if is_enabled else "disablequeueing", "map", multipath_map.name)
+
+
+def add_to_map(disk: LinuxDisk) -> None:
+    if not disk.is_in_map:
+        _run_multipathd("add", "path", disk.path.name)
+
+
+def remove_from_map(disk: LinuxDisk) -> None:
+    if disk.is_in_map:
+        _run_multipathd("del", "path", disk.path.name)
+
+
+def _run_multipathd(*arguments: str) -> None:
+    """Send a command to multipathd. Errors are only printed."""
+    subprocess.run(["/sbin/multipathd", *arguments], check=False)  # noqa: S603 - a fixed program, without a shell
+
+
+def _read_wwid(sysfs: Path) -> bytes | None:
+    try:
+        return (sysfs / "device/wwid").read_bytes()
+    except OSError:
+        return None
 
 
 def _find_sysfs(device: Path) -> Path:

@@ -4,12 +4,14 @@ The quorum disk follows the challenge/defense protocol of Microsoft Cluster Serv
 challenger resets the LU and wins only if the owner has stopped. Each data volume has a persistent reservation of type
 Write Exclusive, All Registrants, under which only the owner is registered.
 
-A node can be paused between any two commands, and lose the quorum disk meanwhile. Three rules make that safe:
+A node can be paused between any two commands, and lose the quorum disk meanwhile. Four rules make that safe:
 
-1. A node registers only once per win, with a new key and before it mounts. Its queued writes therefore never regain
-   access.
+1. A node registers its shim's path only once per win, with a new key and before it mounts. Its queued writes therefore
+   never regain access on that path.
 2. It reads the other keys after it has registered. Of two nodes, at least one sees the other and must preempt it.
 3. It renews the quorum disk between reading keys and preempting them, so it never preempts a later winner.
+4. A path that is registered after the mount carries no I/O until the node has then found the key still on its shim's
+   path. Any later preemption removes the key from both paths.
 
 The layouts are packed here, because importing ``construct`` would double the cost of each monitor action.
 """
@@ -163,14 +165,38 @@ def release(quorum: DiskPath) -> None:
     quorum.execute(_RELEASE_6)
 
 
-def acquire(quorum: DiskPath, volume: DataVolume, key: int) -> None:
-    """Make the quorum winner the only writer of ``volume``, under a new ``key``. Raises NotOwner or DiskError."""
-    _reserve_out(volume.shim_path, _REGISTER_AND_IGNORE_EXISTING_KEY, 0, key)
+def acquire(quorum: DiskPath, volume: DataVolume, key: int) -> list[DiskPath]:
+    """Make the quorum winner the only writer of ``volume``, under a new ``key``. Return the paths that have the key.
+
+    Raises NotOwner or DiskError.
+    """
+    _register(volume.shim_path, key)
+    registered = [volume.shim_path]
     for path in volume.other_paths:
         with contextlib.suppress(DiskError):  # the other site may be lost, and its secondary accepts no write anyway
-            _reserve_out(path, _REGISTER_AND_IGNORE_EXISTING_KEY, 0, key)
+            _register(path, key)
+            registered.append(path)
+
     fence_others(quorum, volume, key)
-    _reserve_out(volume.shim_path, _RESERVE, key, 0)
+    _reserve_data(volume, key)
+    return registered
+
+
+def register_returning_path(quorum: DiskPath, volume: DataVolume, path: DiskPath, key: int) -> None:
+    """Register ``key`` on one more path, if this node still has the key and the quorum disk. Raises DiskError.
+
+    SPC has no REGISTER that depends on another nexus, so a node that is paused here can register after it was fenced.
+    The caller must therefore keep all I/O off ``path``, unless this function has returned.
+    """
+    _reserve_data(volume, key)
+    quorum.execute(_RESERVE_6)
+
+    _register(path, key)
+    try:
+        _reserve_data(volume, key)  # READ KEYS would now list the key in any case
+    except DiskError:
+        _register(path, 0)
+        raise
 
 
 def fence_others(quorum: DiskPath, volume: DataVolume, key: int) -> None:
@@ -194,6 +220,15 @@ def _reserve(quorum: DiskPath) -> bool:
     except DiskReserved:
         return False
     return True
+
+
+def _register(path: DiskPath, key: int) -> None:
+    _reserve_out(path, _REGISTER_AND_IGNORE_EXISTING_KEY, 0, key)
+
+
+def _reserve_data(volume: DataVolume, key: int) -> None:
+    """Take or keep the persistent reservation. Raises DiskReserved unless the shim's path itself has ``key``."""
+    _reserve_out(volume.shim_path, _RESERVE, key, 0)
 
 
 def _reserve_out(path: DiskPath, action: int, key: int, action_key: int) -> None:

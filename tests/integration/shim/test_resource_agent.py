@@ -74,12 +74,33 @@ class Node:
         self._key = next(KEYS)
         ownership.acquire(*self._find_disks(before_command), self._key)
 
+    def acquire_without_other_site(self) -> None:
+        quorum, volume = self._find_disks()
+        self._key = next(KEYS)
+        ownership.acquire(quorum, volume._replace(other_paths=[]), self._key)
+
+    def register_other_site(self, before_command: Callable[[], None] = lambda: None) -> None:
+        quorum, volume = self._find_disks(before_command)
+        ownership.register_returning_path(quorum, volume, volume.other_paths[0], self._key)
+
     def monitor(self) -> None:
         ownership.fence_others(*self._find_disks(), self._key)
 
     def write(self) -> list[int]:
         """Return the status of a write through the shim, and of one at the other site."""
         return [device.send(WRITE_10, write=bytes(512)).status for device in self._devices[1:]]
+
+
+def make_pause(position: int, loser: Node, winner: Node) -> Callable[[], None]:
+    """Return a ``before_command`` that lets ``winner`` take over before the command at ``position``, from 1."""
+    positions = itertools.count(1)
+
+    def pause() -> None:
+        if next(positions) == position:
+            asyncio.run(winner.take_quorum_disk(loser))
+            winner.acquire()
+
+    return pause
 
 
 @pytest.fixture
@@ -137,23 +158,47 @@ async def test_node_that_is_paused_before_any_command_cannot_displace_the_winner
         loser.monitor()
     assert loser.write() == FENCED
 
-    commands_left = 0
-
-    def pause() -> None:
-        nonlocal commands_left
-        commands_left -= 1
-        if commands_left == 0:
-            asyncio.run(winner.take_quorum_disk(loser))
-            winner.acquire()
-
     for position in range(1, 7):  # REGISTER twice, READ KEYS, RESERVE(6), PREEMPT AND ABORT, RESERVE
         await loser.take_quorum_disk(winner)
-        commands_left = position
         with pytest.raises((NotOwner, DiskReserved)):
-            await asyncio.to_thread(loser.acquire, pause)
+            await asyncio.to_thread(loser.acquire, make_pause(position, loser, winner))
         winner.monitor()
         assert winner.write()[0] == GOOD
         assert loser.write() == FENCED
+
+
+async def test_returning_path_is_registered_only_with_the_quorum_disk_and_the_key(nodes: tuple[Node, Node]) -> None:
+    node, other = nodes
+    await node.take_quorum_disk(other)
+    node.acquire_without_other_site()
+    assert node.write() == [GOOD, RESERVATION_CONFLICT]
+
+    await other.take_quorum_disk(node)
+    with pytest.raises(DiskReserved):
+        node.register_other_site()
+    assert node.write()[1] == RESERVATION_CONFLICT
+
+    await node.take_quorum_disk(other)
+    node.register_other_site()
+    await other.take_quorum_disk(node)
+    assert node.write()[1] == GOOD
+
+    other.acquire()
+    await node.take_quorum_disk(other)
+    with pytest.raises(DiskReserved):
+        node.register_other_site()
+    assert node.write() == FENCED
+
+
+async def test_node_that_is_paused_while_it_registers_a_returning_path_stays_fenced(nodes: tuple[Node, Node]) -> None:
+    loser, winner = nodes
+    for position in range(1, 5):  # RESERVE, RESERVE(6), REGISTER, RESERVE
+        await loser.take_quorum_disk(winner)
+        loser.acquire_without_other_site()
+        with pytest.raises(DiskReserved):
+            await asyncio.to_thread(loser.register_other_site, make_pause(position, loser, winner))
+        assert loser.write() == FENCED
+        assert winner.write()[0] == GOOD
 
 
 @pytest.mark.parametrize(
