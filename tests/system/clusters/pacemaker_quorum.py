@@ -1,10 +1,11 @@
 """Faults under the cluster of ``target/docs/pacemaker.md``. These tests run only if this file is named.
 
-They share one cluster, and each ends when both nodes are members again. No test runs a command to repair Pacemaker.
+The tests of a class share one cluster, and each ends when both nodes are members again and the sites are healthy. No
+test runs a command to repair Pacemaker.
 """
 
+import asyncio
 import re
-import shlex
 import signal
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -14,10 +15,15 @@ import pytest
 import pytest_asyncio
 
 from target.harness.waiting import wait_until
-from tests.system.clusters.quorum_cluster import RECOVERY_SECONDS, Node, QuorumCluster, nodes_with_storage
+from tests.system.clusters.quorum_cluster import (
+    RECOVERY_SECONDS,
+    EmptySites,
+    Node,
+    QuorumCluster,
+    SitesWithoutWitness,
+    nodes_with_storage,
+)
 from tests.system.clusters.records import missing, silence, twice
-from tests.system.clusters.sites import SITE_NAMES
-from tests.system.linux.guide_machines import list_commands
 
 pytestmark = [pytest.mark.system, pytest.mark.asyncio(loop_scope="module")]
 
@@ -30,6 +36,11 @@ raise SystemExit(__main__.main())
 """
 LOST_CHALLENGE = re.compile(r"Result of start operation for quorum on .*another node defends")
 FAILED_START = re.compile(r"Result of start operation for \w+ on \w+: (?!ok)")
+DISTURBANCE = re.compile(r"Result of stop operation|shop.service|I/O error,? (on )?dev dm-|EXT4-fs error")
+LONG_FAULT_SECONDS = 40
+"""Longer than a held command (20 s) and the agent's timeout for a renewal (15 s) together."""
+OPEN_ISCSI_LOGIN_SECONDS = 140
+"""Longer than open-iscsi tries to log in by default."""
 SG_RESERVATION_CONFLICT = "24"
 SG_UNIT_ATTENTION = "6"
 
@@ -38,14 +49,28 @@ Fault = Callable[[QuorumCluster, Node, Node], Awaitable[None]]
 
 
 @pytest_asyncio.fixture(scope="class", loop_scope="module")
-async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[QuorumCluster]:
-    async with nodes_with_storage(tmp_path_factory.mktemp("pcmk")) as started:
+async def cluster(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> AsyncIterator[QuorumCluster]:
+    async with nodes_with_storage(tmp_path_factory.mktemp("pcmk"), request.cls.sites) as started:
         yield started
+
+
+async def until_both_paths(cluster: QuorumCluster, node: Node) -> None:
+    slaves = f"/sys/block/$(basename $(realpath /dev/mapper/{cluster.wwid}))/slaves"
+    await node.until("[ $(cat /sys/class/iscsi_session/*/state | grep -c LOGGED_IN) = 2 ]")
+    await node.until(f"[ $(cat {slaves}/*/device/state | grep -c running) = 2 ]")
+
+
+async def until_registered(cluster: QuorumCluster, owner: Node) -> None:
+    """Wait until the owner's map has both paths, and each has the key."""
+    await owner.until(f"sg_persist --read-keys /dev/mapper/{cluster.wwid} | grep ' 2 registered'")
+    await until_both_paths(cluster, owner)
 
 
 async def assert_fenced(cluster: QuorumCluster, node: Node) -> None:
     """Assert that a WRITE(10) of block 0, which ext4 does not use, is refused on both paths of ``node``."""
-    await node.until("[ $(cat /sys/class/iscsi_session/*/state | grep -c LOGGED_IN) = 2 ]")
+    await until_both_paths(cluster, node)
     statuses = await node.run(f"""
         for path in $(ls /sys/block/$(basename $(realpath /dev/mapper/{cluster.wwid}))/slaves); do
             status={SG_UNIT_ATTENTION}
@@ -124,42 +149,149 @@ async def thaw_owner_without_heartbeat(cluster: QuorumCluster, owner: Node, stan
         await cluster.until_writing(standby)
 
 
+@asynccontextmanager
+async def undisturbed(cluster: QuorumCluster, owner: Node, seconds: float = LONG_FAULT_SECONDS) -> AsyncIterator[None]:
+    """Keep the block's fault for ``seconds``, and repair it. Assert that the service had no restart or I/O error."""
+    start = len(owner.journal)
+    yield
+    await cluster.until_writing(owner, seconds=seconds)
+
+    await cluster.repair()
+    await cluster.sites.until_whole()
+    await until_registered(cluster, owner)
+    await cluster.until_writing(owner)
+    assert not DISTURBANCE.search(owner.journal, start)
+
+
+async def cut_power(cluster: QuorumCluster, node: Node) -> None:
+    await cluster.sites.silence(node.site)
+    await node.kill()
+    await cluster.sites.kill_array(node.site)
+
+
+async def stop_standbys_array(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    async with undisturbed(cluster, owner):
+        await cluster.sites.stop_array(standby.site)
+
+
+async def kill_standbys_array(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    async with undisturbed(cluster, owner):
+        await cluster.sites.kill_array(standby.site)
+
+
+async def freeze_standbys_array(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    async with undisturbed(cluster, owner):
+        cluster.sites.freeze_array(standby.site)
+
+
 async def cut_link(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
-    before = standby.acknowledged()
-    await cluster.sites.cut_link()
-    await until_logged(standby, LOST_CHALLENGE)
-    assert standby.acknowledged() == before
-    await cluster.sites.repair()
+    async with undisturbed(cluster, owner, seconds=60):
+        await cluster.sites.cut_link()
 
 
-async def lose_site(cluster: QuorumCluster, lost: Node, survivor: Node) -> None:
-    await cluster.sites.silence(lost.site)
-    await lost.kill()
-    await cluster.sites.kill_array(lost.site)
-    await until_logged(survivor, FAILED_START)
-    health = (await cluster.sites.run(survivor.site, "health")).output
-    (advice,) = re.findall(r"pairvol (pair takeover .*)", health)
-    takeover = await cluster.sites.cli(survivor.site, *shlex.split(advice))
-    on_page = {SITE_NAMES[lost.site]: "berlin", SITE_NAMES[survivor.site]: "paris"}
-    for command, output in zip(list_commands("pacemaker", "Lose a site"), (health, takeover), strict=True):
-        command.check(0, re.sub("berlin|paris", lambda site: on_page[site[0]], output))
-    await cluster.until_writing(survivor)
-    await assert_no_record_is_lost(cluster, survivor)
-    await survivor.run("crm_resource --restart --resource shop")  # its RELEASE must not undo the takeover
-    await cluster.until_writing(survivor)
-    await cluster.sites.repair()
-    await lost.boot()
-
-
-async def lose_owners_site(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
-    await lose_site(cluster, owner, standby)
+async def lose_witness(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    async with undisturbed(cluster, owner):
+        await cluster.sites.kill_witness()
 
 
 async def lose_standbys_site(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
-    await lose_site(cluster, standby, owner)
+    async with undisturbed(cluster, owner):
+        await cut_power(cluster, standby)
 
 
-class TestAgent:
+async def expect_failover(cluster: QuorumCluster, survivor: Node) -> None:
+    """Wait until ``survivor`` has the service and all records. The return of the other site must not disturb it."""
+    await cluster.until_writing(survivor)
+    async with undisturbed(cluster, survivor, seconds=0):
+        await assert_no_record_is_lost(cluster, survivor)
+
+
+async def stop_owners_array(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    await cluster.sites.stop_array(owner.site)
+    await expect_failover(cluster, standby)
+
+
+async def kill_owners_array(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    await cluster.sites.kill_array(owner.site)
+    await expect_failover(cluster, standby)
+
+
+async def freeze_owners_array(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    cluster.sites.freeze_array(owner.site)
+    await expect_failover(cluster, standby)
+
+
+async def lose_owners_site(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    await cut_power(cluster, owner)
+    await expect_failover(cluster, standby)
+
+
+async def force_takeover(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    await cut_power(cluster, owner)
+    await until_logged(standby, FAILED_START)
+    await cluster.follow("Without a witness", as_node1=owner)
+    await cluster.until_writing(standby)
+    await standby.run("crm_resource --restart --resource shop")  # its RELEASE must not undo the takeover
+    await expect_failover(cluster, standby)
+
+
+async def boot_before_array(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    """Boot both nodes while one array is down: one lacks the path through its shim, and one that to the other site."""
+    await cluster.sites.stop_array(standby.site)
+    for node in (standby, owner):
+        await node.kill()
+    await asyncio.gather(owner.boot(), standby.boot())
+    booted = time.monotonic()
+
+    await cluster.until_writing(owner)
+    await cluster.until_writing(owner, seconds=booted + OPEN_ISCSI_LOGIN_SECONDS - time.monotonic())
+    await expect_failover(cluster, owner)
+    for node in cluster.nodes:
+        await node.until("[ $(systemctl show --value --property=ActiveState pairvol-login) = inactive ]")
+
+
+async def move_service(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    await cluster.follow("Move the service", as_node1=owner)
+    await cluster.until_writing(standby)
+
+
+async def maintain_owners_array(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    await cluster.follow("Maintain or upgrade an array", as_node1=owner)
+    await cluster.until_writing(standby)
+
+
+async def maintain_standbys_array(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
+    async with undisturbed(cluster, owner, seconds=0):
+        await cluster.follow("Maintain or upgrade an array", as_node1=standby)
+
+
+async def check_fault(cluster: QuorumCluster, fault: Fault) -> None:
+    """Run a fault, check the cluster after its recovery, and print the times."""
+    await cluster.repair()  # an earlier test may have failed during its fault
+    if not cluster.acknowledged():
+        await cluster.set_up_cluster()
+    owner, standby = await cluster.until_whole()
+
+    began = time.time()
+    await fault(cluster, owner, standby)
+    ended = time.time()
+    moved = [record.time - began for record in standby.acknowledged() if record.time > began]
+
+    owner, standby = await cluster.until_whole()
+    await until_registered(cluster, owner)
+    await assert_fenced(cluster, standby)
+    await assert_no_record_is_lost(cluster, owner)
+
+    records = cluster.acknowledged()
+    times = f"outage {silence(records, began, ended):.1f} s, then {silence(records, ended, time.time()):.1f} s"
+    if moved:
+        times += f"; moved after {moved[0]:.1f} s"
+    print(f"{fault.__name__}: {times}; {owner.name} has all {len(records)} records")
+
+
+class TestWithWitness:
+    sites = EmptySites
+
     async def test_agent_passes_the_ocf_checks(self, cluster: QuorumCluster) -> None:
         data = f"data=/dev/mapper/{cluster.wwid}"
         agent = "--class ocf --provider pairvol --agent quorum"
@@ -175,26 +307,34 @@ class TestAgent:
     @pytest.mark.parametrize(
         "fault",
         [
-            *[cut_heartbeat, kill_owner, freeze_and_thaw_owner, kill_shim] * 3,
-            *[stop_shim, thaw_owner_without_heartbeat, cut_link, lose_owners_site, lose_standbys_site],
+            *[lose_owners_site] * 3,
+            move_service,  # the failback
+            *[stop_owners_array, kill_owners_array, freeze_owners_array],
+            kill_shim,  # multipath then tries the path that has just returned
+            *[boot_before_array, maintain_owners_array, maintain_standbys_array],
+            *[stop_standbys_array, kill_standbys_array, freeze_standbys_array],
+            *[cut_link, lose_witness, lose_standbys_site],
+            *[cut_heartbeat, kill_owner, freeze_and_thaw_owner, stop_shim, thaw_owner_without_heartbeat],
         ],
     )
     async def test_one_node_continues_and_no_record_is_lost(self, cluster: QuorumCluster, fault: Fault) -> None:
-        if not cluster.acknowledged():
-            await cluster.set_up_cluster()
-        owner, standby = await cluster.until_whole()
-        began = time.time()
-        await fault(cluster, owner, standby)
-        ended = time.time()
-        owner, standby = await cluster.until_whole()
-        await assert_fenced(cluster, standby)
-        await assert_no_record_is_lost(cluster, owner)
-        records = cluster.acknowledged()
-        outages = f"{silence(records, began, ended):.1f} s, then {silence(records, ended, time.time()):.1f} s"
-        print(f"{fault.__name__}: outage {outages}; {owner.name} has all {len(records)} records")
+        await check_fault(cluster, fault)
+
+
+class TestWithoutWitness:
+    sites = SitesWithoutWitness
+
+    @pytest.mark.parametrize(
+        "fault",
+        [stop_owners_array, stop_standbys_array, kill_standbys_array, freeze_standbys_array, cut_link, force_takeover],
+    )
+    async def test_one_node_continues_and_no_record_is_lost(self, cluster: QuorumCluster, fault: Fault) -> None:
+        await check_fault(cluster, fault)
 
 
 class TestMutant:
+    sites = EmptySites
+
     async def test_thawed_owner_overwrites_records_without_fencing(self, cluster: QuorumCluster) -> None:
         for node in cluster.nodes:
             await node.write_file(AGENT, AGENT_WITHOUT_FENCING)

@@ -25,19 +25,24 @@ POLL_SECONDS = 3.0
 
 
 class EmptySites(Sites):
-    """Two sites without a witness, and at first without volumes."""
+    """Two sites with a witness, and at first without volumes."""
 
     async def _begin(self) -> None:
-        await self._set_up_sites()
-
-    async def _repair_third_site(self) -> None:
-        pass
+        await self._set_up_sites_with_witness()
 
     async def until_whole(self) -> None:
         async def is_healthy() -> bool:
             return (await self.run(0, "health")).status == 0
 
         await wait_until(is_healthy, within=RECOVERY_SECONDS, interval=POLL_SECONDS, what="HEALTHY")
+
+
+class SitesWithoutWitness(EmptySites):
+    async def _begin(self) -> None:
+        await self._set_up_sites()
+
+    async def _repair_third_site(self) -> None:
+        pass
 
 
 class Node:
@@ -120,16 +125,41 @@ class QuorumCluster:
             await self.run(command)
         await asyncio.gather(*(node.run("sync") for node in self.nodes))
 
+    async def repair(self) -> None:
+        """Restore the network, the witness and the arrays, and boot the nodes that are off."""
+        await self.sites.repair()
+        for node in self.nodes:
+            if not node.guest.running:
+                await node.boot()
+
+    async def follow(self, heading: str, *, as_node1: Node) -> None:
+        """Run a section of the page, in which ``as_node1`` and its site play the parts of node1 and berlin."""
+        for command in list_commands("pacemaker", heading):
+            await self.run(command if as_node1.site == 0 else _exchange_sites(command))
+
     async def run(self, command: Command) -> str:
         """Run a command of the page, check its output against the page, and return it."""
         text = self._fill_in(command.text)
         if command.machine in SITE_NAMES:
-            output = await self.sites.cli(SITE_NAMES.index(command.machine), *shlex.split(text)[1:])
+            output = await self._run_at_array(SITE_NAMES.index(command.machine), text)
         else:
             nodes = [node for node in self.nodes if command.machine in (node.name, "nodes")]
             output = "".join(await asyncio.gather(*(node.run(text) for node in nodes)))
         command.check(0, output)
         return output
+
+    async def _run_at_array(self, site: int, text: str) -> str:
+        match shlex.split(text):
+            case ["systemctl", "stop", "pairvol"]:
+                await self.sites.stop_array(site)
+                await self.until_writing(self.nodes[1 - site])
+            case ["systemctl", "start", "pairvol"]:
+                await self.sites.start_array(site)
+            case ["pairvol", "health"]:  # its exit status is the verdict, which the page also shows
+                return (await self.sites.run(site, "health")).output
+            case words:
+                return await self.sites.cli(site, *words[1:])
+        return ""
 
     def _fill_in(self, text: str) -> str:
         return text.replace("WWID", self.wwid)
@@ -137,11 +167,15 @@ class QuorumCluster:
     def acknowledged(self) -> list[Acknowledged]:
         return [record for node in self.nodes for record in node.acknowledged()]
 
-    async def until_writing(self, node: Node) -> None:
-        """Wait until ``node`` has written several more records."""
-        count = len(node.acknowledged()) + 10
+    async def until_writing(self, node: Node, *, seconds: float = 0) -> None:
+        """Wait until ``node`` has written several records that are at least ``seconds`` later than this call."""
+        since = time.time() + seconds
+
+        def has_written() -> bool:
+            return sum(record.time > since for record in node.acknowledged()) > 10
+
         what = f"records from {node.name}"
-        await wait_until(lambda: len(node.acknowledged()) > count, within=RECOVERY_SECONDS, interval=1, what=what)
+        await wait_until(has_written, within=RECOVERY_SECONDS, interval=1, what=what)
 
     async def until_whole(self) -> tuple[Node, Node]:
         """Wait until one node writes, the other stands by without failures, and the sites are healthy. Return both."""
@@ -159,12 +193,21 @@ class QuorumCluster:
         return self.nodes[site], self.nodes[1 - site]
 
 
+def _exchange_sites(command: Command) -> Command:
+    others = {"berlin": "paris", "paris": "berlin", "node1": "node2", "node2": "node1"}
+
+    def exchange(text: str) -> str:
+        return re.sub("|".join(others), lambda name: others[name[0]], text)
+
+    return Command(exchange(command.machine), exchange(command.text), tuple(map(exchange, command.shown)))
+
+
 @asynccontextmanager
-async def nodes_with_storage(directory: Path) -> AsyncIterator[QuorumCluster]:
+async def nodes_with_storage(directory: Path, kind: type[EmptySites]) -> AsyncIterator[QuorumCluster]:
     """Yield a cluster whose nodes have their disks, but do not run Pacemaker yet."""
     async with AsyncExitStack() as stack:
         files = stack.enter_context(System.STABLE.files())
-        sites = await EmptySites.start(directory)
+        sites = await kind.start(directory)
         stack.push_async_callback(sites.stop)
         cluster = QuorumCluster(sites, [Node(site, files, sites) for site in SITES])
         async with asyncio.TaskGroup() as installations:

@@ -60,10 +60,13 @@ class Sites:
         return sites
 
     async def _begin(self) -> None:
+        await self._set_up_sites_with_witness()
+        await self.cli(0, "volume", "add", PAIR, "1G", "--active-active")
+
+    async def _set_up_sites_with_witness(self) -> None:
         await self.start_witness()
         token = WitnessDirectory(self.directory / "witness").read_token().encode()
         await self._set_up_sites("--witness", token)
-        await self.cli(0, "volume", "add", PAIR, "1G", "--active-active")
 
     async def _set_up_sites(self, *init_options: str) -> None:
         self._arrays = [self._make_array(site) for site in SITES]
@@ -134,6 +137,12 @@ class Sites:
 
     def _on_machine(self, site: int) -> list[str]:
         return self._machines[site].inside("env", f"PAIRVOL_STATE_DIR={self.directory / SITE_NAMES[site]}")
+
+    async def start_array(self, site: int) -> None:
+        await self._arrays[site].start()
+
+    async def stop_array(self, site: int) -> None:
+        await self._arrays[site].stop()
 
     async def kill_array(self, site: int) -> None:
         await self._arrays[site].kill()
