@@ -15,7 +15,7 @@ from typing import Annotated
 from msgspec import Meta
 from msgspec.structs import force_setattr
 
-from storage_model.formats import Stored, Uint32, required
+from storage_model.formats import Stored, Uint32, Unsigned, required
 from storage_model.nexus import ITNexus
 from storage_model.pair.extents import Extents, check_extents
 from storage_model.pair.states import FenceLevel, PairRole, PairState, Refusal, Side
@@ -68,6 +68,8 @@ class PairSettings(Stored, frozen=True):
 
 class PairEpoch(Stored, frozen=True):
     """The value of one epoch: the properties of a pair on which both arrays agree."""
+
+    retired_fields = ("overruled_epoch",)
 
     epoch: Uint32 = required(0)
     p_serial: str = required("")
@@ -131,11 +133,6 @@ class PairEpoch(Stored, frozen=True):
     """True from a takeover that has changed the WWID until the next resync."""
     settings: PairSettings | None = None
     """The settings in force, or None in SMPL. ``fence`` differs from theirs only if the CREATE named another level."""
-    overruled_epoch: Uint32 = 0
-    """After a takeover, the epoch of the superseded array's own takeover, if that was known at the time; otherwise 0.
-
-    Partitioned arrays number their epochs independently, so only this shows which of two takeovers is the later one.
-    """
 
     @property
     def effective_fence(self) -> FenceLevel:
@@ -208,6 +205,8 @@ class Restart(Enum):
 
 class PairRecord(Stored, frozen=True):
     """The state of a pair that one array keeps in its metadata store."""
+
+    retired_fields = ("peer_takeover_epoch", *PairEpoch.retired_fields)
 
     committed: PairEpoch = required(PairEpoch())
     state: PairState = PairState.SMPL
@@ -286,8 +285,8 @@ class PairRecord(Stored, frozen=True):
     """Set at the P-VOL from the start of an operator's restore of a snapshot until the resync starts."""
     grown_bytes: Annotated[int, Meta(ge=0, le=MAX_PAIRED_BYTES)] = 0
     """The size to which one array has enlarged the suspended pair alone, until an epoch has that size; otherwise 0."""
-    peer_takeover_epoch: Uint32 = 0
-    """The epoch of the latest takeover that the peer's staleness notice has shown, or 0."""
+    forced_at: Unsigned = 0
+    """The Unix time of this array's last forced takeover or delete, until a resync (see ``precedence``), or 0."""
 
     def validate(self) -> None:
         force_setattr(self, "mismatches", check_extents(self.mismatches))
@@ -557,6 +556,7 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
         is_peer_ahead_assumed=record.is_peer_ahead_assumed and is_psue and not value.superseded,
         pending_restore=pending and replace(pending, wwid=""),
         grown_bytes=record.grown_bytes if stays_larger else 0,
+        forced_at=0 if value.state in MIRRORED_STATES else record.forced_at,
     )
 
 

@@ -45,7 +45,6 @@ def with_empty_peer(record: PairRecord, serials: tuple[str, str], *, rebuild: bo
         should_rebuild=rebuild,
         is_survivor_stale=record.is_known_stale(serial) and is_known_to_lack_data(record, serial),
         size_bytes=record.required_bytes,
-        overruled_epoch=0,
     )
     return replace(
         with_rolled_back(record, peer_serial),
@@ -56,7 +55,6 @@ def with_empty_peer(record: PairRecord, serials: tuple[str, str], *, rebuild: bo
         is_clean=False,
         disk_failed=tuple(each for each in record.disk_failed if each == serial),
         mismatches=(),
-        peer_takeover_epoch=0,
     )
 
 

@@ -374,7 +374,7 @@ def _resync_epoch(
     p_serial = request.serial if new_role is PairRole.P_VOL else committed.p_serial
     base = replace(base, p_serial=p_serial, source=good, owner=owner, is_forced=request.force)
     base = replace(base, is_restored=False, has_new_wwid=False, is_survivor_stale=False, size_bytes=record.size_bytes)
-    base = replace(base, superseded="", overruled_epoch=0)
+    base = replace(base, superseded="")
     return replace(base, s_vol_writable=False, is_repair=request.is_repair, empty_at="", should_rebuild=False)
 
 
@@ -421,7 +421,6 @@ def make_takeover_epoch(
     if not (is_up_to_date or restores or request.force):
         raise PairRefused(Refusal.STALE)
     keeps_wwid = is_up_to_date or (not restores and _hands_split_disk_to_rival(record, request))
-    known_takeover_epoch = committed.epoch if committed.superseded == request.serial else committed.overruled_epoch
     value = PairEpoch(
         next_unused_epoch(record),
         request.serial,
@@ -438,7 +437,6 @@ def make_takeover_epoch(
         is_restored=restores or record.has_restored(request.serial),
         has_new_wwid=not keeps_wwid or committed.has_new_wwid,
         settings=committed.settings,
-        overruled_epoch=max(known_takeover_epoch, record.peer_takeover_epoch),
     )
     return value if keeps_wwid else _with_new_wwid(value)
 

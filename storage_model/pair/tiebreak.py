@@ -66,23 +66,28 @@ def registers_to_win(record: PairRecord, serial: str) -> tuple[str, ...] | None:
 
 
 def takeover_logs(record: PairRecord) -> tuple[str, ...]:
-    """Return the names under which the arrays of an active/active pair record forced operations at the witness.
+    """Return the names under which the arrays of a pair record forced operations and unmirrored writes at the witness.
 
-    Each is an arbiter or, for an epoch without one, is derived from the epoch number. The peer's record has at least
-    one of these names too, because an epoch that an array commits alone inherits them as its ``arbiter``.
+    The peer's record has at least one of these names too, because an epoch that an array commits alone inherits them as
+    its ``arbiter``.
     """
     values = (value for value in (record.committed, record.prepared) if value is not None)
-    names = (name for value in values for name in value.arbiter.split() or [p_vol_arbiter(f"epoch-{value.epoch}")])
-    return tuple(dict.fromkeys(names))
+    return tuple(dict.fromkeys(name for value in values for name in epoch_logs(value)))
 
 
-def make_forced_epoch(
-    record: PairRecord, value: PairEpoch, number: int, serials: tuple[str, str], *, active_active: bool
-) -> PairEpoch:
+def epoch_logs(value: PairEpoch) -> tuple[str, ...]:
+    """Return the takeover logs of one epoch: its arbiters, or else one name that both arrays derive from it.
+
+    The WWID distinguishes the pair from an earlier one with the same name, whose epochs had the same numbers.
+    """
+    return tuple(value.arbiter.split()) or (p_vol_arbiter(f"epoch-{value.epoch}-{value.wwid}"),)
+
+
+def make_forced_epoch(record: PairRecord, value: PairEpoch, number: int, serials: tuple[str, str]) -> PairEpoch:
     """Return the epoch ``value``, renumbered to ``number``, for a takeover or delete that is forced without the peer.
 
-    ``serials`` is (this array, peer). If the local volume of an active/active pair keeps serving the pair's hosts, the
-    epoch is marked for publication at the witness.
+    ``serials`` is (this array, peer). If the local volume keeps serving the pair's hosts, the epoch is marked for
+    publication at the witness.
 
     A delete leaves the WWID to the peer if the peer may have won a tiebreak that this array has not decided yet, or may
     have committed a handover that is in doubt here.
@@ -95,7 +100,7 @@ def make_forced_epoch(
         is_handing_over = record.prepared is not None and is_handover(record.committed, record.prepared)
         if is_handing_over or (is_failover_ready(record) and registers_to_win(record, serial) != ()):
             return replace(value, wwid_holder=peer_serial)
-    return replace(value, is_forced=True, arbiter=" ".join(takeover_logs(record))) if active_active else value
+    return replace(value, is_forced=True, arbiter=" ".join(takeover_logs(record)))
 
 
 def make_standalone_epoch(record: PairRecord, serial: str, other_serial: str, number: int) -> PairEpoch:

@@ -135,9 +135,6 @@ backup was taken after the last increment."""
 WITNESS_RETURN_POLLS: Final = 5
 """Number of successful polls after a start or an outage of the witness before an array that has not heard from its peer
 claims a register. In that time, a peer that has won the register restores it at a witness that was rolled back."""
-STALENESS_POLL_SECONDS: Final = 0.5
-"""Interval at which an array without a link records at the witness, and reads, which active/passive replicas are stale.
-"""
 WITNESS_MAX_BLOCKED_ENROLMENTS: Final = 5
 """Number of polls for which a pair that does not connect may keep an array from enrolling at a replaced witness. The
 pair is then fenced at this array, so that the other pairs can use the witness."""
@@ -153,11 +150,11 @@ array then serves its replicas. If its state directory is new, it instead reject
 ROLLBACK_LINK_WAIT_SECONDS: Final = 4.0
 """Time for which a starting array waits for the link if the witness shows that it was rolled back. Without the link, it
 then marks its replicas as rolled back, which only a full resync or a forced takeover ends."""
-TAKEOVER_PUBLISH_RETRY_SECONDS: Final = 0.5
-"""Interval between attempts to record a forced takeover at the witness."""
-TAKEOVER_RETRIES_PER_POLL: Final = 10
-"""Number of ``TAKEOVER_PUBLISH_RETRY_SECONDS`` intervals between checks by a standalone array for a forced takeover at
-its peer. Until the next check, both arrays may accept writes."""
+TAKEOVER_POLL_SECONDS: Final = 0.5
+"""Interval at which a disconnected pair reads and updates its takeover logs at the witness. After a forced takeover,
+both arrays may accept writes for two intervals."""
+TAKEOVER_POLLED_PAIRS_PER_SECOND: Final = 200
+"""Limit on the load that these polls put on the witness. An array with 1,000 pairs polls every 5 s."""
 
 assert (
     WITNESS_POLL_INTERVAL_SECONDS + WITNESS_CONNECT_TIMEOUT_SECONDS

@@ -11,7 +11,7 @@ from functools import cached_property, partial
 
 from storage_model.errors import UserError
 from storage_model.pair.generation import Generation
-from storage_model.pair.record import with_rolled_back
+from storage_model.pair.record import SUSPENDED_STATES, with_rolled_back
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole
 from storage_model.pair.timeouts import (
     RESTART_LINK_DELAY_SECONDS,
@@ -34,9 +34,9 @@ from target.replication.control.group import PairGroup
 from target.replication.control.replacement import Replacement
 from target.replication.control.restart import fence_after_restart, wait_until_resumed
 from target.replication.failover.enrolment import EnrolmentCheck
+from target.replication.failover.forced_takeover import poll_takeover_logs
 from target.replication.failover.monitor import FailoverMonitor
 from target.replication.failover.self_fencing import SelfFencing
-from target.replication.failover.staleness import StalenessExchange
 from target.replication.failover.tiebreak import list_won_registers
 from target.replication.link.event_barrier import EventBarrier
 from target.replication.link.generation_exchange import GenerationExchange
@@ -142,12 +142,11 @@ class Peer:
         self.witness = SignedStore(witness, store.signer, self._peer_identity or "")
         self._has_witness = False
         self._is_running = False
-        self._witness_tasks: tuple[asyncio.Task[None], ...] = ()
+        self._witness_polls: asyncio.Task[None] | None = None
         self._enrolment = EnrolmentCheck(self.controls, lambda: self.is_linked)
         self._registers = WitnessRegisters(
             self.witness, store, self, sites, lambda: uuid.uuid4().hex, self._witness_timer.sleep
         )
-        self._staleness = StalenessExchange(self, self.witness, asyncio.sleep)
         self._self_fencing = SelfFencing(
             store.watchdog, store.probe, self.link, self.controls, sites, asyncio.sleep, self._registers.read
         )
@@ -371,6 +370,8 @@ class Peer:
         self._has_witness = bool(endpoints)
         self._follow_witness_use()
         self.first_contact.on_witness_changed()
+        for group in self.groups:
+            group.replicas.changes.notify()  # without a witness, ForcedTakeover has no timer
         self._failover.send_heartbeat()  # so that the peer stops reporting its pairs as protected
 
     @property
@@ -384,17 +385,15 @@ class Peer:
             return
         has_pairs = bool(self.controls or self.offline_pairs)
         is_used = (self._has_witness and has_pairs) or any(each.identity.needs_arbiter for each in self.replicas)
-        if is_used and not self._witness_tasks:
-            self._witness_tasks = tuple(
-                map(asyncio.create_task, (self._registers.poll_forever(), self._staleness.watch()))
-            )
+        if is_used and self._witness_polls is None:
+            self._witness_polls = asyncio.create_task(self._registers.poll_forever())
         elif not is_used:
-            self._stop_witness_tasks()
+            self._stop_witness_polls()
 
-    def _stop_witness_tasks(self) -> None:
-        for task in self._witness_tasks:
-            task.cancel()
-        self._witness_tasks = ()
+    def _stop_witness_polls(self) -> None:
+        if self._witness_polls is not None:
+            self._witness_polls.cancel()
+        self._witness_polls = None
 
     async def read_peer_witness_generation(self) -> int:
         """Return the number that the peer increments at the witness while it has pairs, or 0 if that is unknown."""
@@ -412,8 +411,9 @@ class Peer:
             with suppress(StoreUnreachable):
                 if await self._registers.check_own_state():
                     self.first_contact.on_outdated(_WITNESS)
-        if self.first_contact.hold is Hold.RESTARTING:
-            await self._staleness.exchange()
+        if self.first_contact.hold is Hold.RESTARTING and self._has_witness:
+            suspended = [each for each in self.replicas if each.state in SUSPENDED_STATES]
+            await asyncio.gather(*(poll_takeover_logs(each, self._registers.read_untrusted) for each in suspended))
 
     @property
     def is_linked(self) -> bool:
@@ -482,7 +482,7 @@ class Peer:
         await self._generations.stop()
         await self._failover.stop(() if self._has_crashed else self.groups)
         self._is_running = False
-        self._stop_witness_tasks()
+        self._stop_witness_polls()
         if self._intent_timer is not None:
             self._intent_timer.cancel()
             controls = () if self._has_crashed else self.controls.values()

@@ -235,6 +235,9 @@ class ActiveActiveArray(ArrayMachine):
         """Return an empty register, because these scopes have no forced takeovers."""
         return ""
 
+    async def create(self, register: str, value: str) -> str | None:
+        raise AssertionError("the takeover logs use a WitnessSnapshot")
+
     async def set_if_absent(self, register: str, serial: str) -> str | None:
         """Try to claim a register. Return its value, or None on timeout."""
         answer = await self.ask(register, serial)

@@ -691,7 +691,7 @@ class _Login:
 
 def _sent_epoch(frame: Frame) -> int:
     if frame.type is FrameType.PAIR_STATUS:
-        return PairEpoch.decode(decode_parts(frame.payload, 3)[0].decode()).epoch
+        return PairEpoch.decode(decode_parts(frame.payload, None)[0].decode()).epoch
     answers = frame.type is FrameType.ANSWER and frame.flags == Answer.DONE
     return frame.epoch if answers or frame.type is FrameType.PROPOSE else 0
 

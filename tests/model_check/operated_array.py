@@ -21,15 +21,13 @@ from target.replication.failover.self_fencing import SelfFencing
 from target.replication.replica.replica import Replica
 from target.runtime.state_watchdog import StateWatchdog
 from tests.model_check.active_active_array import ActiveActiveArray, Kind
-from tests.model_check.array_machine import DiskImage, Output, View
+from tests.model_check.array_machine import ArrayMachine, DiskImage, Output, View
 from tests.model_check.scope import volume_id
 
 WITNESS_ENTRY = -3
 """Value of ``Output.to`` for a register that was set during an exchange. ``data`` is its value."""
 HANG_UP = -4
 """Value of ``Output.to`` if the array has closed the link. ``what`` is its site."""
-
-_watch = ForcedTakeover.watch  # ``timeless`` disables the method itself
 
 
 class _PassEnded(Exception):
@@ -40,10 +38,12 @@ async def _end_pass(seconds: float) -> None:
     raise _PassEnded
 
 
-class _Snapshot:
+class WitnessSnapshot:
     """The registers of the witness at one instant, with immediate replies."""
 
-    def __init__(self, array: ActiveActiveArray, registers: dict[str, str]) -> None:
+    is_configured = True
+
+    def __init__(self, array: ArrayMachine, registers: dict[str, str]) -> None:
         self._array = array
         self._registers = registers
 
@@ -54,6 +54,12 @@ class _Snapshot:
         if register not in self._registers:
             self._array.outputs.append(Output(WITNESS_ENTRY, register, value.encode()))
         return self._registers.setdefault(register, value)
+
+    create = set_if_absent
+
+    async def exchange(self) -> None:
+        """Run one pass of the array's ``ForcedTakeover``."""
+        await ForcedTakeover(self._array.groups[0].replicas, self, _end_pass).exchange()
 
 
 async def _read_nothing(register: str) -> None:
@@ -113,11 +119,7 @@ class OperatedArray(ActiveActiveArray):
 
     def exchange(self, *registers: tuple[str, str]) -> None:
         """Publish this array's forced operations at the witness, which holds ``registers``, and read the peer's."""
-        self.sessions.append(self._spawn(self._exchange(_Snapshot(self, dict(registers)))))
-
-    async def _exchange(self, witness: _Snapshot) -> None:
-        with suppress(_PassEnded):
-            await _watch(ForcedTakeover(self.replica.group, witness, _end_pass))  # type: ignore[arg-type]  # fakes
+        self.sessions.append(self._spawn(WitnessSnapshot(self, dict(registers)).exchange()))
 
     # ------------------------------------------------------------------------------ interfaces used by the product code
 

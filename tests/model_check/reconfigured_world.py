@@ -47,6 +47,9 @@ class _GroupWitness:
     async def read(self, register: str) -> str | None:
         return await self._array.read(register)
 
+    async def create(self, register: str, value: str) -> str | None:
+        return await self._array.create(register, value)
+
     async def set_if_absent(self, register: str, value: str) -> str | None:
         async with self._array.witness_turn:
             return await self._array.set_if_absent(register, value)

@@ -89,9 +89,9 @@ class Budget:
     forgeries: int = 0
     """The witness stores a record that no array has signed, and the arrays poll it. No link loss follows."""
     replays: int = 0
-    """The witness returns an authentic but obsolete record: a retirement while the link is up, or a notice."""
+    """The witness returns an authentic but obsolete record: a retirement while the link is up, or a takeover log."""
     relays: int = 0
-    """An array of an active/passive pair writes its staleness notice, and its peer reads it."""
+    """An array of an active/passive pair updates its takeover log, and its peer reads it."""
     pings: int = 0
     """An array sends a heartbeat, which grants the peer a lease. A nonzero value enables leased reads."""
     detours: int = 0
@@ -295,10 +295,10 @@ _BLINKS = (
           Budget(writes=1, resyncs=1, cuts=2, takeovers=1), 24, fence=FenceLevel.NEVER, recovers=True),
     Scope("behind", "the host at A writes after a fault; the link breaks, and an operator takes over at B", (0,),
           Budget(writes=1, cuts=2, takeovers=1), fence=FenceLevel.NEVER, state=PairState.PAIR),
-    Scope("stale-notice", "the host at A writes alone; the witness relays that, and repeats it after the resync", (0,),
+    Scope("stale-log", "the host at A writes alone; the witness relays that, and repeats it after the resync", (0,),
           Budget(writes=1, resyncs=1, cuts=2, relays=1, replays=1), fence=FenceLevel.NEVER, recovers=True,
           in_turn=True),
-    Scope("takeover-notice", "the link breaks, an operator takes over at B, and the witness relays that", (0,),
+    Scope("takeover-log", "the link breaks, an operator takes over at B, and the witness relays that", (0,),
           Budget(writes=1, cuts=1, takeovers=1, relays=2), fence=FenceLevel.NEVER, state=PairState.PAIR, recovers=True),
 )  # fmt: skip
 _LOSSES = (

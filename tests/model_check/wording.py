@@ -55,7 +55,7 @@ def describe_frame(data: bytes) -> str:
         case FrameType.PROPOSE:
             return "PROPOSE " + " and ".join(map(describe_epoch, Proposal.decode(frame.payload).epochs.values()))
         case FrameType.PAIR_STATUS:
-            decided = PairEpoch.decode(decode_parts(frame.payload, 3)[0].decode())
+            decided = PairEpoch.decode(decode_parts(frame.payload, None)[0].decode())
             return f"PAIR STATUS {PairState(frame.length_bytes).name}, {describe_epoch(decided)}"
         case FrameType.REQUEST:
             request, _ = decode_request(frame.payload)
@@ -168,8 +168,8 @@ _PLAIN = {
     "rewind": "the witness loses its registers, and array {site} restarts",
     "notice": "array {site} polls the witness after the loss of the registers",
     "replay": "array {site} polls the witness, and finds an authentic record of its retirement",
-    "relay": "array {site} reads the staleness notice that its peer has just written",
-    "renotice": "array {site} reads an earlier staleness notice of its peer",
+    "relay": "array {site} reads the takeover log that its peer has just written",
+    "reread": "array {site} reads an earlier state of the takeover logs",
     "stray": "the witness executes an abandoned request",
     "detour": "host {host} times out its WRITE",
     "return_equal": "array {site} restarts with a store that was missing",

@@ -369,7 +369,7 @@ class Faults:
 
     def _witness_lies(self) -> None:
         self._journal.fault("witness lies")
-        self._random.choice((self._sites.etcd.forge, self._sites.etcd.replay_notice))()
+        self._random.choice((self._sites.etcd.forge, self._sites.etcd.replay_log_entry))()
 
     def _witness_cut(self) -> None:
         array = self._random.choice(self._arrays).name

@@ -69,11 +69,11 @@ class SimulatedEtcd:
             texts = [_FORGED_GENERATION, *retirements] if _MARK in key else ["30095", "30096"]
             self.data[key] = f"{self._random.choice(texts)} {self.data[key].rpartition(' ')[2]}"
 
-    def replay_notice(self) -> None:
-        """Put an earlier staleness notice back."""
-        notices = dict.fromkeys(each for data in self._backups for each in data.items() if "/stale/" in each[0])
-        if notices:
-            self.data.update([self._random.choice(tuple(notices))])
+    def replay_log_entry(self) -> None:
+        """Put back an entry of a takeover log, which the witness may have lost or forged."""
+        entries = dict.fromkeys(each for data in self._backups for each in data.items() if ":epoch-" in each[0])
+        if entries:
+            self.data.update([self._random.choice(tuple(entries))])
 
     def make_successor(self, *, is_copy: bool) -> "SimulatedEtcd":
         """Return another witness on the same machine. It is empty, or has a copy of the current data."""

@@ -90,7 +90,8 @@ def list_source_epochs(members: Sequence[ServedVolume]) -> dict[str, list[int]]:
         epoch = replica.record.committed
         if epoch.source is Side.P_VOL and (replica.record.was_in_sync or not epoch.superseded):
             # The selection of an arbiter follows a resync at once.
-            epochs[volume.shared_name] = [epoch.epoch, epoch.epoch - 1] if epoch.arbiter else [epoch.epoch]
+            has_arbiter = replica.has_auto_failover and epoch.arbiter
+            epochs[volume.shared_name] = [epoch.epoch, epoch.epoch - 1] if has_arbiter else [epoch.epoch]
     return epochs
 
 

@@ -8,6 +8,7 @@ import logging
 from dataclasses import replace
 
 from storage_model.formats import encode_json
+from storage_model.pair.precedence import compute_precedence
 from storage_model.pair.record import MIRRORED_STATES, SUSPENDED_STATES, PairEpoch, PairRefused, Restart
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.hello_frames import AdvertisedPair
@@ -197,8 +198,9 @@ class Handshake:
         payload = encode_parts(encode_json(committed), self._resync.compress_bitmap(), reservation_state)
         # A growth that is being saved is included, so that the peer never connects with the old size.
         self._sent_grown_bytes = (replica.saving.last_record or replica.record).grown_bytes
-        if self._sent_grown_bytes:
-            payload += encode_parts(encode_json(StatusExtras(self._sent_grown_bytes)))
+        extras = StatusExtras(self._sent_grown_bytes, replica.precedence.forced_at)
+        if extras != StatusExtras():
+            payload += encode_parts(encode_json(extras))
         self.send_attachments(replica.hooks.list_attachments())  # first, because the peer may adopt a WWID
         replica.link.send(pair_status_frame(advertised.ldev, replica.state, flags, payload, statuses_left))
 
@@ -360,16 +362,29 @@ class Handshake:
         """
         return self._replica.record.committed.superseded not in ("", self._peer_epoch.superseded)
 
+    def renumber_takeover(self, status: PeerStatus) -> PairEpoch | None:
+        """Return this array's takeover with a higher epoch number, if the superseded peer cannot adopt it otherwise.
+
+        The peer has then committed claims of its quorum disk alone. Their number must not decide whether the disk can
+        be resynced with the rest of its group.
+        """
+        replica = self._replica
+        takeover = replica.record.basis
+        if not (replica.can_arbitrate_alone and _has_outrun(status.committed, takeover)):
+            return None
+        return replace(takeover, epoch=status.committed.epoch + 1, group="")
+
     def try_reconcile(self, status: PeerStatus) -> bool:
         """Return True if the peer's status can be merged with the local pair record, and False on a split brain.
 
         In a split brain, both arrays have committed pair changes without each other. The pair then stays disconnected.
-        The higher epoch does not win, because each array may be serving hosts and must not be demoted without an
-        operator.
+        The higher epoch does not win, because each replica may have writes that only an operator may discard.
         """
         replica = self._replica
         local_epoch = replica.record.committed
         peer_epoch = status.committed
+        replica.peer.note_forced(status.forced_at)
+
         peer_is_superseded = local_epoch.superseded == replica.identity.peer_serial
         has_own_writes = peer_is_superseded and peer_epoch.epoch <= local_epoch.epoch and status.has_unmirrored_writes
         replica.peer.note_superseded_writes(has_any=has_own_writes)
@@ -382,7 +397,10 @@ class Handshake:
             peer_epoch.epoch != local_epoch.epoch or peer_epoch == local_epoch or both_deleted
         ):
             return True
+
         replica.peer.on_diverged(peer_epoch.epoch)
+        if replica.identity.is_won_by_claim and _has_outrun(local_epoch, peer_epoch):
+            return False  # the peer renumbers its takeover, or else logs the split brain
         log.error(
             "pair %s: split brain: both arrays changed the pair independently (local epoch %d, peer epoch %d);"
             " replication is stopped. Run pairvol cci pairsplit -S --force at an array that has the pair"
@@ -394,10 +412,35 @@ class Handshake:
         )
         return False
 
+    async def yield_if_outranked(self, status: PeerStatus) -> None:
+        """In a split brain, stop serving hosts if the peer serves them too, and has precedence.
+
+        An unpaired volume cannot yield, so it always has precedence. The caller holds ``change_lock``.
+        """
+        replica = self._replica
+        peer_serial = replica.identity.peer_serial
+        epoch = status.committed
+        if PeerStatusFlag.SENDER_ROLLED_BACK in status.rollback_flags:
+            return
+
+        if epoch.state is PairState.SMPL:
+            is_outranked = epoch.wwid_holder == peer_serial
+        else:
+            precedence = compute_precedence(epoch, status.forced_at, peer_serial)
+            is_outranked = epoch.p_serial == peer_serial and precedence > replica.precedence
+        if is_outranked:
+            await replica.yield_to_peer(f"{replica.sites.peer} has continued alone too, and has precedence")
+
     async def adopt_reservations(self, status: PeerStatus) -> None:
         """Merge the peer's reservation state. The caller holds ``change_lock``; this never waits for the peer."""
         if status.reservations:
             await self._reservations.adopt(status.reservations, status.committed.epoch)
+
+
+def _has_outrun(former: PairEpoch, takeover: PairEpoch) -> bool:
+    """Return True if the primary that ``takeover`` supersedes has reached its number, without taking over itself."""
+    is_alone = former.state is PairState.PSUE and former.p_serial == takeover.superseded and not former.superseded
+    return is_alone and former.epoch >= takeover.epoch
 
 
 def _has_diverged(later: PairEpoch, forced: PairEpoch, nothing_prepared: bool) -> bool:

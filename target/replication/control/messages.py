@@ -33,6 +33,7 @@ class StatusExtras(Message, frozen=True):
     """The optional last part of a PAIR_STATUS payload. :class:`PeerStatus` describes the fields."""
 
     grown_bytes: Unsigned = 0
+    forced_at: Unsigned = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +47,7 @@ class PeerStatus:
     - ``rollback_flags``: the ``ROLLBACK_FLAGS`` of the frame.
     - ``sender_lost_writes``, ``receiver_lost_writes``: the peer's disk, or the local one, lost acknowledged writes.
     - ``is_repaired``: the writes that the peer's disk lost have all been overwritten.
-    - ``grown_bytes``: its ``PairRecord.grown_bytes``.
+    - ``grown_bytes``, ``forced_at``: these fields of its ``PairRecord``.
     - ``objections``: the ``_OBJECTION_FLAGS`` of the frame.
     """
 
@@ -62,6 +63,7 @@ class PeerStatus:
     is_repaired: bool = False
     grown_bytes: int = 0
     objections: PeerStatusFlag = PeerStatusFlag.NONE
+    forced_at: int = 0
 
     @classmethod
     def decode(cls, frame: Frame) -> "PeerStatus":
@@ -86,7 +88,7 @@ class PeerStatus:
         )
         extras = decode_payload(StatusExtras, rest[0], "the peer's pair status") if rest else StatusExtras()
         objections = flags & _OBJECTION_FLAGS
-        return cls(*fields, lost, peer_lost, repaired, extras.grown_bytes, objections)
+        return cls(*fields, lost, peer_lost, repaired, extras.grown_bytes, objections, extras.forced_at)
 
 
 def _decode_state(number: int) -> PairState:

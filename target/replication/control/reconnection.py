@@ -119,7 +119,7 @@ class Reconnection:
         peer reports are merged afterwards. Return True if both arrays now have the same committed epochs.
         The caller has locked and quiesced ``pairs``.
         """
-        agreed = {name: pair for name, pair in pairs.items() if pair.handshake.try_reconcile(statuses[name])}
+        agreed = await self._settle_divergence(pairs, statuses)
         stays = [name for name, pair in agreed.items() if pair.handshake.stays_rolled_back(statuses[name])]
         for name, pair in agreed.items():
             # Record the unmirrored writes first, because the adopted epoch supersedes this replica.
@@ -150,6 +150,22 @@ class Reconnection:
             self.send_status(pairs)
         # Compare while the locks are held; the peer takes part in every later commit.
         return all(each.committed == self._replicas[name].record.committed for name, each in statuses.items())
+
+    async def _settle_divergence(
+        self, pairs: Mapping[str, Pair], statuses: Mapping[str, PeerStatus]
+    ) -> dict[str, Pair]:
+        """Return the pairs whose records can be merged. The others stay disconnected, with one writer at most."""
+        agreed = {}
+        for name, pair in pairs.items():
+            status = statuses[name]
+            if takeover := pair.handshake.renumber_takeover(status):
+                await self._votes.apply({name: takeover}, {})
+
+            if pair.handshake.try_reconcile(status):
+                agreed[name] = pair
+            else:
+                await pair.handshake.yield_if_outranked(status)
+        return agreed
 
     async def _resolve_in_doubt(self, pairs: Mapping[str, Pair]) -> None:
         """After a reconnection, send the pair changes and reservation updates that are in doubt to the peer again.

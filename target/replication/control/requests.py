@@ -454,13 +454,18 @@ class Requests:
         with self._votes.make_irrevocable():
             for name in epochs if verb is PairVerb.TAKEOVER else ():
                 await self._replicas[name].save_trusted("an operator has forced a takeover")
-            await self._votes.apply(epochs, {})
+            await self._votes.apply(epochs, {}, forced_at=self._next_forced_time())
             for name in epochs:
                 with suppress(PairRefused):  # the change stands; the next reservation command retries
                     await self._pairs[name].resolve_reservations()
         if verb is PairVerb.DELETE:
             self._send_status()  # in a split brain the link may be up although the pair is disconnected
         return epochs[change.pair_name].epoch
+
+    def _next_forced_time(self) -> int:
+        """Return the time for a forced operation. The group shares it, so that all its pairs yield at the same site."""
+        latest = max(max(each.record.forced_at, each.peer.forced_at) for each in self._replicas.values())
+        return max(self._replicas.now(), latest + 1)
 
     def _find_restorable(self, names: Collection[str]) -> tuple[int, ...]:
         """Return the resync images that a takeover of the pairs ``names`` must restore, and can restore as a whole."""
@@ -621,20 +626,13 @@ def _forced_epoch(replica: Replica, value: PairEpoch) -> PairEpoch:
     identity = replica.identity
     number = replica.next_standalone_epoch
     serials = identity.serial, identity.peer_serial
-    return make_forced_epoch(replica.record, value, number, serials, active_active=replica.has_auto_failover)
+    return make_forced_epoch(replica.record, value, number, serials)
 
 
 def _standalone_epoch(replica: Replica, value: PairEpoch) -> PairEpoch:
-    """Return the epoch ``value`` for a standalone array to commit alone. It inherits the pair's takeover logs.
-
-    A forced takeover is written to the witness only while the committed epoch has ``is_forced``, so that flag is kept
-    until then.
-    """
-    if not replica.has_auto_failover:
-        return value
-    committed = replica.record.committed
-    is_unpublished = committed.is_forced and committed.superseded and replica.peer.published_epoch != committed.epoch
-    return replace(value, is_forced=bool(is_unpublished), arbiter=" ".join(takeover_logs(replica.record)))
+    """Return the epoch ``value`` for a standalone array to commit alone, with the pair's logs and precedence."""
+    record = replica.record
+    return replace(value, is_forced=record.committed.is_forced_takeover, arbiter=" ".join(takeover_logs(record)))
 
 
 def _with_fence_level(pair: Pair, request: PairRequest) -> PairRequest:

@@ -163,13 +163,15 @@ class Votes:
         has_peer_kept_cache: bool = False,
         still_rolled_back: Collection[str] = (),
         was_in_doubt: bool = False,
+        forced_at: int = 0,
     ) -> None:
         """Apply committed epochs: persist the dirty bitmaps, save all records in one transaction, start the copies.
 
         ``peer_bitmaps`` are the peer's compressed dirty bitmaps, by pair name. ``aborted`` names further pairs whose
         prepared epoch can never commit and is dropped. ``has_peer_kept_cache`` is passed to ``Resync.prepare``.
         The local replicas of the pairs ``still_rolled_back`` keep that mark, unless their pairs are deleted.
-        ``was_in_doubt`` is True if the first attempt to commit the epochs was interrupted.
+        ``was_in_doubt`` is True if the first attempt to commit the epochs was interrupted. ``forced_at`` is the time
+        of the forced operation that commits them, if any.
         """
         if not epochs:
             return
@@ -177,6 +179,8 @@ class Votes:
         def committed(records: RecordsByPair) -> RecordsByPair:
             dropped = {name: replace(records[name], prepared=None) for name in aborted}
             applied = {name: commit_epoch(records[name], value) for name, value in epochs.items()}
+            if forced_at:
+                applied = {name: replace(record, forced_at=forced_at) for name, record in applied.items()}
             for name in applied.keys() & still_rolled_back:
                 if applied[name].state is not PairState.SMPL:
                     applied[name] = with_rolled_back(applied[name], self._replicas[name].identity.serial)

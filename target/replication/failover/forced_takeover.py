@@ -1,203 +1,214 @@
-"""Exchange of forced operations and staleness through the witness, while the link is down. [C]
+"""Takeover logs, by which a disconnected replica of any pair learns at the witness what the link would have shown. [C]
 
 For each pair and each name in ``takeover_logs``, the witness holds an append-only log of write-once registers,
-``NAME/PAIR/1``, ``/2`` and so on. A forced takeover, or a forced delete that keeps the WWID, appends ``SERIAL EPOCH``,
-and the last entry wins. An array that serves hosts alone polls the log and self-fences if the last entry names its
-peer.
+``NAME/PAIR/1``, ``/2`` and so on. An array appends an entry after a forced takeover, after a forced delete that keeps
+the WWID, and once it has acknowledged writes alone. Its last entry replaces its earlier ones. The peer polls the log:
 
-An array that has acknowledged writes alone also sets ``NAME/PAIR/written-SERIAL``. From that register, a replica that
-may be stale learns that it is stale.
+- A P-VOL stops serving hosts if the entry has precedence (``storage_model.pair.precedence``). It does so even if the
+  takeover has changed the WWID, because each further write would be one more that a resync must discard.
+- A replica that serves no host records that it lacks the peer's writes. A takeover there then needs ``--incomplete``,
+  and changes the WWID. An active/passive quorum disk is exempt, because its owner writes all the time, and its cluster
+  must not lose it.
+
+A resync leads to a new name. But a name that is derived from an epoch number returns if both arrays are restored, or if
+the pair is created again. A connected array therefore reads such a log once, and replaces an obsolete entry of its own.
 
 This is best effort: no command waits for the witness, and both arrays may accept writes until the poll.
 """
 
 import logging
+from asyncio import gather
 from collections.abc import Awaitable, Callable
-from itertools import count
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
-from storage_model.pair.record import MIRRORED_STATES
+from storage_model.pair.precedence import Precedence
+from storage_model.pair.record import SUSPENDED_STATES, PairEpoch
 from storage_model.pair.states import PairRole, PairState
-from storage_model.pair.tiebreak import is_p_vol_arbiter, takeover_logs
-from storage_model.pair.timeouts import TAKEOVER_PUBLISH_RETRY_SECONDS, TAKEOVER_RETRIES_PER_POLL
-from storage_model.volume import VolumeError
+from storage_model.pair.tiebreak import epoch_logs, is_p_vol_arbiter, takeover_logs
+from storage_model.pair.timeouts import TAKEOVER_POLL_SECONDS, TAKEOVER_POLLED_PAIRS_PER_SECOND
 from target.replication.replica.replica import Replica
 from target.replication.replica.replica_group import ReplicaGroup
 
 log = logging.getLogger("pairvol.pair")
 
+ReadRegister = Callable[[str], Awaitable[str | None]]
+
+_UNFORCED = "unforced "
+"""Release 0.2.0 takes each entry that starts with a serial number for a forced operation."""
+_WRITTEN = " written"
+
 
 class TakeoverRegisters(Protocol):
-    """Write-once registers at the witness."""
+    """Write-once registers at the witness. ``WitnessRegisters`` documents the members."""
 
-    async def set_if_absent(self, register: str, value: str) -> str | None:
-        """Write ``value`` if the register is empty. Return its content, or None if the outcome is unknown."""
-        ...
+    @property
+    def is_configured(self) -> bool: ...
+    async def read(self, register: str) -> str | None: ...
+    async def create(self, register: str, value: str) -> str | None: ...
+    async def set_if_absent(self, register: str, value: str) -> str | None: ...
 
-    async def read(self, register: str) -> str | None:
-        """Return the register's content, an empty string if it is unset, or None if the witness is unusable."""
-        ...
+
+class _Entry(NamedTuple):
+    """The state of one array's replica. The defaults apply to an array that has no entry."""
+
+    serial: str
+    forced_at: int = 0
+    has_writes: bool = False
+
+    @classmethod
+    def parse(cls, text: str) -> "_Entry":
+        serial, _, forced_at = text.removeprefix(_UNFORCED).removesuffix(_WRITTEN).rpartition(" ")
+        return cls(serial, int(forced_at), text.endswith(_WRITTEN))
+
+    def format(self) -> str:
+        prefix = "" if self.forced_at else _UNFORCED
+        suffix = _WRITTEN if self.has_writes else ""
+        return f"{prefix}{self.serial} {self.forced_at}{suffix}"
+
+
+class _Log(NamedTuple):
+    """The content of one takeover log."""
+
+    name: str
+    pair: str
+    entries: list[_Entry]
+
+    @property
+    def next_register(self) -> str:
+        return f"{self.name}/{self.pair}/{len(self.entries) + 1}"
+
+    def find_last(self, serial: str) -> _Entry:
+        return next((each for each in reversed(self.entries) if each.serial == serial), _Entry(serial))
 
 
 class ForcedTakeover:
-    """The loop that records a group's forced takeovers at the witness, and checks there for those of the peer."""
+    """The loop that keeps the takeover logs of one group. ``count_pairs`` returns the number of the array's pairs."""
 
     def __init__(
-        self, replicas: ReplicaGroup, witness: TakeoverRegisters, sleep: Callable[[float], Awaitable[None]]
+        self,
+        replicas: ReplicaGroup,
+        witness: TakeoverRegisters,
+        sleep: Callable[[float], Awaitable[None]],
+        count_pairs: Callable[[], int] = lambda: 1,
     ) -> None:
         self._replicas = replicas
         self._witness = witness
         self._sleep = sleep
-        self._published_writes: dict[str, tuple[str, ...]] = {}  # by pair: the logs that show this array's writes
-        self._checked_logs: dict[str, tuple[str, ...]] = {}  # by pair: the logs last checked for the peer's writes
+        self._count_pairs = count_pairs
+        self._checked_epochs: dict[str, PairEpoch] = {}  # by pair: the last epoch whose log had no obsolete entry
 
     async def watch(self) -> None:
-        """Exchange forced operations and staleness for each disconnected replica, until cancelled."""
-        for attempt in count():
-            for replica in [each for each in self._replicas.values() if each.has_auto_failover]:
-                if not (replica.is_connected or self._replicas.is_partitioned or replica.is_rolled_back):
-                    await self._exchange(replica, is_poll_due=attempt % TAKEOVER_RETRIES_PER_POLL == 0)
-            await self._sleep(TAKEOVER_PUBLISH_RETRY_SECONDS)
-            await self._replicas.changes.wait_until(self._has_disconnected_pair)
+        """Repeat :meth:`exchange` whenever a replica needs it, until cancelled."""
+        while True:
+            await self.exchange()
+            await self._sleep(max(TAKEOVER_POLL_SECONDS, self._count_pairs() / TAKEOVER_POLLED_PAIRS_PER_SECOND))
+            await self._replicas.changes.wait_until(lambda: any(map(self._is_due, self._replicas.values())))
 
-    def _has_disconnected_pair(self) -> bool:
-        return not all(replica.is_connected for replica in self._replicas.values() if replica.has_auto_failover)
+    async def exchange(self) -> None:
+        """Apply the peer's entries, and update this array's. After a failure, the next call retries."""
+        if not self._replicas.is_partitioned:  # the requests would delay the tiebreak
+            await gather(*map(self._exchange, filter(self._is_due, self._replicas.values())))
 
-    async def _exchange(self, replica: Replica, *, is_poll_due: bool) -> None:
-        if replica.role is PairRole.SMPL:
-            if replica.record.committed.wwid_holder == replica.identity.serial:
-                await self._publish(replica)
-        elif _serves_alone(replica):
-            await self._publish(replica)
-            await self._publish_writes(replica)
-            if is_poll_due:
-                await self._poll(replica)
-        elif is_poll_due or self._checked_logs.get(replica.identity.name) != takeover_logs(replica.record):
-            await self._check_peer_writes(replica)
-
-    async def _publish(self, replica: Replica) -> None:
-        """If an operator forced an operation at this array, write it to the witness so that the peer stops serving.
-
-        Does nothing if it is already recorded. After a failure, the next call retries.
-        """
-        name = replica.identity.name
+    def _is_due(self, replica: Replica) -> bool:
         committed = replica.record.committed
-        if not _is_forced(replica) or replica.peer.published_epoch == committed.epoch:
+        if not self._witness.is_configured or replica.is_rolled_back:
+            return False
+        if not replica.is_connected:
+            return replica.state in SUSPENDED_STATES or bool(replica.precedence.forced_at)
+
+        can_name_repeat = replica.role is not PairRole.SMPL and not committed.arbiter
+        return can_name_repeat and self._checked_epochs.get(replica.identity.name) != committed
+
+    async def _exchange(self, replica: Replica) -> None:
+        if replica.is_connected:
+            await self._replace_obsolete_entry(replica)
             return
+
+        for found in await poll_takeover_logs(replica, self._witness.read):
+            await self._publish(replica, found)
+
+    async def _publish(self, replica: Replica, found: _Log) -> None:
+        """Append this array's entry to the log ``found``, unless the log has it or there is nothing to report."""
         entry = _make_entry(replica)
-        for arbiter in takeover_logs(replica.record):
-            # Claim the tiebreak register too, so that a peer that has not run its tiebreak yet loses it.
-            if (
-                not is_p_vol_arbiter(arbiter)
-                and await self._witness.set_if_absent(arbiter, replica.identity.serial) is None
-            ):
-                return
-            if not await self._append(_takeover_keys(arbiter, name), entry):
-                return
-        replica.peer.on_takeover_published(committed.epoch)
-
-    async def _publish_writes(self, replica: Replica) -> None:
-        """Record at the witness, once, that this array has acknowledged writes that the peer lacks."""
-        name = replica.identity.name
-        serial = replica.identity.serial
-        logs = takeover_logs(replica.record)
-        if serial not in replica.record.ahead or self._published_writes.get(name) == logs:
+        if entry in (_Entry(entry.serial), found.find_last(entry.serial)):
             return
-        for arbiter in logs:
-            if await self._witness.set_if_absent(_written_key(arbiter, name, serial), serial) is None:
-                return
-        self._published_writes[name] = logs
-
-    async def _check_peer_writes(self, replica: Replica) -> None:
-        """Record that a suspended replica is stale if the witness shows that the peer has acknowledged writes alone."""
-        identity = replica.identity
-        record = replica.record
-        if record.state in MIRRORED_STATES or record.is_known_stale(identity.serial):
+        if replica.is_rolled_back or found.name not in _list_writable_logs(replica):
             return
-        for arbiter in takeover_logs(record):
-            found = await self._witness.read(_written_key(arbiter, identity.name, identity.peer_serial))
-            if found is None:
-                return
-            if found:
-                async with replica.change_lock:  # orders this save with a concurrent forced takeover
-                    if replica.record.committed == record.committed:
-                        await replica.save_ahead(identity.peer_serial)
-        self._checked_logs[identity.name] = takeover_logs(record)
 
-    async def _append(self, registers: Callable[[int], str], entry: str) -> bool:
-        """Append ``entry`` to a pair's log of forced takeovers at the witness, unless it is already there.
+        # Claim the tiebreak register too, so that a peer that has not run its tiebreak yet loses it.
+        needs_claim = entry.forced_at and not is_p_vol_arbiter(found.name)
+        if not needs_claim or await self._witness.set_if_absent(found.name, entry.serial) is not None:
+            await self._witness.create(found.next_register, entry.format())
 
-        ``registers`` maps a position in the log to its key. Return False if the outcome is unknown.
-        """
-        for number in count(1):
-            found = await self._witness.set_if_absent(registers(number), entry)
-            if found in (None, entry):
-                return found == entry
-        raise AssertionError("there is always a next number")
+    async def _replace_obsolete_entry(self, replica: Replica) -> None:
+        committed = replica.record.committed
+        entry = _make_entry(replica)
+        found = await _read_log(self._witness.read, epoch_logs(committed)[0], replica.identity.name)
+        if found is None:
+            return
 
-    async def _poll(self, replica: Replica) -> None:
-        """Stop serving hosts if the pair's last forced takeover, as logged at the witness, is the peer's."""
-        epoch = replica.record.committed.epoch
-        for arbiter in takeover_logs(replica.record):
-            registers = _takeover_keys(arbiter, replica.identity.name)
-            entries = []
-            for number in count(1):
-                found = await self._witness.read(registers(number))
-                if found is None:
-                    return
-                if not found:
-                    break
-                entries.append(found)
-            if replica.record.committed.epoch != epoch or not _serves_alone(replica):
-                return
-            if _is_forced(replica) and _make_entry(replica) not in entries:
-                replica.peer.on_takeover_published(0)  # the log is outdated, so publish again before it counts
-                return
-            if entries and entries[-1].partition(" ")[0] == replica.identity.peer_serial:
-                await yield_to_takeover(replica)
-                return
-
-
-async def yield_to_takeover(replica: Replica) -> None:
-    """Stop serving hosts from ``replica``, because an operator has forced a takeover at the peer.
-
-    If this array had taken over too, the replica is saved as rolled back, so it stays offline until an operator
-    names the resync source. Otherwise it is assumed stale. If the replica keeps serving because the save failed,
-    the next poll of the witness retries.
-    """
-    log.warning(
-        "pair %s: self-fencing: the witness shows a forced takeover by %s; this replica stops serving hosts",
-        replica.identity.name,
-        replica.identity.peer_name,
-    )
-    try:
-        if replica.record.committed.superseded:
-            await replica.save_rolled_back({replica.identity.serial})
+        if found.find_last(entry.serial) in (entry, _Entry(entry.serial)):
+            self._checked_epochs[replica.identity.name] = committed
         else:
-            await replica.save_fenced()
-    except VolumeError as error:
-        log.warning("pair %s: self-fencing: cannot save the pair record: %s", replica.identity.name, error)
+            await self._witness.create(found.next_register, entry.format())
 
 
-def _serves_alone(replica: Replica) -> bool:
-    """Return True for a disconnected P-VOL that accepts writes: it is standalone, or the pair is split."""
-    is_split = replica.role is PairRole.P_VOL and replica.state is PairState.PSUS and not replica.is_connected
-    return is_split or replica.is_standalone
+async def poll_takeover_logs(replica: Replica, read: ReadRegister) -> list[_Log]:
+    """Apply the peer's entries to a suspended and disconnected ``replica``. Return the logs that could be read."""
+    identity = replica.identity
+    logs = [found for name in takeover_logs(replica.record) if (found := await _read_log(read, name, identity.name))]
+
+    for found in logs:
+        entry = found.find_last(identity.peer_serial)
+        if entry == _Entry(entry.serial):
+            continue
+        async with replica.change_lock:  # orders the saves with a handshake, and with a forced takeover
+            is_current = found.name in takeover_logs(replica.record) and not replica.is_connected
+            if is_current and replica.state in SUSPENDED_STATES:
+                await _apply(replica, entry)
+    return logs
 
 
-def _is_forced(replica: Replica) -> bool:
-    """Return True if the committed epoch belongs in the log. A forced resync has ``is_forced`` too, but no arbiter."""
-    committed = replica.record.committed
-    return committed.is_forced and bool(committed.arbiter)
+async def _apply(replica: Replica, entry: _Entry) -> None:
+    identity = replica.identity
+    replica.peer.note_forced(entry.forced_at)
+    if _is_overruled(replica, entry):
+        await replica.yield_to_peer(f"the witness shows a forced takeover by {identity.peer_name}")
+
+    if _lacks_writes(replica, entry):
+        peer = identity.peer_name
+        log.warning("pair %s: this replica is stale: the witness shows writes that only %s has", identity.name, peer)
+        await replica.save_ahead(identity.peer_serial)
 
 
-def _make_entry(replica: Replica) -> str:
-    return f"{replica.identity.serial} {replica.record.committed.epoch}"
+def _is_overruled(replica: Replica, entry: _Entry) -> bool:
+    return bool(entry.forced_at) and Precedence(entry.forced_at, True, entry.serial) > replica.precedence
 
 
-def _written_key(arbiter: str, pair: str, serial: str) -> str:
-    return f"{arbiter}/{pair}/written-{serial}"
+def _lacks_writes(replica: Replica, entry: _Entry) -> bool:
+    """Return True if ``entry`` is news that the local S-VOL, or fenced P-VOL, lacks acknowledged writes."""
+    if replica.identity.is_won_by_claim or not (replica.role is PairRole.S_VOL or replica.is_fenced):
+        return False
+    return entry.has_writes and not replica.record.is_known_stale(replica.identity.serial)
 
 
-def _takeover_keys(arbiter: str, pair: str) -> Callable[[int], str]:
-    return lambda number: f"{arbiter}/{pair}/{number}"
+def _make_entry(replica: Replica) -> _Entry:
+    serial = replica.identity.serial
+    has_writes = replica.role is PairRole.P_VOL and serial in replica.record.ahead
+    return _Entry(serial, replica.precedence.forced_at, has_writes)
+
+
+def _list_writable_logs(replica: Replica) -> tuple[str, ...]:
+    """Return the logs for this array's entry. In that of a prepared resync, the entry would outlast the copy."""
+    record = replica.record
+    if record.prepared is not None and record.prepared.state is PairState.COPY:
+        return epoch_logs(record.committed)
+    return takeover_logs(record)
+
+
+async def _read_log(read: ReadRegister, name: str, pair: str) -> _Log | None:
+    """Return a log, or None if the witness is unusable. Nothing is cached, because the witness may lose entries."""
+    found = _Log(name, pair, [])
+    while text := await read(found.next_register):
+        found.entries.append(_Entry.parse(text))
+    return None if text is None else found

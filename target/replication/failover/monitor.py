@@ -35,7 +35,7 @@ heartbeat loop                 array      sends heartbeats; ticks the disk watch
 ``SelfFencing``                array      isolates the array while it cannot write to its state directory
 ``ArbiterSelection.watch``     group      step 0; polls only until the witness is the arbiter of all pairs
 ``Tiebreak``                   group      steps 2 to 5; runs only during a partition
-``ForcedTakeover.watch``       group      exchanges forced takeovers through the witness while disconnected
+``ForcedTakeover.watch``       group      keeps the takeover logs at the witness; polls only if disconnected
 ``AutoResync.retry_forever``   group      retries the resync of suspended pairs
 ``flush_when_idle``            group      records idle replicas as clean, so that they survive a power loss
 =============================  =========  ==================================================================
@@ -257,7 +257,7 @@ def enable_failover(
     tasks = group.requests.tasks
     selection = ArbiterSelection(group.replicas, group.requests, witness, sleep)
     tasks.add(create_task(selection.watch()))
-    tasks.add(create_task(ForcedTakeover(group.replicas, witness, sleep).watch()))
+    tasks.add(create_task(ForcedTakeover(group.replicas, witness, sleep, lambda: len(controls)).watch()))
     tasks.add(create_task(flush_when_idle(group.replicas, sleep)))
     tasks.add(create_task(group.auto_resync.retry_forever()))
     return selection

@@ -47,9 +47,8 @@ class PeerState:
 
         An epoch that this array commits without the peer must have a higher number.
         """
-        self.published_epoch = 0
-        """The epoch number of this array's last forced takeover that was written to the witness for the peer to find.
-        """
+        self.forced_at = 0
+        """The time of the peer's latest known forced operation, or 0. One at this array must get a later time."""
         self.pending_requests = 0
         """The number of pair-control requests that were forwarded to the peer and are still unanswered.
 
@@ -116,9 +115,9 @@ class PeerState:
         self.diverged_epoch = max(self.diverged_epoch, epoch)
         self.on_disconnected()
 
-    def on_takeover_published(self, epoch: int) -> None:
-        """Record that this array's forced takeover, epoch number ``epoch``, has been written to the witness."""
-        self.published_epoch = epoch
+    def note_forced(self, forced_at: int) -> None:
+        """Record the time of a forced operation at the peer, from its status or from the witness."""
+        self.forced_at = max(self.forced_at, forced_at)
 
     def on_local_suspend(self, *, is_connected: bool) -> None:
         """Record that a fault has suspended the local replica, which the peer may not know yet."""

@@ -15,6 +15,7 @@ from storage_model.nexus import ITNexus
 from storage_model.pair.agreement import RecordsByPair
 from storage_model.pair.change_log import describe_change
 from storage_model.pair.extents import Extents
+from storage_model.pair.precedence import Precedence, compute_precedence
 from storage_model.pair.protection import Protection
 from storage_model.pair.record import (
     MIRRORED_STATES,
@@ -28,6 +29,7 @@ from storage_model.pair.record import (
     next_unused_epoch,
     transition_in_epoch,
     with_disk_failed,
+    with_rolled_back,
     without_disk_failed,
 )
 from storage_model.pair.replica_state import DataState, PairIdentity, ReadMode, WriteMode, compute_replica_state
@@ -549,6 +551,11 @@ class Replica:
         return max(next_unused_epoch(self.record), self.peer.diverged_epoch + 1)
 
     @property
+    def precedence(self) -> Precedence:
+        """The rank of this array if both arrays have continued alone."""
+        return compute_precedence(self.record.committed, self.record.forced_at, self.identity.serial)
+
+    @property
     def accepts_unmirrored_writes(self) -> bool:
         """True for a suspended P-VOL that accepts writes regardless of the S-VOL's state."""
         if self.role is not PairRole.P_VOL or self.current.write is not WriteMode.LOCAL:
@@ -811,13 +818,21 @@ class Replica:
         if change(self.record) != self.record:
             await self._save(change, must_be_durable=is_local)
 
-    async def save_fenced(self) -> None:
-        """Stop serving hosts from a suspended P-VOL, because an operator has forced the peer to continue alone."""
-        await self._save(lambda record: fence_record(record, self.identity.peer_serial), must_be_durable=False)
+    async def yield_to_peer(self, reason: str) -> None:
+        """Stop serving hosts from a suspended P-VOL, because the peer has precedence. The data stays.
 
-    async def save_peer_takeover(self, epoch: int) -> None:
-        """Record that the peer has taken over in ``epoch``, so that a takeover at this array overrules it."""
-        await self._save(lambda record: replace(record, peer_takeover_epoch=epoch), must_be_durable=False)
+        If this array had taken over too, the replica is saved as rolled back, so it stays offline until an operator
+        chooses the data to keep. Otherwise it is assumed stale. The caller holds ``change_lock``.
+        """
+        has_yielded = self.is_rolled_back or (self.is_fenced and not self.awaits_handshake)
+        if self.role is not PairRole.P_VOL or has_yielded:
+            return
+
+        log.warning("pair %s: self-fencing: %s; this replica stops serving hosts", self.identity.name, reason)
+        if self.record.committed.superseded:
+            await self._save(lambda record: with_rolled_back(record, self.identity.serial), must_be_durable=False)
+        else:
+            await self._save(lambda record: fence_record(record, self.identity.peer_serial), must_be_durable=False)
 
     async def save_repaired(self, serial: str) -> None:
         """Record that hosts have rewritten all blocks that the disk of the array ``serial`` had lost."""

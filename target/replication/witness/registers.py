@@ -320,8 +320,10 @@ class WitnessRegisters:
 
     async def read(self, register: str) -> str | None:
         """Return the register's value, "" if it is unset, or None if it is false or the witness is unusable."""
-        if not self._can_use_registers:
-            return None
+        return await self.read_untrusted(register) if self._can_use_registers else None
+
+    async def read_untrusted(self, register: str) -> str | None:
+        """Like :meth:`read`, but even before the first poll. A value is authentic, but "" proves nothing."""
         try:
             found = await self._store.read(self._key(register))
         except StoreUnreachable:
@@ -330,7 +332,11 @@ class WitnessRegisters:
 
     async def set_if_absent(self, register: str, value: str) -> str | None:
         """Set the register unless it is set, and return the winning value. None means that the outcome is unknown."""
-        if not self._can_use_registers or self._must_wait_for_winner:
+        return None if self._must_wait_for_winner else await self.create(register, value)
+
+    async def create(self, register: str, value: str) -> str | None:
+        """Like :meth:`set_if_absent`, for a register that decides no tiebreak, and so has no winner to wait for."""
+        if not self._can_use_registers:
             return None
         expected = self._last_read.text or ""  # copy: the generation may advance during the request
         try:

@@ -7,9 +7,8 @@ record                   an earlier one is harmless because
 =======================  ===============================================================================
 witness generation       it makes the witness untrusted, and marks no replica after the next connection
 tiebreak register        it is written once, and its name is never used again
-log of forced takeovers  an array disregards a log that lacks its own entry
+takeover log             each entry is written once, and a later forced takeover has precedence
 retirement               it is final, and is ignored while the link is up
-staleness notice         it is void after the next connection, and in a later epoch
 catalog outline          it revokes only the grants that it names, and a repeated grant has a new stamp
 =======================  ===============================================================================
 """

@@ -2,6 +2,7 @@
 
 import shutil
 from collections.abc import AsyncIterator
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 
@@ -9,6 +10,7 @@ import pytest
 
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
+from storage_model.pair.tiebreak import takeover_logs
 from storage_model.protocol.pair_status import StatusFlag
 from target.configuration.witness import parse_witness
 from target.harness.waiting import wait_until
@@ -59,6 +61,14 @@ async def until_changed(witness: Etcd, key: str, old: str | None) -> None:
     await wait_until(has_changed, within=TIMEOUT_SECONDS, what=f"a new record {key}")
 
 
+def read_log_key(sites: ManagedSites) -> str:
+    """Return the key of the first entry in the takeover log of db. Neither site is running."""
+    arrays = "-".join(sorted(read_identity(site)[:12] for site in (sites.berlin, sites.paris)))
+    with closing(MetadataStore(sites.berlin.state / METADATA_FILE, "", given=False)) as store:
+        (name,) = takeover_logs(store.load_pair("db"))
+    return f"pairvol/{arrays}/{name}/db/1"
+
+
 async def write(site: ManagedSite) -> bool:
     session = await site.admin_session()
     try:
@@ -73,10 +83,10 @@ async def test_takeover_of_a_secondary_that_the_witness_shows_to_be_stale_needs_
     berlin = sites.berlin
     paris = sites.paris
     await paris.stop()
-    await berlin.stop()
-    key = f"pairvol/stale/{read_identity(berlin)}"
-    await berlin.start()
     assert await write(berlin)
+    await berlin.stop()
+    key = read_log_key(sites)
+    await berlin.start()
     await until_changed(witness, key, None)
     await berlin.kill()
     await paris.start()
@@ -92,7 +102,7 @@ async def test_superseded_primary_serves_nothing_although_it_reaches_only_the_wi
     paris = sites.paris
     await berlin.stop()
     await paris.stop()
-    key = f"pairvol/stale/{read_identity(paris)}"
+    key = read_log_key(sites)
     await paris.start()
     plan = await paris.cli("pair", "takeover", "db", "--dry-run")
     assert "not even a witness can prove that this replica is current" in " ".join(plan.output.split())

@@ -33,7 +33,8 @@ from tests.simulation.management.restore_scenarios import (
     _list_advice,
     _query,
 )
-from tests.simulation.management.world import START_SECONDS, World
+from tests.simulation.management.world import MACHINES, START_SECONDS, World
+from tests.simulation.witness import WITNESS
 from tests.support.pair_of_arrays import BLOCK, read_cdb
 
 SCENARIOS: list[Scenario] = []
@@ -172,7 +173,7 @@ async def primary_that_a_takeover_has_stopped_serves_its_wwid_again_after_its_ow
     await _kill(world, "paris")
     assert "pairvol pair takeover log --force" in await _list_advice(world)
     await world.must("pair takeover log --force")
-    await asyncio.sleep(_SETTLE_SECONDS)  # the witness still has the notice of paris
+    await asyncio.sleep(_SETTLE_SECONDS)  # the witness still has the takeover of paris
     assert await _has(world, "log", _NEW) and _read_wwid(world, "log") == wwid
 
 
@@ -201,6 +202,39 @@ async def site_that_a_second_takeover_has_stopped_can_be_the_source_of_the_new_p
         await world.must(command.removeprefix("pairvol "), "paris")
     await asyncio.sleep(START_SECONDS)
     assert await _has(world, "log", _BAD) and await _has(world, "log", _BAD, "paris")
+
+
+async def _resolve_two_takeovers(world: World, source: str, data: bytes) -> None:
+    """Take over at both sites while neither reaches the witness, and then follow the advice at ``source``."""
+    await world.must("volume set log --fence data")
+    world.set_connected("berlin", "paris", is_connected=False)
+    for site in "berlin", "paris":
+        world.network.block(MACHINES[site], WITNESS)
+    for site, written in ("paris", _BAD), ("berlin", _NEW):
+        await asyncio.sleep(_SETTLE_SECONDS)
+        await world.must("pair takeover log --force", site)
+        await _fill(world, "log", written, site)
+    assert await _has(world, "log", _BAD, "paris")
+
+    world.set_connected("berlin", "paris", is_connected=True)
+    await asyncio.sleep(_SETTLE_SECONDS)
+    assert await _has(world, "log", _NEW) and await _has(world, "log", None, "paris")
+
+    assert format_recreation("log") in await _list_advice(world, source)
+    for command in format_recreation("log").split(" && "):
+        await world.must(command.removeprefix("pairvol "), source)
+    await asyncio.sleep(START_SECONDS)
+    assert await _has(world, "log", data) and await _has(world, "log", data, "paris")
+
+
+@scenario
+async def link_stops_the_earlier_takeover_whose_data_can_be_kept(world: World) -> None:
+    await _resolve_two_takeovers(world, "paris", _BAD)
+
+
+@scenario
+async def link_stops_the_earlier_takeover_whose_data_can_be_discarded(world: World) -> None:
+    await _resolve_two_takeovers(world, "berlin", _NEW)
 
 
 @scenario

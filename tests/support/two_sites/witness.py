@@ -66,3 +66,5 @@ class WitnessClient:
         winner = self._witness.registers.setdefault(register, value) if self.is_usable else None
         await self._witness.replies[self._array.serial].wait()
         return winner
+
+    create = set_if_absent

@@ -8,7 +8,6 @@ import pytest
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer, Extent
-from target.replication.failover.forced_takeover import yield_to_takeover
 from target.replication.replica.disk_health import DiskWatchdog
 from target.scsi.unit.task import TaskOutcome
 from tests.support.fake_disk import FakeDisk
@@ -145,7 +144,7 @@ async def test_read_does_not_return_a_write_that_a_forced_takeover_has_discarded
     await pair.until(PairState.PSUE)
     pair.has_split_brain = True
     await pair.b.do(PairVerb.TAKEOVER, force=True)
-    await yield_to_takeover(pair.a.replica)
+    await pair.a.replica.yield_to_peer("a forced takeover")
     assert (pair.a.stored(LBA), pair.b.stored(LBA)) == ("new", "")
     get_disk(pair).is_ready.set()
     assert (await reading).status is ScsiStatus.CHECK_CONDITION

@@ -129,8 +129,8 @@ async def test_takeover_at_both_arrays_requires_delete_and_create(deleted_at: st
     for site in (a, b):
         assert flags(site) & StatusFlag.SPLIT_BRAIN and not site.replica.is_connected
         assert site.replica.role is PairRole.P_VOL
-        assert await refusal(site.do(PairVerb.RECOVER, good_side=Side.P_VOL)) is Refusal.PEER_UNREACHABLE
-        assert await refusal(site.do(PairVerb.RECOVER, good_side=Side.S_VOL)) is Refusal.PEER_UNREACHABLE
+        for source in (Side.P_VOL, Side.S_VOL):
+            assert await refusal(site.do(PairVerb.RECOVER, good_side=source, force=True)) is Refusal.PEER_UNREACHABLE
     await (a if deleted_at == "wrong" else b).do(PairVerb.DELETE, force=True)  # propagates to the peer
     await pair.until(PairState.SMPL)
     assert (a.stored(100), b.stored(200)) == ("a's", "b's"), "both volumes keep what they have"
@@ -166,9 +166,10 @@ async def test_takeover_at_both_arrays_is_split_brain_whichever_epoch_is_higher(
     assert await pair.a.write(100, "a's") and await pair.b.write(200, "b's")
     for _ in range(2):
         await pair.connect()
-        for site in (pair.a, pair.b):
-            assert flags(site) == StatusFlag.PEER_SUPERSEDED | StatusFlag.SPLIT_BRAIN and not site.replica.is_connected
-            assert site.replica.role is PairRole.P_VOL and await site.write(300, "its hosts are served")
+        assert all(each.role is PairRole.P_VOL and not each.is_connected for each in pair.replicas)
+        assert flags(pair.a) == flags(pair.b) == StatusFlag.PEER_SUPERSEDED | StatusFlag.SPLIT_BRAIN
+        assert pair.a.replica.is_rolled_back
+        assert await pair.b.write(300, "its hosts are served")
         await pair.disconnect()
     await pair.connect()
     await sites[wrong].do(PairVerb.DELETE, force=True)
