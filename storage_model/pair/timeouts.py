@@ -256,12 +256,11 @@ RESYNC_RETRY_SECONDS: Final = 1.0
 """Delay before an automatic resync is retried after a transient refusal, for example while a volume is being flushed or
 another pair operation is in progress."""
 MAX_RESYNC_ATTEMPTS: Final = 30
-"""Number of transient refusals after which an automatic resync is abandoned until the arrays next connect. ActiveActive
-pairs continue to retry, with exponential backoff."""
+"""Number of transient refusals after which an automatic resync falls back to retries with exponential backoff."""
 RESYNC_MIN_BACKOFF_SECONDS: Final = 2.0
 """Delay before the second of several automatic resyncs in quick succession; the first starts at once. It doubles with
-each attempt. Also the interval between test writes to the peer's disk, and between checks for active/active pairs that
-remain suspended."""
+each attempt. Also the interval between test writes to the peer's disk, and between checks for pairs that remain
+suspended."""
 RESYNC_RECONNECT_BACKOFF_SECONDS: Final = 10.0
 """Maximum delay before an automatic resync after a reconnection. A flapping link must stay up this long."""
 RESYNC_QUEUE_STALL_SECONDS: Final = 5.0

@@ -198,7 +198,7 @@ def _check_damage(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
         (view.peer, StatusFlag.PEER_DISK_FAILED, StatusFlag.PEER_ROLLED_BACK),
     ):
         if view.has(failed):
-            fixes = suggest_resync(view, "After repairing the disk")
+            fixes = suggest_resync(view, "If the volume does not resync by itself after you repair the disk")
             if len(sides_needing_force(status)) == 1:  # the other replica is intact
                 fixes += suggest_replacement(view, site)
             text = f"disk failed: the replica at {site} has lost writes"

@@ -1,13 +1,12 @@
 """Automatic resync after a fault, in the cases that need no operator to choose the resync source. [C]
 
 If only one replica can have data that the other lacks (¶31), the dirty regions are copied when the arrays reconnect. An
-operator is needed if both replicas were written, if one was rolled back, if a disk has lost writes, or if the
+operator is needed if both replicas were written, if one was rolled back, if the source has lost writes, or if the
 resync would overwrite a mismatch. A suspect source must first be compared. The other members of its group then wait
 too, because a resync would destroy their part of the data that the operator may choose.
 
-Active/active pairs also retry with exponential backoff, even if the destination's disk has failed. No event signals
-that a disk has been repaired or has free space again, and until the resync succeeds the pair cannot survive a site
-loss.
+Every connected pair in PSUE also retries with exponential backoff, even if the destination's disk has lost writes,
+because no event signals that a disk has been repaired or has free space again.
 
 A long resync waits while its target has no room for the resync image, unless hosts or a cluster's quorum depend on it.
 
@@ -17,7 +16,6 @@ Groups take turns (``resync_queue``), unless they have a quorum volume or their 
 import logging
 from asyncio import create_task
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from functools import partial
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import PairRefused, Restart
@@ -106,7 +104,7 @@ class ResyncBackoff:
         level = logging.WARNING
         while True:
             due = find_due()
-            for replica in filter(_serves_hosts_alone, due):
+            for replica in filter(_is_serving_source, due):
                 if failure := await _check_image_room(replica, due) or await _probe_peer(replica):
                     log.log(level, "pair %s: automatic resync postponed: %s", replica.identity.name, failure)
                     break
@@ -116,14 +114,18 @@ class ResyncBackoff:
             await self._sleep(RESYNC_MIN_BACKOFF_SECONDS)
 
 
-def _serves_hosts_alone(replica: Replica) -> bool:
-    """Return True for a suspended P-VOL whose hosts can write without the peer, and so lose nothing by a delay."""
+def _is_serving_source(replica: Replica) -> bool:
+    """Return True for a suspended P-VOL that keeps its role, and whose resync writes to the peer's disk."""
     return (
         replica.role is PairRole.P_VOL
         and replica.current.write is WriteMode.LOCAL
-        and replica.record.effective_fence is not FenceLevel.DATA
         and not (replica.is_fetching or replica.group.is_yielding)
     )
+
+
+def _serves_hosts_alone(replica: Replica) -> bool:
+    """Return True for a suspended P-VOL whose hosts can write without the peer, and so lose nothing by a delay."""
+    return _is_serving_source(replica) and replica.record.effective_fence is not FenceLevel.DATA
 
 
 def _can_wait(due: Sequence[Replica]) -> bool:
@@ -150,6 +152,9 @@ async def _probe_peer(replica: Replica) -> str:
     region = replica.dirty.next_out_of_sync(0)
     if region is None:
         return ""  # a write that the link or the disk had failed would have left a dirty region
+    if replica.record.effective_fence is FenceLevel.DATA and not replica.peer.is_suspended:
+        await replica.send_suspended()  # no unmirrored write has done so, and a mirroring S-VOL ignores the probe
+
     try:
         with replica.link.scheduler.transfer(replica.identity.name, Traffic.COPY) as transfer:
             await transfer.admit(REGION_BYTES)
@@ -190,23 +195,25 @@ class AutoResync:
         self._requests.tasks.add(create_task(self._recover()))
 
     async def retry_forever(self) -> None:
-        """Retry the resync of suspended active/active pairs with exponential backoff, until cancelled."""
+        """Retry the resync of suspended pairs with exponential backoff, until cancelled."""
         while True:
             await self._changes.wait_until(self._has_suspended_pair)
             await self._sleep(RESYNC_MIN_BACKOFF_SECONDS)
             if self._has_suspended_pair():
-                await self._recover(to_bad_disk=True)
+                await self._recover(is_retry=True)
 
     def _has_suspended_pair(self) -> bool:
         return any(_needs_resync(pair.replica) for pair in self._pairs.values())
 
-    async def _recover(self, *, to_bad_disk: bool = False) -> None:
-        if self._is_queued and self._must_queue(to_bad_disk):
+    async def _recover(self, *, is_retry: bool = False) -> None:
+        if not is_retry and any(each.record.disk_failed and not each.group.is_yielding for each in self._find_due()):
+            return  # each failure of that disk causes a handshake, so only the retries may start the next attempt
+        if self._is_queued and self._must_queue():
             return  # the backoff must not count this as another attempt
-        if not await self.backoff.wait(partial(self._find_due, to_bad_disk), is_retry=to_bad_disk):
+        if not await self.backoff.wait(self._find_due, is_retry=is_retry):
             return
         for _ in range(MAX_RESYNC_ATTEMPTS):
-            if not await self._resync_in_turn(to_bad_disk):
+            if not await self._resync_in_turn():
                 break
             await self._sleep(RESYNC_RETRY_SECONDS)
         for pair in self._pairs.values():
@@ -214,19 +221,19 @@ class AutoResync:
             if not (_needs_resync(pair.replica) or pair.replica.is_failover_mirror):
                 pair.replica.disk_health.clear_fault()
 
-    def _find_due(self, to_bad_disk: bool) -> list[Replica]:
+    def _find_due(self) -> list[Replica]:
         pairs = self._pairs.values()
-        return [pair.replica for pair in pairs if _needs_resync(pair.replica) and _can_auto_resync(pair, to_bad_disk)]
+        return [pair.replica for pair in pairs if _needs_resync(pair.replica) and _can_auto_resync(pair)]
 
-    def _must_queue(self, to_bad_disk: bool) -> bool:
+    def _must_queue(self) -> bool:
         """Return True if a resync is due, and neither hosts nor a cluster's quorum are waiting for it."""
-        due = self._find_due(to_bad_disk)
+        due = self._find_due()
         return bool(due) and _can_wait(due)
 
-    async def _resync_in_turn(self, to_bad_disk: bool) -> bool:
+    async def _resync_in_turn(self) -> bool:
         """Run :meth:`_resync_all` with a slot of the queue if it needs one. The slot is held until the copies end."""
-        if not self._must_queue(to_bad_disk):
-            return await self._resync_all(to_bad_disk)
+        if not self._must_queue():
+            return await self._resync_all()
         if self._is_queued:
             return False
         ticket = self._queue.enqueue()
@@ -236,7 +243,7 @@ class AutoResync:
                 await ticket.wait()
             finally:
                 self._is_queued = False
-            should_retry = await self._resync_all(to_bad_disk)
+            should_retry = await self._resync_all()
         except BaseException:
             self._queue.release(ticket)
             raise
@@ -250,13 +257,10 @@ class AutoResync:
         replicas = (pair.replica for pair in self._pairs.values())
         return any(each.state is PairState.COPY or (each.is_in_doubt and each.is_connected) for each in replicas)
 
-    async def _resync_all(self, to_bad_disk: bool) -> bool:
-        """Resync the suspended pairs that need no operator decision. Return True after a transient refusal.
-
-        With ``to_bad_disk``, a pair is resynced even if the disk that would receive the copy has lost writes.
-        """
+    async def _resync_all(self) -> bool:
+        """Resync the suspended pairs that need no operator decision. Return True after a transient refusal."""
         # A host may have flushed the suspended P-VOL alone. Its writes must be durable at the source too.
-        for replica in filter(_has_lost_power, self._find_due(to_bad_disk)):
+        for replica in filter(_has_lost_power, self._find_due()):
             if not await replica.flush_peer():
                 return True
 
@@ -275,11 +279,11 @@ class AutoResync:
             if replica.is_member or (replica.is_joining and replica.is_leader)
         )
         as_group = as_group and has_one_source
-        eligible = [name for name in suspended if _can_auto_resync(self._pairs[name], to_bad_disk)]
+        eligible = [name for name in suspended if _can_auto_resync(self._pairs[name])]
         if as_group:
             due = [] if len(eligible) < len(suspended) else eligible[:1]
         else:  # the operator may choose the other site as the source of the whole group
-            is_undecided = any(_awaits_choice(pair, to_bad_disk) for pair in self._pairs.values())
+            is_undecided = any(_awaits_choice(pair) for pair in self._pairs.values())
             due = [] if is_undecided else eligible
         refused = [each for name in due if name in self._pairs and (each := await self._resync(name, group=as_group))]
         if not refused:
@@ -299,7 +303,7 @@ class AutoResync:
             await self._requests.request(
                 name,
                 request,
-                lambda: _make_request(pair.replica, group) == request and _can_auto_resync(pair, to_bad_disk=True),
+                lambda: _make_request(pair.replica, group) == request and _can_auto_resync(pair),
             )
         except PairRefused as refused:
             return refused
@@ -340,17 +344,17 @@ def _needs_resync(replica: Replica) -> bool:
     return is_due and replica.is_leader and replica.is_connected
 
 
-def _awaits_choice(pair: Pair, to_bad_disk: bool) -> bool:
+def _awaits_choice(pair: Pair) -> bool:
     """Return True if the pair is a suspended member of its group, and may need an operator to choose its source."""
     replica = pair.replica
     if not replica.is_member or replica.state is not PairState.PSUE:
         return False
     if _needs_resync(replica):
-        return not _can_auto_resync(pair, to_bad_disk)
+        return not _can_auto_resync(pair)
     return replica.is_split_brain or replica.has_superseded_writes
 
 
-def _can_auto_resync(pair: Pair, to_bad_disk: bool) -> bool:
+def _can_auto_resync(pair: Pair) -> bool:
     """Return True if a resync would discard no acknowledged write of either replica."""
     if pair.handshake.may_peer_still_write:
         return False
@@ -360,6 +364,6 @@ def _can_auto_resync(pair: Pair, to_bad_disk: bool) -> bool:
         can_rebuild = can_rebuild_peer(record, replica.identity.serial) and not record.is_suspect
         return can_rebuild and pair.handshake.has_peer_caught_up
     source = replica.identity.serial if _resync_source(replica) is Side.P_VOL else replica.identity.peer_serial
-    bad = source in record.disk_failed if to_bad_disk else bool(record.disk_failed)
+    is_damaged = record.rolled_back or source in record.disk_failed
     objection = find_resync_objection(replica, is_source=source == replica.identity.serial)
-    return replica.group.is_yielding or not (record.rolled_back or bad or objection or replica.peer.saw_split_brain)
+    return replica.group.is_yielding or not (is_damaged or objection or replica.peer.saw_split_brain)
