@@ -56,6 +56,8 @@ def _format_quorum_disks(volumes: Sequence[VolumeHealth]) -> list[str]:
     for disk in volumes:
         if disk.kind == QUORUM_DISK:
             owner = f"owned by {disk.owner} at {disk.owner_site}" if disk.owner else "no owner"
+            if disk.owner and disk.service == (Service.REFUSED, Service.UNKNOWN):
+                owner = f"last known to be {owner}"  # the peer may have accepted another owner
             lines.append(f"Quorum disk {disk.name}: {disk.state}, {owner}")
     if hidden := len(lines[MAX_LINES_PER_KIND:]):
         lines[MAX_LINES_PER_KIND:] = [f"and {hidden} more quorum disks; see pairvol health --json"]

@@ -88,6 +88,8 @@ def _list_nodes(disk: VolumeView, status: PairStatus) -> Iterator[_Node]:
     here = {host.name: host for host in disk.volume.quorum_hosts}
     at_peer = {} if disk.remote is None else {host.name: host for host in disk.remote.quorum_hosts}
     owner = "" if status.owner is None else status.owner.initiator_name
+    if status.local_owner and disk.volume.has_lost_tiebreak:
+        owner = ""  # the winner keeps only an owner at its own site
 
     for name in sorted(here.keys() | at_peer.keys()):
         seen = [(site, hosts[name]) for site, hosts in ((disk.site, here), (disk.peer, at_peer)) if name in hosts]
@@ -211,6 +213,8 @@ def _describe_outage(view: VolumeView, status: PairStatus, site: str) -> str:
         return f"{name} is not replicated"
     if view.is_failing_over:
         return "the tiebreak is not decided yet"
+    if view.volume.has_lost_tiebreak and site == view.site:
+        return f"{view.peer} has won the tiebreak"
     if replica is not None and replica.disk is DiskState.STALLED:
         return f"the disk of {name} is stalled at {site}"
     if service in (Service.READ_WRITE, Service.UNKNOWN) or view.is_only_renewed:

@@ -186,7 +186,9 @@ async def test_health_follows_a_tiebreak_and_the_loss_of_the_witness(tmp_path: P
             paris.send_signal(signal.SIGSTOP)  # berlin cannot tell this from a cut link
             berlin.send_signal(signal.SIGCONT)
             await until_health(cluster, "berlin", "(?s)^AT RISK.*paris won the tiebreak.*no takeover is needed")
-            assert "unknown: paris is not connected" in await cluster.run("status")
+            status = await cluster.run("status")
+            assert "node1  berlin  standby  no: paris has won the tiebreak" in status
+            assert "unknown: paris is not connected" in status and "last known to be owned by" in status
         finally:
             berlin.send_signal(signal.SIGCONT)
             paris.send_signal(signal.SIGCONT)
@@ -318,6 +320,7 @@ async def test_write_to_a_disk_that_has_armed_itself_survives_the_loss_of_its_si
 
 @pytest.mark.slow
 async def test_takeover_after_the_owner_has_written_the_split_disk_lets_the_host_continue(cluster: QuorumSites) -> None:
+    await cluster.run("volume set cluster --fence data --force")  # otherwise data may be stale, and gets a new WWID
     old = await (await cluster.add_host("node1", "berlin", GROUP)).log_in()
     new = await (await cluster.add_host("node2", "paris", GROUP)).log_in()
     assert (await execute_with_ua_retry(new, QUORUM_LUN, read_cdb(0, 1), b"", BLOCK, TIMEOUT_SECONDS)).data_in
