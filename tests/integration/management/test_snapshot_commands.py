@@ -243,7 +243,8 @@ async def test_armed_quorum_disk_is_armed_again_after_a_restore(sites: ManagedSi
     await berlin.manage("snapshot create", name="shop", snapshot="one")
     epoch = (await berlin.status(0)).epoch
     result = await berlin.manage("snapshot restore", name="shop", snapshot="one", force=True)
-    assert (result["pairs"], result["notes"], (await berlin.status(0)).epoch) == ({"shop": "armed"}, [], epoch + 2)
+    assert (result["pairs"], result["notes"]) == ({"shop": "armed"}, [])
+    assert (await berlin.status(0)).epoch == epoch + 3  # the split, the resync and the new arbiter
 
 
 async def test_command_suggested_by_the_peer_names_its_site(sites: ManagedSites) -> None:

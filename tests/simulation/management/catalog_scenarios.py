@@ -388,5 +388,21 @@ async def takeover_and_resync_of_a_part_of_a_group_list_the_tear_as_a_loss(world
 
 
 @scenario
+async def swap_and_takeover_of_one_volume_move_its_group_with_automatic_failover(world: World) -> None:
+    await world.must("witness remove --force")
+    for name in ("files", "wal"):
+        await world.must(f"volume add {name} 1M --auto-failover --group shop")
+    await _expect_refusal(world, "pair swap wal --single", "changes its primary site only as a whole", "paris")
+    assert "primary site of files" in await world.must("pair swap wal --dry-run", "paris")
+    await world.must("pair swap wal", "paris")
+
+    await _kill(world, "paris")
+    await _expect_refusal(world, "pair takeover wal", "any writes to files that only paris has")
+    await world.must("pair takeover wal --force")
+    await world.sites["paris"].start_and_wait()
+    await world.must("pair wait shop -t 60")
+
+
+@scenario
 async def witness_remove_reports_the_removal(world: World) -> None:
     assert (await world.must("witness remove --force")).startswith("the witness is removed\n")

@@ -80,6 +80,7 @@ INVOCATIONS = (
     Invocation("add-local", "volume add new 1M --local"),
     Invocation("add-to-group", "volume add new 1M --active-active --group db", site="paris"),
     Invocation("add-quorum", "volume add new 1M --quorum"),
+    Invocation("add-to-cluster", "volume add wal 1M --active-passive --group log", site="paris", prepare=_CLUSTER),
     Invocation("grow", "volume grow db 2M"),
     Invocation("grow-local", "volume grow solo 2M"),
     Invocation("remove", "volume remove db --erase --force"),
@@ -111,6 +112,12 @@ INVOCATIONS = (
     Invocation("restore-local", "snapshot restore solo first --force", prepare=("snapshot create solo first",)),
     Invocation(
         "restore-secondary", "snapshot restore log first --force", site="paris", prepare=(f"{_SNAPSHOT} --site paris",)
+    ),
+    Invocation(
+        "restore-cluster-secondary",
+        "snapshot restore log first --force",
+        site="paris",
+        prepare=(*_CLUSTER, f"{_SNAPSHOT} --site paris"),
     ),
     Invocation("backup-add", _BACKUP),
     Invocation("backup-run", "backup run log", prepare=(_BACKUP,)),

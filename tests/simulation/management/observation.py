@@ -43,9 +43,12 @@ async def _observe_site(world: World, site: str, wwids: dict[str, str]) -> State
     # A stale host is a finding only if it logs in, which a fault changes. The WWIDs are compared below.
     findings = [each for each in health["findings"] if each["kind"] != "stale_lun_mapping"]
     state["health"] = " ".join(sorted({f"{each['kind']}({each['subject']})" for each in findings}))
-    # An active/active volume fails over by itself, so its primary may be at either site.
-    primaries = {each["name"]: each["primary"] for each in health["volumes"] if each["kind"] != "active/active"}
-    for volume in (await _query(world, "volume list", site))["volumes"]:
+    # Active/active volumes and clusters fail over by themselves, so their primaries may be at either site.
+    volumes = (await _query(world, "volume list", site))["volumes"]
+    groups = {each["group"] for each in volumes if each["quorum"] or each["mode"] == "active/active"}
+    fixed = {each["name"] for each in volumes if each["group"] not in groups}
+    primaries = {each["name"]: each["primary"] for each in health["volumes"] if each["name"] in fixed}
+    for volume in volumes:
         name = volume["name"]
         is_renamed = volume["wwid"] != wwids.get(name, volume["wwid"])
         state[f"volume {name}"] = f"{_select(volume, _VOLUME_KEYS)} {primaries.get(name)} {'new WWID' * is_renamed}"
