@@ -95,7 +95,19 @@ def find_changes(frozen: Collection[str], current: dict[str, Fact], area: str) -
         if line.startswith(f"{area} ") and line not in old
         if not fact.is_optional and (fact.is_strict or fact.owner in owners)
     ]
-    return sorted([f"- {line}" for line in old - current.keys()] + added, key=lambda line: line[2:])
+    removed = [f"- {line}" for line in old - current.keys() if not _has_default_grown(line, current)]
+    return sorted(removed + added, key=lambda line: line[2:])
+
+
+def _has_default_grown(line: str, current: Collection[str]) -> bool:
+    """Return True if the default of an API object has only gained fields, which have lines of their own."""
+    place, separator, default = line.partition(": object = ")
+    if not separator or default == "{}":  # an empty default may be a mapping, whose keys are data
+        return False
+
+    start = place + separator
+    successors = (json.loads(each.removeprefix(start)) for each in current if each.startswith(start))
+    return any(json.loads(default).items() <= each.items() for each in successors)
 
 
 def _load_modules() -> Iterator[tuple[ModuleType, ast.Module]]:

@@ -11,6 +11,7 @@ import pytest
 from storage_model.formats import Message, Stored, Uint16
 from target.model.backup.policy import Policy
 from target.model.backup.records import DamageRecord, Manifest
+from tests.upgrade.fact import Fact
 from tests.upgrade.formats import NUMBERS, describe_formats, describe_record, find_changes
 from tests.upgrade.freeze import is_frozen, record_additions
 from tests.upgrade.frozen import FrozenVersion
@@ -104,4 +105,14 @@ def declare(base: type, **fields: object) -> dict:
 )
 def test_only_a_new_optional_field_of_a_message_is_compatible(base: type, fields: dict, is_compatible: bool) -> None:
     changes = find_changes(declare(base, size=int, port=(int, 1)), declare(base, **fields), "link")
+    assert (not changes) == is_compatible
+
+
+@pytest.mark.parametrize(
+    ("default", "is_compatible"), [('{"a": [], "b": 1}', True), ('{"a": [1], "b": 1}', False), ('{"b": 1}', False)]
+)
+def test_default_of_an_api_object_may_only_gain_fields(default: str, is_compatible: bool) -> None:
+    fact = Fact("/v1/sample", f".result: object = {default}", is_optional=True)
+    current = {f"api {fact.owner}{fact.text}": fact}
+    changes = find_changes(['api /v1/sample.result: object = {"a": []}'], current, "api")
     assert (not changes) == is_compatible
