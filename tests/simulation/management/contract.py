@@ -28,9 +28,10 @@ _SETTLE_SECONDS = 3.0
 
 ACTIONS = {
     "snapshot": "a snapshot has the data of one moment, so an older one with its name is not the desired result",
-    "restore": "each restore undoes the writes since the previous one",
-    "restore-local": "each restore undoes the writes since the previous one",
-    "restore-secondary": "each restore undoes the writes since the previous one",
+    **dict.fromkeys(
+        ("restore", "restore-local", "restore-secondary", "restore-cluster", "restore-cluster-secondary"),
+        "each restore undoes the writes since the previous one",
+    ),
     **dict.fromkeys(("backup-run", "backup-run-secondary"), "each run adds a recovery point"),
     **dict.fromkeys(
         ("backup-restore", "backup-restore-active-active", "backup-restore-local"),
