@@ -19,7 +19,7 @@ def _parse_arguments() -> argparse.Namespace:
     parser.add_argument(
         "patterns",
         nargs="*",
-        metavar="DISASTER/INSTALLATION/STORE/ADMINISTRATOR",
+        metavar="DISASTER/INSTALLATION/STORE/ADMINISTRATOR/STOP/LINK",
         help="the drills to run, such as 'disk-*/one-site/file'; an omitted part matches all (default: all)",
     )
     parser.add_argument("--list", action="store_true", help="print the selected drills instead of running them")

@@ -22,10 +22,13 @@ from tests.drills.installation import (
     GROUP,
     HOT_REGIONS,
     HOUR_SECONDS,
+    OUTAGES,
     Administrator,
     Copy,
+    Outage,
     Point,
     Shop,
+    Stop,
 )
 from tests.drills.machines import SimulatedShop
 from tests.drills.stores import STORES, BlockDevice, LargeBlocks, Store
@@ -52,6 +55,8 @@ class Disaster:
     name: str
     kinds: tuple[Kind, ...] = (*ONE_SITE, *TWO_SITES)
     stores: tuple[type[Store], ...] = (Store,)
+    outages: tuple[Outage, ...] = ()
+    """The ways in which berlin stops and starts, if they make a difference. The first is combined with all values."""
     primary = "berlin"
     needs_processes = False
     spares_snapshots = True
@@ -62,8 +67,9 @@ class Disaster:
         """Return the administrators who make a difference. A host can be overlooked only if data goes back in time."""
         return _ANY_TIME
 
-    def __init__(self, shop: Shop) -> None:
+    def __init__(self, shop: Shop, outage: Outage) -> None:
         self.shop = shop
+        self.outage = outage
         self.best: Copy | None = None
         """The best copy that the disaster has left, or None if that has every acknowledged write."""
         self.best_point: Point | None = None
@@ -94,6 +100,18 @@ class Disaster:
         self.best_point = self.shop.newest_point
         self.best = self.best_point.data
         self.struck_at = self.shop.read_clock()
+
+    async def start_berlin(self) -> None:
+        """Start berlin. If it boots before its link, check what it serves, and then restore the link."""
+        if self.outage.has_link:
+            await self.shop.berlin.start()
+            return
+
+        self.simulated.set_uplink(is_up=False)
+        await self.shop.berlin.start()
+        await asyncio.sleep(_FAILOVER_SECONDS)
+        await check_no_silent_loss(self.shop)
+        self.simulated.set_uplink(is_up=True)
 
     async def keep_working(self) -> None:
         """Let the host write and, if the administrator is late, let the schedules run."""
@@ -146,7 +164,7 @@ class _LosesData(Disaster):
         await self.damage()
         shop.lost_disk_site = "berlin"
         shop.good_site = "paris"
-        await shop.berlin.start()
+        await self.start_berlin()
         await asyncio.sleep(_FAILOVER_SECONDS)
         await self.check_service()
 
@@ -223,6 +241,7 @@ def _at_secondary(disaster: type[Disaster]) -> type[Disaster]:
 
 class MachineRolledBack(_LosesData):
     name = "machine-rolled-back"
+    outages = tuple(each for each in OUTAGES if each.stop is Stop.CLEAN)  # the rollback erases the stop
 
     async def save(self) -> None:
         self._image = read_image(self.shop.berlin.state)
@@ -316,6 +335,55 @@ class DiskFills(Disaster):
 # A site
 
 
+class ArrayRestarts(Disaster):
+    """berlin restarts while the host has unflushed writes, and no administrator takes over."""
+
+    name = "array-restarts"
+    kinds = TWO_SITES
+    outages = OUTAGES
+
+    async def strike(self) -> None:
+        await self.shop.work_without_flush()
+        await self.simulated.stop_berlin(self.outage.stop)
+        await self.start_berlin()
+        await asyncio.sleep(_FAILOVER_SECONDS)
+        await check_no_silent_loss(self.shop)
+
+
+class StoreMountsLate(ArrayRestarts):
+    """berlin restarts without the store of one volume, which then returns unchanged."""
+
+    name = "store-mounts-late"
+
+    async def start_berlin(self) -> None:
+        shop = self.shop
+        path = shop.store.locate("db")
+        unmounted = path.rename(path.with_name("unmounted"))
+        await super().start_berlin()
+        unmounted.rename(path)
+        await shop.must(shop.berlin, "config reload")
+
+
+class OnlyPrimaryReturns(Disaster):
+    """Both sites stop, and paris stays lost. berlin must get its data back into service."""
+
+    name = "only-primary-returns"
+    kinds = TWO_SITES
+    outages = tuple(each for each in OUTAGES if each.has_link)
+
+    async def strike(self) -> None:
+        await self.shop.paris.kill()
+        self.shop.lost_site = "paris"
+        await self.simulated.stop_berlin(self.outage.stop)
+        await self.start_berlin()
+        await asyncio.sleep(2 * _FAILOVER_SECONDS)
+
+    async def respond(self) -> None:
+        await self.shop.hesitate()
+        await take_over(self.shop, self.shop.berlin, "paris")
+        await self.shop.work()  # under the same WWIDs
+
+
 class _LosesSite(Disaster):
     """berlin is lost for good, and paris lacks some of its writes."""
 
@@ -330,7 +398,7 @@ class _LosesSite(Disaster):
         assert self.shop.good_site == "berlin", "paris has won the tiebreak"
 
     async def lose_berlin(self) -> None:
-        await self.shop.berlin.kill()
+        await self.simulated.stop_berlin(self.outage.stop)
         self.shop.lost_site = "berlin"
         self.shop.good_site = "paris"
         await asyncio.sleep(_FAILOVER_SECONDS)
@@ -347,9 +415,11 @@ class SiteLostAndBack(_LosesSite):
     """berlin is lost while the replicas are in sync. It returns after the host has worked at paris."""
 
     name = "site-lost-and-back"
+    outages = OUTAGES
     spares_snapshots = True
 
     async def strike(self) -> None:
+        await self.shop.work_without_flush()
         await self.lose_berlin()
 
     async def respond(self) -> None:
@@ -359,7 +429,7 @@ class SiteLostAndBack(_LosesSite):
         await check_data_at_every_site(shop)
         await self.keep_working()
         shop.lost_site = ""
-        await shop.berlin.start()
+        await self.start_berlin()
 
 
 class SiteLostInPartition(_LosesSite, _GoesBackInTime):
@@ -671,6 +741,7 @@ DISASTERS: tuple[type[Disaster], ...] = (
     *(DiskDies, DiskOfOneVolumeDies, DiskReturnsEmpty, DiskIsWiped, DiskReturnsOlder, MachineRolledBack),
     *map(_at_secondary, (DiskDies, DiskReturnsEmpty, DiskIsWiped, DiskReturnsOlder, MachineRolledBack)),
     *(BadBlock, BadBlockIsOverwritten, BadBlockInBackup, DiskFills),
+    *(ArrayRestarts, _at_secondary(ArrayRestarts), StoreMountsLate, OnlyPrimaryReturns),
     *(SiteLostAndBack, SiteLostInPartition, SiteLostWithUnseenHost, SiteLostInCopy, SplitBrain, SplitBrainKeepsParis),
     *(AllSitesLost, AllSitesLostAndRebuilt, AllSitesLostInTransfer, AllSitesLostInPartition),
     *(VaultFull, VaultMoved, VaultMovedWithoutDatabase, VaultBadBlock),

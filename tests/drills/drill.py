@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from functools import cache, partial
+from itertools import product
 from pathlib import Path
 from tempfile import mkdtemp
 from typing import NamedTuple
@@ -14,7 +15,7 @@ from target.harness.processes import ProcessFailed
 from target.harness.waiting import WaitTimeout
 from tests.drills import checks
 from tests.drills.disasters import DISASTERS, Disaster
-from tests.drills.installation import HOUR_SECONDS, Administrator, Point, Shop
+from tests.drills.installation import HOUR_SECONDS, OUTAGES, Administrator, Outage, Point, Shop
 from tests.drills.machines import ProcessShop, SimulatedShop, prepare_machines
 from tests.drills.stores import LargeBlocks, Rbd, Store
 from tests.matrix.advice import recover
@@ -34,9 +35,14 @@ class Drill:
     kind: Kind
     store: type[Store]
     administrator: Administrator
+    outage: Outage
+    has_auto_failover: bool
+    """True if the active/passive group has an arbiter, as a group with a quorum disk has by default."""
 
     def __str__(self) -> str:
-        return f"{self.disaster.name}/{_INSTALLATIONS[self.kind]}/{self.store.name}/{self.administrator}"
+        installation = "auto-failover" if self.has_auto_failover else _INSTALLATIONS[self.kind]
+        name = f"{self.disaster.name}/{installation}/{self.store.name}/{self.administrator}"
+        return f"{name}/{self.outage}" if self.disaster.outages else name
 
     @property
     def needs_processes(self) -> bool:
@@ -44,7 +50,10 @@ class Drill:
 
     @property
     def is_redundant(self) -> bool:
-        """True if its store cannot interact with its other values in a way that no other drill has."""
+        """True if its values cannot interact in a way that no other drill has."""
+        if self.has_auto_failover or self.outage in self.disaster.outages[1:]:
+            is_plain = self.store is Store and self.administrator is Administrator.AT_ONCE
+            return self.kind not in PAIRED or self.needs_processes or not is_plain
         if self.store is Rbd and self.kind is Kind.REPLICATED:
             return True
         if self.needs_processes:
@@ -62,15 +71,17 @@ class Result(NamedTuple):
 def list_drills() -> Iterator[Drill]:
     for disaster in DISASTERS:
         for kind in disaster.kinds:
-            for store in disaster.stores:
-                drills = (Drill(disaster, kind, store, each) for each in disaster.list_administrators(kind))
-                yield from (each for each in drills if not each.is_redundant)
+            outages = disaster.outages or OUTAGES[:1]
+            failovers = (False, True) if kind is Kind.REPLICATED else (False,)
+            values = product(disaster.stores, disaster.list_administrators(kind), outages, failovers)
+            drills = (Drill(disaster, kind, *each) for each in values)
+            yield from (each for each in drills if not each.is_redundant)
 
 
-async def _run_before_disaster(shop: Shop, disaster: Disaster) -> None:
+async def _run_before_disaster(drill: Drill, shop: Shop, disaster: Disaster) -> None:
     """Set up the installation, and let it work for an hour."""
     await disaster.provide_disks()
-    await shop.set_up(disaster.primary)
+    await shop.set_up(disaster.primary, has_auto_failover=drill.has_auto_failover)
     await disaster.save()
     await shop.work()
     data = (await shop.back_up(HOUR_SECONDS)).data
@@ -103,9 +114,9 @@ async def _recover_and_check(shop: Shop, disaster: Disaster) -> None:
 async def _run(drill: Drill, make_shop: Callable[..., Shop], directory: Path) -> Result:
     async with AsyncExitStack() as cleanup:
         shop = make_shop(directory, drill.kind, drill.store, drill.administrator, cleanup)
-        disaster = drill.disaster(shop)
+        disaster = drill.disaster(shop, drill.outage)
         try:
-            await _run_before_disaster(shop, disaster)
+            await _run_before_disaster(drill, shop, disaster)
             shop.log(f"the disaster is {disaster.name}")
             try:
                 await disaster.strike()

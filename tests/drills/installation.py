@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, TypeAlias
 from scripts.harness.managed_sites import ManagedSite
 from target.harness.waiting import WaitTimeout, wait_until
 from tests.drills.stores import Store
-from tests.matrix.hosts import VOLUME_BYTES, Contents, Host
+from tests.matrix.hosts import GOOD, VOLUME_BYTES, Contents, Host
 from tests.matrix.installation import INTERVAL_SECONDS, Installation, Kind, Volume
 
 GROUP = "shop"
@@ -38,6 +38,25 @@ class Administrator(StrEnum):
     """Several backup intervals pass before each step."""
     OVERLOOKS = "overlooks"
     """A second host stays attached during the recovery."""
+
+
+class Stop(StrEnum):
+    CLEAN = "stopped"
+    KILL = "killed"
+    POWER_CUT = "power-cut"
+
+
+class Outage(NamedTuple):
+    """The way in which berlin stops, and whether it reaches paris and the witness when it starts again."""
+
+    stop: Stop
+    has_link: bool
+
+    def __str__(self) -> str:
+        return f"{self.stop}/link-{'up' if self.has_link else 'down'}"
+
+
+OUTAGES = tuple(Outage(stop, has_link) for stop in reversed(Stop) for has_link in (True, False))
 
 
 class Point(NamedTuple):
@@ -145,13 +164,14 @@ class Shop(Installation, ABC):
 
     # Normal operation
 
-    async def set_up(self, primary: str) -> None:
+    async def set_up(self, primary: str, *, has_auto_failover: bool = False) -> None:
         """Create the group with its primary at ``primary``, write its first data, and start the schedules."""
         await self.start_machines()
         berlin = self.berlin
         self.skip_time(HOUR_SECONDS - self.read_clock() % HOUR_SECONDS)  # no period ends unless the drill says so
         for volume in self.volumes:
             options = f"{await self.store.provide(volume.name)} {self.kind.options}"
+            options += " --auto-failover" if has_auto_failover else ""
             await self.must(berlin, f"volume add {volume.name} {options} --lun {volume.lun} --group {GROUP}")
         await self.must(berlin, f"host add {self.backup_host.iqn} --no-chap")
         await self.must(berlin, f"host add {self.db.host.iqn} --volume db log --no-chap")
@@ -174,6 +194,13 @@ class Shop(Installation, ABC):
         """Write new data to both volumes. Raises WaitTimeout."""
         for volume in self.volumes:
             await self.must_write(volume, regions)
+
+    async def work_without_flush(self) -> None:
+        """Write new data to both volumes, and leave it in the caches of the sites."""
+        for volume in self.volumes:
+            outcome = await volume.host.write(self.sites[self.good_site], volume.lun, range(2), "cached", fua=False)
+            assert outcome == GOOD, outcome
+            volume.contents.record(range(2), "cached", is_acknowledged=True)
 
     def copy_data(self) -> Copy:
         """Return the data that the host expects now."""

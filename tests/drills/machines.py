@@ -11,11 +11,12 @@ from target.harness.arrays import NamedTarget
 from target.harness.processes import ProcessResult, free_port
 from target.management.setup import commands
 from target.management.setup.site_directory import SiteDirectory
-from tests.drills.installation import Administrator, Shop
+from tests.drills.installation import Administrator, Shop, Stop
 from tests.drills.stores import Store
 from tests.matrix.installation import PAIRED, Kind
 from tests.simulation.management.state_disk import Image, read_image
 from tests.simulation.management.world import MACHINES, Backup, Site, World
+from tests.simulation.witness import WITNESS
 
 
 class SimulatedMachine(ManagedSite):
@@ -95,6 +96,19 @@ class SimulatedShop(Shop):
     def set_link(self, *, is_up: bool) -> None:
         self.log(f"the link is {'restored' if is_up else 'cut'}")
         self.world.set_connected("berlin", "paris", is_connected=is_up)
+
+    def set_uplink(self, *, is_up: bool) -> None:
+        """Cut or restore the network between berlin and both paris and the witness."""
+        self.set_link(is_up=is_up)
+        change = self.world.network.unblock if is_up else self.world.network.block
+        change(MACHINES["berlin"], WITNESS)
+        change(WITNESS, MACHINES["berlin"])
+
+    async def stop_berlin(self, stop: Stop) -> None:
+        if stop is Stop.CLEAN:
+            await self.berlin.stop()
+        else:
+            self.world.machines["berlin"].freeze(loses_power=stop is Stop.POWER_CUT)()
 
     async def _run_cli(self, site: ManagedSite, line: str) -> ProcessResult:
         reply = await self.world.pairvol(line, site.site)

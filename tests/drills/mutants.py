@@ -25,6 +25,20 @@ MUTANTS = [
         "site-lost-with-unseen-host/active-passive/file/overlooks",
     ),
     Mutant(
+        "restarted-primary-serves-at-once",
+        "storage_model/pair/restart.py",
+        "if is_p_vol and is_replaceable and",
+        "if False and",
+        "site-lost-and-back/active-passive/file/at-once/killed/link-down",
+    ),
+    Mutant(
+        "primary-is-the-source-after-its-power-cut",
+        "storage_model/pair/restart.py",
+        "Restart.LOST_POWER if is_lost else",
+        "Restart.LOST_POWER if False else",
+        "array-restarts/active-passive/file/at-once/power-cut/link-up",
+    ),
+    Mutant(
         "rolled-back-witness-elects-again",
         "target/replication/witness/registers.py",
         "if not claims or generation.text is None:",
@@ -36,7 +50,7 @@ MUTANTS = [
         "target/model/backup/lineage.py",
         "return mark.line == point.provenance.line and mark.number >= point.provenance.number",
         "return True",
-        "machine-rolled-back/one-site/file/late",
+        "machine-rolled-back/one-site/file/late/stopped/link-up",
     ),
     Mutant(
         "young-points-expire",

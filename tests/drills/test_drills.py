@@ -14,6 +14,7 @@ from tests.matrix.mutants import Mutant
 QUICK_SAMPLE = (
     "disk-returns-empty/one-site/file/late",
     "site-lost-in-partition/active-active/file/overlooks",
+    "array-restarts/active-passive/file/at-once/power-cut/link-down",
 )
 PROCESS_SAMPLE = (
     "secondary-disk-returns-empty/active-active/block-device/late",

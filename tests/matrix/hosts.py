@@ -145,14 +145,14 @@ class Host:
         outcome, data = await self.send(site, lun, self._encode_cdb(0x28, range(REGIONS)), length=VOLUME_BYTES)
         return decode_regions(data) if outcome == GOOD else None
 
-    async def write(self, site: ManagedSite, lun: int, regions: range, label: str) -> str:
-        """Write with FUA, or unmap if the label is ZEROS, and return the outcome."""
+    async def write(self, site: ManagedSite, lun: int, regions: range, label: str, *, fua: bool = True) -> str:
+        """Write, or unmap if the label is ZEROS, and return the outcome."""
         if label == ZEROS and regions:
             first = regions.start * self._blocks_per_region
             count = len(regions) * self._blocks_per_region
             descriptor = bytes.fromhex("0016 0010 00000000") + first.to_bytes(8) + count.to_bytes(4) + bytes(4)
             return (await self.send(site, lun, bytes.fromhex("42 00 00000000 00 0018 00"), descriptor))[0]
-        cdb = self._encode_cdb(0x2A, regions, 0x08)
+        cdb = self._encode_cdb(0x2A, regions, 0x08 if fua else 0)
         return (await self.send(site, lun, cdb, encode_region(label) * len(regions)))[0]
 
     async def reserve(self, site: ManagedSite, lun: int) -> str:

@@ -7,6 +7,8 @@ from tests.matrix.installation import Property
 
 def matches(cell: object, pattern: str) -> bool:
     """Return True if each part of the cell's name matches one of the shell patterns in that part of ``pattern``."""
+    if pattern.count("/") > str(cell).count("/"):
+        return False
     parts = zip(str(cell).split("/"), pattern.split("/"), strict=False)
     return all(any(fnmatchcase(name, choice) for choice in choices.split(",")) for name, choices in parts)
 
