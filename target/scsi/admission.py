@@ -91,7 +91,8 @@ class Admission:
         coordinator: UnitCoordinator | None = lu.gateway
         if lu.pair is not None and not lu.pair.allows_all_access:
             coordinator = lu.pair
-            if (row.operation_code, row.service_action) not in _ANY_REPLICA:
+            # The hold of a starting array comes first, because the replica usually becomes current during it.
+            if lu.offline is None and (row.operation_code, row.service_action) not in _ANY_REPLICA:
                 lu.pair.check_current(row.medium)
         if cdb:
             first, second = _CDB_WORDS.unpack_from(cdb)

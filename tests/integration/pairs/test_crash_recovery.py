@@ -4,7 +4,9 @@ The pair must resync automatically and lose no acknowledged write. Every block i
 """
 
 import asyncio
+import os
 import re
+import signal
 import struct
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -211,3 +213,18 @@ async def test_resync_after_scattered_writes_to_4_tib_and_a_crash_compares_littl
         for lba in (*lbas, last_lba):
             outcome = await arrays.b.execute(0, encode_block_cdb(OperationCode.READ_16, lba, 1), b"", BLOCK)
             assert outcome.data_in == record(lba, 1)
+
+
+async def test_restart_of_the_primary_fails_no_command_of_a_host_with_one_path(tmp_path: Path) -> None:
+    async with pair_of_arrays(tmp_path, PairSpec("data", fence="data")) as arrays:
+        await arrays.create()
+        await arrays.a.kill()
+        os.kill(arrays.b.process.pid, signal.SIGSTOP)
+        try:
+            await arrays.a.start()
+            writing = asyncio.create_task(arrays.a.write(0, 0, b"n" * BLOCK))
+            await asyncio.wait([writing], timeout=0.2)  # time for a wrong answer
+            assert not writing.done()
+        finally:
+            os.kill(arrays.b.process.pid, signal.SIGCONT)
+        assert (await writing).status == 0

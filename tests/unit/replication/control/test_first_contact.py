@@ -1,5 +1,6 @@
 """An array with a new state directory holds its pairs' volumes until it knows whether the pairs exist."""
 
+import asyncio
 from dataclasses import replace
 
 import pytest
@@ -52,6 +53,27 @@ async def test_only_the_peer_ends_the_hold_of_a_new_array() -> None:
     await wait_until(lambda: contact.hold is not Hold.STARTING, what="the end of the start")
     assert "reject host I/O until array 30096 is reachable" in contact.problem
     contact.on_contact()
+    assert contact.hold is Hold.NONE
+    await contact.stop()
+
+
+@pytest.mark.parametrize("is_resumed", [True, False])
+async def test_hold_of_a_fenced_primary_outlasts_the_contact_but_not_the_timeout(is_resumed: bool) -> None:
+    resumed = asyncio.Event()
+
+    async def wait() -> None:
+        await resumed.wait()
+
+    contact = FirstContact(NoWitness(), SiteNames("30095", "", "30096"), "old", sleep, lambda: None)
+    contact.start(knows_peer=True, uses_witness=False)
+    contact.extend(wait)
+    contact.on_checked()
+    contact.on_contact()
+    assert not contact.started.is_set()
+
+    if is_resumed:
+        resumed.set()
+    await sleep(FIRST_CONTACT_SECONDS * (0.5 if is_resumed else 1.5))
     assert contact.hold is Hold.NONE
     await contact.stop()
 
