@@ -31,7 +31,7 @@ from storage_model.nexus import ITNexus
 from storage_model.pair.record import PairRefused
 from storage_model.pair.replica_state import DataState
 from storage_model.pair.request import PairRequest
-from storage_model.pair.states import PairRole, PairVerb, Refusal
+from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.standards.scsi_sense import SenseKey
 from storage_model.volume import VolumeError
@@ -74,6 +74,16 @@ async def _check_target_unused(control: PairControl, request: PairRequest) -> No
 
 def _is_current_p_vol(control: PairControl) -> bool:
     return control.replica.role is PairRole.P_VOL and control.replica.current.data is DataState.UP_TO_DATE
+
+
+def _is_still_source(control: PairControl) -> bool:
+    """Return True if the replica that a stored removal keeps is not known to have become stale.
+
+    A restart alone does not stop the removal, because the peer may have no pair left for a handshake.
+    """
+    replica = control.replica
+    is_only_restarted = replica.awaits_handshake and replica.current.data is DataState.UNKNOWN
+    return _is_current_p_vol(control) or (is_only_restarted and not replica.is_connected)
 
 
 class Reconciler:
@@ -281,7 +291,10 @@ class Reconciler:
         if control.replica.role is PairRole.SMPL or not control.replica.has_nothing_prepared:
             return False
         if removal.source == control.serial:  # without the peer, a cancellation could override the peer's own removal
-            return not _is_current_p_vol(control) and self._catalog.peer_progress is not None
+            is_resuming = control.replica.awaits_handshake or (
+                control.replica.is_fetching and control.replica.state is PairState.COPY
+            )
+            return not (is_resuming or _is_current_p_vol(control)) and self._catalog.peer_progress is not None
         may_be_deleted = bool(removal.alone_at) or peer.lacks_counterpart(volume.name)
         return _is_current_p_vol(control) and not may_be_deleted
 
@@ -361,7 +374,7 @@ class Reconciler:
         peer = self._array.peer
         assert peer is not None
         is_source = removal.source == control.serial
-        if is_source and not _is_current_p_vol(control):
+        if is_source and not _is_still_source(control):
             return
         if self._must_wait_for_source(volume, removal):
             return
@@ -372,7 +385,7 @@ class Reconciler:
             if not removal.source:  # neither replica serves hosts afterwards
                 force |= is_suspect(replica, is_local=True) or is_suspect(replica, is_local=False)
             request = PairRequest(PairVerb.DELETE, control.serial, force=force)
-            await self._change_pair(control, request, partial(_is_current_p_vol, control) if is_source else None)
+            await self._change_pair(control, request, partial(_is_still_source, control) if is_source else None)
 
     async def _remove_leftover(self, volume: SiteVolume) -> bool:
         """Remove a volume that has left the catalog since this site's backup was taken. Its file is kept."""
