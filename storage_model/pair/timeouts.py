@@ -146,7 +146,8 @@ ARBITER_MAX_FAILED_POLLS: Final = 10
 the P-VOL's array becomes the arbiter, and the pair does not survive the loss of that array automatically."""
 FIRST_CONTACT_SECONDS: Final = 3.0
 """Time for which host commands wait while a starting array tries to reach its peer, which would reveal a rollback. The
-array then serves its replicas. If its state directory is new, it instead rejects commands until the peer answers."""
+array then serves its replicas, except for primaries that must wait for the peer. If its state directory is new, it
+instead rejects commands until the peer answers."""
 ROLLBACK_LINK_WAIT_SECONDS: Final = 4.0
 """Time for which a starting array waits for the link if the witness shows that it was rolled back. Without the link, it
 then marks its replicas as rolled back, which only a full resync or a forced takeover ends."""
@@ -197,7 +198,8 @@ MAX_IO_HOLD_SECONDS: Final = 20.0
 unavailable (2/04/0C), so that multipath software tries the peer, which may have won."""
 RECONNECT_GRACE_SECONDS: Final = 20.0
 """Time after a link loss during which writes that the fence level blocks fail with NOT READY, ALUA transition
-(2/04/0A), which Linux retries. After that they fail with DATA PROTECT, write protected (7/27/00)."""
+(2/04/0A), which Linux retries. After that they fail with DATA PROTECT, write protected (7/27/00). A restarted
+primary that waits for its peer reports ALUA transition for the same time, and then NOT READY, unavailable (2/04/0C)."""
 
 assert MAX_IO_HOLD_SECONDS < HOST_COMMAND_TIMEOUT_SECONDS, "a held command must end before its host aborts it"
 assert RECONNECT_GRACE_SECONDS < HOST_COMMAND_TIMEOUT_SECONDS, "the grace period must end while hosts still retry"

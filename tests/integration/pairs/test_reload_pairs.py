@@ -207,7 +207,9 @@ async def test_pair_grows_after_a_reload_at_one_array_and_a_restart_of_the_other
     for array in (b, a):
         await array.kill()
     await a.start()
-    assert await capacity(a) == 4 << 20 and (await a.read(7, 5000)).data_in == b"n" * BLOCK
+    assert await capacity(a) == 4 << 20
+    await a.control(7, PairOut.TAKEOVER)
+    assert (await a.read(7, 5000)).data_in == b"n" * BLOCK
 
 
 async def test_group_stays_in_pair_when_one_volume_grows(tmp_path: Path) -> None:

@@ -290,8 +290,9 @@ async def test_advice_to_overwrite_a_suspect_primary_names_the_loss_of_its_write
         return all(["differs from paris" in await find_suspicion(site) for site in (sites.berlin, sites.paris)])
 
     await sites.berlin.stop()  # first, so that no region stays dirty
-    await sites.paris.stop()
     await sites.berlin.start()
+    assert (await sites.berlin.cli("pair", "wait", "db", "in-sync")).status == 0
+    await sites.paris.stop()
     await scribble(sites.berlin, "db", MIB - 4096, 4096)
     await return_late_with_a_difference(sites.berlin)
     await sites.berlin.cli("config", "reload")
@@ -316,6 +317,11 @@ async def test_primary_that_was_missing_serves_without_its_peer_only_if_confirme
     assert "--force" in (await sites.berlin.cli(*command.split())).error
     assert (await sites.berlin.status(0)).host_service is HostService.NONE
     assert (await sites.berlin.cli(*command.split(), "--force")).status == 0
+    if command == "volume accept db":  # it vouches for the store, but paris may still have taken over
+        health = " ".join((await sites.berlin.cli("health")).output.split())
+        assert "the primary has restarted, and is waiting for paris" in health
+        assert "pairvol pair takeover db --force" in health and "--incomplete" not in health
+        assert (await sites.berlin.cli("pair", "takeover", "db", "--force")).status == 0
     assert (await sites.berlin.status(0)).host_service is HostService.READ_WRITE
     await sites.paris.start()
     await wait_for_outcome(sites.paris, Outcome.DIFFERENT)
