@@ -207,13 +207,16 @@ class PairGroup:
         replica = next((each for each in self.replicas.members if each.is_failover_mirror), None)
         if replica is None or not replica.is_connected:
             return False
+
+        role = replica.role
         leaving_serial = replica.identity.serial if to_peer else replica.identity.peer_serial
         request = PairRequest(PairVerb.HAND_OVER, leaving_serial, group=True)
         self.replicas.wake_waiters()  # the commit must drain the write gates
         try:
             await self.requests.request(replica.identity.name, request)
         except (PairRefused, VolumeError):
-            return False  # Requests has logged the cause
+            # Requests has logged the cause. If a host's claim has just moved the P-VOLs, the leader has changed.
+            return to_peer and replica.role is not role and await self.hand_over()
         return True
 
     async def stop(self) -> None:

@@ -120,6 +120,19 @@ async def test_handover_keeps_only_an_owner_at_the_remaining_site(has_witness: b
         assert await owner.reserve() is (stopping == "b")
 
 
+async def test_handover_that_crosses_a_winning_claim_is_repeated() -> None:
+    async with running_cluster(has_witness=False) as (cluster, owner):
+        assert await owner.send(RELEASE)
+        secondary = cluster.disks["b"]
+
+        claim = secondary.do(PairVerb.SWAP_RESYNC, claim=cluster.host("b").nexus)
+        _, is_handed_over = await asyncio.gather(claim, cluster.b.group.hand_over())
+        await cluster.disconnect()
+
+        assert is_handed_over
+        assert await owner.reserve()
+
+
 async def test_standalone_array_arbitrates_challenges_and_releases() -> None:
     async with running_cluster() as (cluster, owner):
         await partition(cluster)
