@@ -6,7 +6,7 @@ with RESERVATION CONFLICT.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Protocol
 
 from initiator_shim.initiator.command_executor import CommandExecutor
@@ -83,7 +83,7 @@ async def withdraw_claim(executor: CommandExecutor, nexus: ITNexus, lun: int, lo
             return _withdraw_failed_decision(lost, refused)
     except SessionError as error:
         return _withdraw_failed_decision(lost, error)
-    return lost
+    return replace(lost, is_withdrawn=True)  # a retry passes the decision of the failed attempt
 
 
 async def _decide(

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from initiator_shim.arbitration import Decision, arbitrate, describe_decision
+from initiator_shim.arbitration import Decision, arbitrate, describe_decision, withdraw_claim
 from initiator_shim.initiator.session_errors import CommandTimeout, SessionError, SessionLost
 from initiator_shim.initiator.task import ScsiOutcome
 from storage_model.nexus import ITNexus
@@ -244,6 +244,14 @@ async def test_failed_withdrawal_is_recorded_in_the_decision(answer: Answer) -> 
     array = ScriptedArray([status()], verbs=[refused(Refusal.MIRRORING)], withdrawals=[answer])
     decision = await decide(array)
     assert not decision.has_won and not decision.is_withdrawn
+
+
+async def test_withdrawal_that_succeeds_on_a_retry_is_recorded_in_the_decision() -> None:
+    failed = Decision(has_won=False, epoch=1, reason="timed out", is_withdrawn=False)
+
+    retried = await withdraw_claim(ScriptedArray([]), HOST, LUN, failed)
+
+    assert retried.is_withdrawn and not retried.has_won
 
 
 async def test_withdrawal_from_a_removed_lun_is_not_retried() -> None:
