@@ -27,7 +27,7 @@ async def test_volume_inherits_the_setting_of_its_group_or_gets_the_default(tmp_
             ("set opted --fence status", "active/passive", "status"),
             ("set data --group opted", "active/passive", "status"),
             ("set data --group new", "active/passive", "status"),
-            ("set data --group cluster", "active/passive", "auto"),
+            ("set data --group cluster --auto-failover", "active/passive", "auto"),
             ("add second 1M --quorum --active-active", "active/active", "auto"),
             ("set second --active-passive --force", "active/passive", "auto"),
         ):
@@ -44,6 +44,7 @@ async def test_command_that_contradicts_the_group_names_the_fix(tmp_path: Path) 
             ("add q2 1M --quorum --group new", 0, "without a witness, the loss of the primary site needs"),
             ("set q2 --group old", 2, "group old already has the quorum disk q1"),
             ("set db --group new --fence data", 2, "--fence data contradicts group new, which has automatic failover"),
+            ("set db --group new", 2, "add --auto-failover to accept that"),
             ("set db --reads lease", 2, "give --active-active or --auto-failover"),
             ("set old --local", 2, "run the command for each of its volumes"),
         ):

@@ -86,6 +86,12 @@ def choose_fence(context: Context, name: str, settings: VolumeSettings, requeste
             f"{option} contradicts group {group}, which has {describe_fence(inherited)}",
             fix=f"omit the option, or first change the whole group with pairvol volume set {group} {option}",
         )
+    if requested is None and kept in ("data", "status") and find_group_fence((kept, inherited)) != inherited:
+        raise UserError(
+            f"volume {name} has fence level {kept}, but group {group} has {describe_fence(inherited)}, which accepts"
+            " writes that only one site has",
+            fix=f"add {format_fence_option(inherited)} to accept that, or choose another --group",
+        )
     return requested or inherited
 
 
