@@ -11,11 +11,12 @@ A failover, from the missed heartbeat to the first write (the constants are in `
 1. Heartbeats and all other frames from the peer stop. After ``ACTIVE_ACTIVE_PEER_TIMEOUT_SECONDS`` the link closes, and
    ``Peer`` calls ``PairControl.on_link_down``, which reaches ``Tiebreak.start`` through the ``ReplicaGroup``.
 2. The group is now *partitioned*. Host commands that need the peer are held for up to ``MAX_IO_HOLD_SECONDS``.
-3. The tiebreak waits for ``LINK_FLAP_SECONDS``, at the S-VOL's array also for ``P_VOL_HEAD_START_SECONDS``, and until
-   any read lease granted to the peer has expired. If the arrays reconnect first, they resync and there is no failover.
+3. The tiebreak waits for ``LINK_FLAP_SECONDS``, at the S-VOL's array also for ``P_VOL_HEAD_START_SECONDS``.
+   If the arrays reconnect first, they resync and there is no failover.
    If an active/active quorum volume has an owner, the owner's array gets the head start instead.
 4. The array writes its serial number to the register by compare-and-set. The first value written wins.
    ``PartitionClaims`` does so in one transaction for all groups whose P-VOLs are at the same array.
+   The winner then waits until any read lease granted to the peer has expired.
 5. The loser, if it is alive, self-fences: it records durably that it is stale and rejects host I/O. If the winner has
    the P-VOL, it suspends the pair (PAIR -> PSUE). If it has the S-VOL, it commits a takeover epoch on its own, which
    makes its replica the P-VOL, in PSUE. An active/passive quorum disk keeps an owner at the winner's site, and is
@@ -230,11 +231,10 @@ def enable_failover(
     group.for_each_pair(prepare_pair)
 
     def must_wait() -> bool:
-        return (
-            (heartbeat.has_granted_lease and any(each.current.may_use_leases for each in group.replicas.values()))
-            or not can_save()
-            or any(pair.s_vol.is_stalled for pair in group.pairs.values())
-        )
+        return not can_save() or any(pair.s_vol.is_stalled for pair in group.pairs.values())
+
+    def has_granted_lease() -> bool:
+        return heartbeat.has_granted_lease and any(each.current.may_use_leases for each in group.replicas.values())
 
     def preferred_serial() -> str:
         if not group.is_active_active:
@@ -251,6 +251,7 @@ def enable_failover(
             group.start_auto_resync,
             group.hand_over,
             must_wait=must_wait,
+            has_granted_lease=has_granted_lease,
             preferred_serial=preferred_serial,
         )
     )

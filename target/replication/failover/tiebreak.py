@@ -59,9 +59,9 @@ class Tiebreak:
 
     If the arrays reconnect before either has taken over, the P-VOL's array suspends the pairs and calls
     ``on_reconnected`` to resync the writes that were in flight. If its disk has failed, it calls ``hand_over``
-    instead. ``must_wait`` returns True while this array must not take over, for example while the peer may still hold
-    a read lease. It is consulted only while the link is down. ``preferred_serial`` returns the array that gets the head
-    start, or "" for the P-VOL's array.
+    instead. ``must_wait`` returns True while this array must not compete, and ``has_granted_lease`` while the peer may
+    still hold a read lease. Both are consulted only while the link is down. ``preferred_serial`` returns the array that
+    gets the head start, or "" for the P-VOL's array.
     """
 
     def __init__(
@@ -75,6 +75,7 @@ class Tiebreak:
         hand_over: Callable[[], Awaitable[bool]],
         *,
         must_wait: Callable[[], bool] = lambda: False,
+        has_granted_lease: Callable[[], bool] = lambda: False,
         preferred_serial: Callable[[], str] = lambda: "",
     ) -> None:
         self._replicas = replicas
@@ -85,6 +86,7 @@ class Tiebreak:
         self._on_reconnected = on_reconnected
         self._hand_over = hand_over
         self._must_wait = must_wait
+        self._has_granted_lease = has_granted_lease
         self._preferred_serial = preferred_serial
         self._task: Task[None] | None = None
         self._resolved = Event()  # wakes the held commands that are inside the write gate
@@ -195,7 +197,6 @@ class Tiebreak:
             while ready := self._ready_replicas():
                 connected = all(replica.is_connected for replica in ready)
                 linked = any(replica.link.is_up for replica in ready)
-                # If the link is up, lease grants continue for other pairs; an unconnected pair cannot use them.
                 delay = (HANDSHAKE_TIMEOUT_SECONDS if linked else grace_seconds) + head_start
                 is_waiting = disconnected_seconds < delay or (not linked and self._must_wait())
                 try:
@@ -241,6 +242,11 @@ class Tiebreak:
         is_passive = any(replica.watched_disk.is_stalled for replica in ready) or (
             self._replicas.has_disk_fault and bool(registers) and not is_overdue
         )
+
+        # A lease delays the takeover, but not the claim, because that wait would cancel the head start. If the link is
+        # up, grants continue for other pairs; an unconnected pair cannot use them.
+        is_leased = self._has_granted_lease() and not any(replica.link.is_up for replica in ready)
+
         for register in registers:
             request = self._witness.read(register) if is_passive else self._witness.set_if_absent(register, serial)
             winner = await request
@@ -255,7 +261,7 @@ class Tiebreak:
                 if any(replica.is_connected for replica in ready):
                     ready[0].send_status()  # the peer reconnected during the tiebreak
                 return True
-        return not is_passive and await self._take_over(ready, registers, reason)
+        return not (is_passive or is_leased) and await self._take_over(ready, registers, reason)
 
     def _is_unchanged(self, ready: Sequence[Replica], registers: Collection[str]) -> bool:
         """Return True if the witness's reply still applies after the wait for it.

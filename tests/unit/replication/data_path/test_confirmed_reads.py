@@ -121,7 +121,7 @@ async def test_takeover_waits_until_granted_lease_expires(leased: ActiveActive) 
     leased.witness.set_reachable_from(leased.a)
     leased.wire.cut()
     await asyncio.sleep(LEASE_GRANT_SECONDS / 2)  # the tiebreak's own delays are 100 times shorter
-    assert not leased.witness.registers
+    assert leased.a.replica.is_failover_ready and not leased.a.replica.accepts_unmirrored_writes
     await wait_until(lambda: leased.a.replica.state is PairState.PSUE, what="the takeover by A")
 
 

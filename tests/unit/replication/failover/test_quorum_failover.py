@@ -10,6 +10,7 @@ from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb,
 from storage_model.pair.timeouts import QUORUM_DEFENCE_SECONDS
 from storage_model.protocol.link_frames import FrameType
 from target.harness.waiting import wait_until
+from target.replication.link.heartbeat import Heartbeat
 from tests.support.two_sites.array import sleep
 from tests.support.two_sites.cluster import RELEASE, Cluster, Host
 from tests.support.two_sites.link import answers_proposal, is_type
@@ -68,6 +69,22 @@ async def test_owner_continues_after_a_link_loss(has_witness: bool) -> None:
         await cluster.connect()
         await until_ready(cluster)
         assert cluster.b.members["data"].stored(0) == "alone"
+
+
+async def test_read_lease_does_not_cancel_the_head_start_of_the_owners_site(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with running_cluster() as (cluster, owner):
+        for member in cluster.members:
+            member.configure(uses_leases=True)
+        await until_ready(cluster)
+
+        monkeypatch.setattr(Heartbeat, "has_granted_lease", True)
+        await partition(cluster)
+        assert cluster.a.states == {(PairRole.P_VOL, PairState.PAIR)}  # it has won, but honours the lease
+        assert cluster.b.states == {(PairRole.S_VOL, PairState.PSUE)}
+
+        monkeypatch.setattr(Heartbeat, "has_granted_lease", False)
+        assert await owner.reserve()
+        assert await owner.write()
 
 
 async def test_one_host_wins_after_the_loss_of_the_owners_site() -> None:
