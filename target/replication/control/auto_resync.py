@@ -16,6 +16,7 @@ Groups take turns (``resync_queue``), unless they have a quorum volume or their 
 import logging
 from asyncio import create_task
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import PairRefused, Restart
@@ -168,6 +169,23 @@ async def _probe_peer(replica: Replica) -> str:
     return f"{replica.sites.peer}'s disk failed a test write ({reply.answer_name})" if is_failed else ""
 
 
+async def _probe_source(replica: Replica) -> bool:
+    """Return False if the local disk still fails after an error. One bad block does not count: the copy skips it."""
+    if not replica.disk_health.needs_probe:
+        return True
+
+    block_length = replica.volume.block_length
+    for offset_bytes in (0, replica.size_bytes - block_length):
+        with suppress(VolumeError):
+            await replica.volume.read(offset_bytes, block_length)
+            await replica.flush()
+            replica.disk_health.on_probe_passed()
+            return True
+
+    log.warning("pair %s: automatic resync postponed: the local disk still fails", replica.identity.name)
+    return False
+
+
 class AutoResync:
     """Automatic resync of one group. ``pairs`` is the live mapping of its pairs, by name."""
 
@@ -259,6 +277,11 @@ class AutoResync:
 
     async def _resync_all(self) -> bool:
         """Resync the suspended pairs that need no operator decision. Return True after a transient refusal."""
+        # A copy from a dead disk cannot finish, and would leave the only good replica inconsistent.
+        for replica in filter(_is_serving_source, self._find_due()):
+            if not await _probe_source(replica):
+                return False
+
         # A host may have flushed the suspended P-VOL alone. Its writes must be durable at the source too.
         for replica in filter(_has_lost_power, self._find_due()):
             if not await replica.flush_peer():

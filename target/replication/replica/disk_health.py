@@ -46,6 +46,8 @@ class DiskHealth:
 
         It is reset when the disk or the pair recovers.
         """
+        self.needs_probe = False
+        """True from an error of a disk that cannot fail over, until a test shows that it can be a resync source."""
         self.is_repaired = False
         """True if hosts have rewritten and flushed all blocks that the disk lost since this process started."""
         self._knows_all_losses = False
@@ -62,6 +64,12 @@ class DiskHealth:
     def clear_fault(self) -> None:
         """Record that the disk has recovered, or that the pair no longer depends on it."""
         self.has_fault = False
+
+    def require_probe(self) -> None:
+        self.needs_probe = True
+
+    def on_probe_passed(self) -> None:
+        self.needs_probe = False
 
     def on_writes_lost(self, *, is_first_loss: bool) -> None:
         """Record that the local disk has lost acknowledged writes.

@@ -687,6 +687,8 @@ class Replica:
         is_new_loss = False
         if self.is_failover_mirror and self.role is PairRole.P_VOL:
             self.disk_health.set_fault()
+        if not self.has_auto_failover:
+            self.disk_health.require_probe()
         if self.has_lost_writes:
             if self.is_fetching:
                 self.dirty.invalidate_unflushed()  # the S-VOL still has these regions, so they are fetched again

@@ -9,6 +9,7 @@ import pytest
 from storage_model.pair.states import FenceLevel, PairState, PairVerb
 from storage_model.pair.timeouts import RESYNC_MAX_BACKOFF_SECONDS
 from storage_model.volume import MediumFailure, SpaceExhausted, VolumeError
+from tests.support.fake_disk import Operation
 from tests.support.two_sites.array import sleep
 from tests.support.two_sites.cluster import Cluster
 from tests.support.two_sites.hosts import write
@@ -46,6 +47,26 @@ async def test_group_resyncs_once_the_disk_works_again(fence: FenceLevel, site: 
         await group.until(PairState.PAIR)
         assert primary.stored(1) == secondary.stored(1)
         assert await write(primary, 1, "after")
+
+
+@pytest.mark.parametrize("fence", [FenceLevel.NEVER, FenceLevel.DATA])
+@pytest.mark.parametrize("operation", ["read", "flush"])
+async def test_no_copy_starts_from_a_dead_disk(fence: FenceLevel, operation: Operation) -> None:
+    async with retrying_group(fence) as group:
+        primary, secondary = (array.members["data"] for array in group.arrays)
+        assert await write(primary, 1, "before")
+        epochs = group.b.epochs
+
+        primary.disk.volume.fail("write")
+        primary.disk.volume.fail(operation)
+        assert not await write(primary, 2, "during")
+        await sleep(FAULT_SECONDS)
+        assert group.b.epochs == epochs
+        assert secondary.replica.record.was_in_sync
+
+        primary.disk.volume.repair()
+        await sleep(RESYNC_MAX_BACKOFF_SECONDS)
+        await group.until(PairState.PAIR)
 
 
 @pytest.mark.parametrize("site", [0, 1], ids=["primary", "secondary"])
