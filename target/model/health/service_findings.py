@@ -168,6 +168,8 @@ def _find_takeover(view: VolumeView) -> Fix | None:
         return Fix(f"{condition}, and you accept the loss of its newer data", f"{command} --incomplete")
     if view.has_passive_failover and view.volume.has_lost_tiebreak:
         return Fix(f"{condition}, and you accept the loss of any newer data", command)
+    if status.role is PairRole.P_VOL and status.host_service is HostService.NONE:  # for example, after a restart
+        return Fix(f"{condition}, and has not taken over", command)
     return Fix(condition, command)
 
 
