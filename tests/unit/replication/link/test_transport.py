@@ -101,7 +101,7 @@ def test_frames_that_come_with_the_hello_are_not_lost() -> None:
 
 
 NO_VERSION = (
-    "no common version of the link protocol: the refused array supports {}, the refusing one [7]; install the"
+    "no common version of the link protocol: the refused array supports {}, the refusing one [7, 8]; install the"
     " same release of pairvol at both sites"
 )
 
