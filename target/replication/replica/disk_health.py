@@ -146,12 +146,15 @@ class DiskWatchdog:
         self._call_soon = call_soon
         self._can_fail_over = may_fail
         self._on_stalled = failed
-        self.is_enabled = watched
-        """The value of ``watched``, which follows the settings of the pair."""
+        self._is_enabled = watched
         self._tasks = BackgroundTasks(f"pair {name}")
         self._ticks = 0
         self._in_flight: set[WatchedIo] = set()
         self._timed_out_count = 0  # abandoned operations that have not completed yet
+
+    def set_watched(self, watched: bool) -> None:
+        """Change ``watched``, because the pair has gained or lost automatic failover."""
+        self._is_enabled = watched
 
     @property
     def is_stalled(self) -> bool:
@@ -276,7 +279,7 @@ class DiskWatchdog:
         return self._run_with_timeout(self._volume.block_status(offset_bytes, length_bytes))
 
     def _run_with_timeout(self, operation: Coroutine[Any, Any, T]) -> Awaitable[T]:
-        if not self.is_enabled:
+        if not self._is_enabled:
             return operation
         result: EagerFuture[T] = EagerFuture()
         if io := self._watch(result, DISK_IO_TIMEOUT_TICKS):  # a separate task, because the disk may block it

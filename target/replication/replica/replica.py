@@ -245,8 +245,7 @@ class Replica:
             has_lost_writes=self.has_lost_writes,
             has_group_disk_fault=self.group.has_disk_fault,
         )
-        self.has_auto_failover = now.has_auto_failover
-        self.watched_disk.is_enabled = now.has_auto_failover
+        self.watched_disk.set_watched(now.has_auto_failover)
         self.can_read_locally = now.read is ReadMode.LOCAL
         self.can_read_by_lease = now.read is ReadMode.LEASE
         self.is_failover_mirror = now.read in (ReadMode.LEASE, ReadMode.CONFIRM)
@@ -408,6 +407,11 @@ class Replica:
         """Return True if a resync from ``source`` would give the pair a new WWID. The leader's result is decisive."""
         is_split_brain = self.is_split_brain or self.has_superseded_writes
         return needs_new_wwid(self.record, source, is_quorum=self.identity.is_quorum, is_split_brain=is_split_brain)
+
+    @property
+    def has_auto_failover(self) -> bool:
+        """True if the pair is active/active, or if automatic failover is in force for it."""
+        return self.current.has_auto_failover
 
     @property
     def is_leader(self) -> bool:
