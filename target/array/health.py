@@ -55,8 +55,7 @@ from target.model.health.facts import (
 from target.model.health.report import Health, Kind
 from target.model.management.backup import ScheduleKind
 from target.network.certificates import list_expiry_dates
-from target.replication.control.restart import describe_restart_fence
-from target.replication.data_path.status_report import build_pair_status, get_host_service
+from target.replication.data_path.status_report import build_pair_status, describe_restart_fence, get_host_service
 from target.runtime.background_tasks import BackgroundTasks
 from target.scsi.unit.logical_unit import GatewayRole, LogicalUnit
 from target.scsi.unit.lun_mask import NO_RULES, LunMask, Role

@@ -13,6 +13,7 @@ from storage_model.pair.restart import has_peer_all_writes, restart_records
 from storage_model.pair.states import PairState
 from storage_model.protocol.link_frames import PeerStatusFlag
 from target.replication.control.messages import PeerStatus
+from target.replication.data_path.status_report import describe_restart_fence
 from target.replication.replica.replica import Replica
 from target.replication.replica.replica_group import ReplicaGroup
 
@@ -49,14 +50,6 @@ async def fence_after_restart(replicas: ReplicaGroup, *, has_lost_power: bool) -
             describe_restart_fence(fenced[0]),
             replicas.name,
         )
-
-
-def describe_restart_fence(replica: Replica) -> str:
-    """Return the reason why a restart keeps ``replica`` from serving hosts, or "" if it does not."""
-    if not replica.awaits_handshake:
-        return ""
-    event = "lost power" if replica.record.restart is Restart.LOST_POWER else "restarted"
-    return f"the primary has {event}, and is waiting for {replica.sites.peer}"
 
 
 async def lift_restart_fence(replicas: ReplicaGroup, statuses: Mapping[str, PeerStatus]) -> None:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, TypedDict
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.extents import count_bytes
 from storage_model.pair.protection import Protection
+from storage_model.pair.record import Restart
 from storage_model.pair.states import Arbiter, PairRole, PairState, Side
 from storage_model.protocol.copy_frames import CopyReport
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, VerifyState
@@ -103,6 +104,14 @@ def get_host_service(replica: Replica) -> HostService:
     if replica.is_failover_ready and replica.group.is_partitioned:
         return HostService.HELD
     return HostService.READ_WRITE if rule.writes is Verdict.ALLOW else HostService.READ_ONLY
+
+
+def describe_restart_fence(replica: Replica) -> str:
+    """Return the reason why a restart keeps ``replica`` from serving hosts, or "" if it does not."""
+    if not replica.awaits_handshake:
+        return ""
+    event = "lost power" if replica.record.restart is Restart.LOST_POWER else "restarted"
+    return f"the primary has {event}, and is waiting for {replica.sites.peer}"
 
 
 def _find_differences(replica: Replica) -> CopyReport | None:
