@@ -78,7 +78,7 @@ MUTANTS = [
     Mutant(
         "option-is-ignored",
         "target/management/commands/volume/set.py",
-        "request.name if request.group is None else request.group",
+        'check_name(request.group, "--group")',
         "request.name",
         "volume-regroup/healthy/active_active/berlin",
     ),

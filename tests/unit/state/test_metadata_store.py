@@ -11,7 +11,7 @@ import pytest
 
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
-from storage_model.pair.record import Owner, PairEpoch, PairRecord, PendingRestore
+from storage_model.pair.record import Owner, PairEpoch, PairRecord, PendingRestore, Restart
 from storage_model.pair.states import FenceLevel, PairState, Side
 from storage_model.process.version import VERSION
 from storage_model.reservations.persistent import PersistentReservation, Registration, ReservationType
@@ -194,7 +194,7 @@ def test_a_record_is_written_with_all_of_its_fields() -> None:
     known = PairRecord(EPOCH, PairState.PSUS, PairEpoch(8), True, (OWNER.nexus,), True, ("1",), ("2",), ("3",), 4)
     known = replace(known, is_clean=True, needs_rewrite=True, has_new_store=True, is_suspect=True)
     known = replace(known, is_peer_ahead_assumed=True, mismatches=((0, 512),), forced_at=9)
-    known = replace(known, image=3, image_problem="no space", is_restoring=True)
+    known = replace(known, image=3, image_problem="no space", is_restoring=True, restart=Restart.LOST_POWER)
     known = replace(known, pending_restore=PendingRestore("restored", should_arm=True), grown_bytes=1 << 30)
     stored_keys = [field.name for field in fields(PairRecord)]
     assert list(json.loads(known.encode())) == stored_keys

@@ -86,8 +86,8 @@ def test_all_pairs_of_a_group_get_the_same_arbiter() -> None:
     assert {name: value.arbiter for name, value in values.items()} == {"data": "register", "log": "register"}
 
 
-def test_active_passive_pair_gets_no_arbiter() -> None:
-    with pytest.raises(PairRefused, match="only an active/active pair"):
+def test_pair_with_a_fence_level_gets_no_arbiter() -> None:
+    with pytest.raises(PairRefused, match="only a pair with automatic failover"):
         propose(PairRequest(PairVerb.SELECT_ARBITER, A, arbiter="register"), passive=PAIR)
 
 
