@@ -20,6 +20,7 @@ from target.replication.control import requests
 from target.replication.control.control import PairControl
 from target.replication.control.group import PairGroup
 from target.replication.control.reservations import PairReservations
+from target.replication.control.restart import fence_after_restart
 from target.replication.control.votes import Votes
 from target.replication.data_path.confirmed_reads import ConfirmedReads
 from target.replication.data_path.forwarded_commands import CommandForwarder
@@ -37,6 +38,7 @@ from target.replication.witness.registers import WitnessRegisters
 from target.scsi import forwarding
 from target.scsi.unit.block_range_lock import BlockRange, BlockRangeLock
 from target.scsi.unit.task import ScsiTask
+from tests.model_check import array_machine
 from tests.model_check.active_active_array import ActiveActiveArray
 from tests.model_check.array_machine import SERIALS
 from tests.model_check.marked_array import MarkedArray
@@ -173,14 +175,11 @@ def _marks_are_not_merged() -> Patches:
     return [(DirtyRegions, "merge", merge)]
 
 
-def _power_loss_is_forgotten() -> Patches:
-    original = ReplicaGroup.self_fence
+def forget_power_loss() -> Patches:
+    async def fence(replicas: ReplicaGroup, *, has_lost_power: bool) -> None:
+        await fence_after_restart(replicas, has_lost_power=False)
 
-    async def step_back(self: ReplicaGroup, serial: str, register: str = "") -> None:
-        if self.is_partitioned:
-            await original(self, serial, register)
-
-    return [(ReplicaGroup, "self_fence", step_back)]
+    return [(array_machine, "fence_after_restart", fence)]
 
 
 def _clean_flag_stays_set() -> Patches:
@@ -383,7 +382,7 @@ ACTIVE_ACTIVE = (
     Mutant("survivors-marks-only", "only the survivor's dirty regions are copied", SCOPES["active-active-crash"],
             _marks_are_not_merged),
     Mutant("power-loss-forgotten", "an array that lost power counts as up to date", SCOPES["active-active-power"],
-            _power_loss_is_forgotten),
+            forget_power_loss),
     Mutant("clean-flag-stays-set", "a replica still counts as clean after a write", SCOPES["active-active-clean"],
             _clean_flag_stays_set),
     Mutant("late-write-counts", "a forwarded write is applied regardless of its age", SCOPES["active-active-detour"],

@@ -20,7 +20,7 @@ from tests.model_check.automaton import Automaton
 from tests.model_check.history import COMPARE, GOOD, MISCOMPARE, READ, WRITE, Histories, Operation
 from tests.model_check.marked_array import MARK, WITNESS_PUT, MarkedArray
 from tests.model_check.outlook import LastingFaults, LivenessChecker
-from tests.model_check.ownership import Ownership
+from tests.model_check.ownership import ClusterState, Ownership
 from tests.model_check.scope import BUDGET_INDEX
 from tests.model_check.state import Host, Messages, State
 from tests.model_check.wording import decoded
@@ -66,6 +66,7 @@ class ActiveActiveState(NamedTuple):
     detours: tuple[tuple[int, int], ...] = ()
     """(timed-out write, its retry) by write number. The retry is 0 until it has been sent."""
     ownership: Ownership = Ownership()
+    cluster: ClusterState = ClusterState()
     unaware: int = -1
     """The site of a winner that has not polled the witness since that lost its registers, or -1."""
 

@@ -460,6 +460,7 @@ class ArrayMachine:
                 member.replica.identity.fence,
                 active_active=member.replica.identity.is_active_active,
                 leased=member.replica.identity.uses_leases,
+                auto_failover=member.replica.identity.has_auto_failover,
             )
             for name, member in self.members.items()
         }

@@ -19,6 +19,8 @@ class Mutant:
     about: str
     scope: Scope
     patches: Callable[[], Patches]
+    invariant: str = ""
+    """The invariant that must catch the mutant, or "" for any."""
 
     @contextmanager
     def applied(self) -> Iterator[None]:

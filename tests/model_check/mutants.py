@@ -34,6 +34,7 @@ from target.scsi.peer_commands import ActiveNexuses
 from target.scsi.unit.logical_unit import LogicalUnit
 from tests.model_check.active_active_mutants import ACTIVE_ACTIVE
 from tests.model_check.arming_mutants import ARMING
+from tests.model_check.failover_mutants import FAILOVER
 from tests.model_check.mutant import Mutant, Patches
 from tests.model_check.scope import SCOPES
 from tests.model_check.staleness_mutants import STALENESS
@@ -329,4 +330,4 @@ _ALL = (
         _committed_pair_by_pair,
     ),
 )
-MUTANTS = {mutant.name: mutant for mutant in (*_ALL, *ARMING, *STALENESS, *SUSPECT, *ACTIVE_ACTIVE)}
+MUTANTS = {mutant.name: mutant for mutant in (*_ALL, *ARMING, *STALENESS, *SUSPECT, *ACTIVE_ACTIVE, *FAILOVER)}

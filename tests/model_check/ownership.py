@@ -1,4 +1,4 @@
-"""Ghost state for invariant S5: the hosts that are entitled to keep an active/active quorum volume."""
+"""Ghost state for the invariants S5 and F5: the hosts that are entitled to keep a quorum volume."""
 
 from collections.abc import Collection
 from typing import NamedTuple
@@ -35,3 +35,16 @@ class Ownership(NamedTuple):
 
     def expose(self, hosts: Collection[int]) -> "Ownership":
         return self._replace(secure=self.secure.difference(hosts), pending=self.pending.difference(hosts))
+
+
+class ClusterState(NamedTuple):
+    """Ghost state of the hosts of an active/passive quorum disk with automatic failover."""
+
+    position: int = 0
+    """The index of the next action in ``Scope.script``."""
+    entitled: frozenset[int] = frozenset()
+    """The hosts that got GOOD and have not released, until their array restarts or commits another owner."""
+    restarted: frozenset[int] = frozenset()
+    """The sites whose arrays have restarted."""
+    has_preempted: bool = False
+    """Whether a PREEMPT of the first owner's key has completed with GOOD."""

@@ -11,6 +11,9 @@ from tests.model_check.array_ports import BLOCK
 
 FIRST_EPOCH = 2
 
+Action = tuple[str | int, ...]
+"""An event that a host or an operator starts."""
+
 
 def volume_id(lun: int, site: int) -> str:
     """Return the WWID that a volume has before it is paired. A pair gets that of its volume at A."""
@@ -159,6 +162,21 @@ class Scope:
     """The only command that each host may send, for active/active pairs and in scopes with challenges."""
     change: PairSettings | None = None
     """The new settings of the first pair, for operated scopes."""
+    settings: PairSettings | None = None
+    """The initial settings of an active/passive group that has or gets automatic failover. The rest applies to it."""
+    has_witness: bool = True
+    prelude: tuple[Action, ...] = ()
+    """The actions that precede the initial state."""
+    script: tuple[Action, ...] = ()
+    """The actions of hosts and operators, in order. Each can start whenever no message or save is in flight."""
+    is_eager: bool = False
+    """Whether the next action can also start between any two other events."""
+    is_silent: bool = False
+    """Whether the second array may detect a link loss arbitrarily late."""
+    has_reconnects: bool = False
+    """Whether the search continues after a reconnection. Otherwise one run from each state covers the recovery."""
+    written_lun: int = 0
+    """The volume that gets the hosts' writes and persistent reservations."""
     hosts: tuple[int, ...] = field(init=False)
 
     def __post_init__(self) -> None:
@@ -168,6 +186,15 @@ class Scope:
     def spent(self) -> list[tuple[str, int]]:
         """The nonzero entries of the budget, as (kind, count)."""
         return [(name, count) for name, count in zip(KINDS, self.budget.counts(), strict=True) if count]
+
+    @property
+    def has_tiebreak(self) -> bool:
+        return self.active_active or self.settings is not None
+
+    @property
+    def stays_failover_ready(self) -> bool:
+        """True if no operator splits a member of the group or changes its settings."""
+        return self.change is None and {_SPLIT_QUORUM, _SPLIT_DATA}.isdisjoint((*self.prelude, *self.script))
 
     @property
     def bound(self) -> str:
@@ -203,7 +230,9 @@ class Scope:
         epochs = [epoch, *[replace(epoch, owner=None)] * (self.pairs - 1)]
         if self.operated:
             epochs = [replace(each, wwid=volume_id(lun, 0)) for lun, each in enumerate(epochs)]
-        if self.change is not None:
+        if self.settings is not None:
+            epochs = [replace(each, settings=self.settings, should_arm=not lun) for lun, each in enumerate(epochs)]
+        elif self.change is not None:
             groups = [GROUP if lun < self.grouped else name for lun, name in enumerate(PAIRS)]
             epochs = [
                 replace(each, arbiter=f"first-{group}", settings=PairSettings(group))
@@ -500,6 +529,91 @@ _ARMING = (
     _arming("takeover", "a forced takeover without an owner", (0,), Budget(cuts=1, takeovers=1), in_turn=True),
 )  # fmt: skip
 
+_AUTOMATIC = PairSettings(GROUP, has_auto_failover=True)
+_MANUAL = PairSettings(GROUP)
+_RESERVE_AT_A = "reserve", 0
+_RESERVE_AT_B = "reserve", 1
+_SPLIT_QUORUM = "operate", "split", 0
+_SPLIT_DATA = "operate", "split of one", 0
+_CHALLENGED = _RESERVE_AT_A, ("reset", 1)
+_REGISTERED = ("register", 0), ("register", 1), ("register", 2), ("protect", 0)
+_CUT = Budget(cuts=1)
+_CRASH = Budget(crashes=1)
+
+
+def _failover(name: str, about: str, budget: Budget, *script: Action, pairs: int = 1, **changes: Any) -> Scope:
+    """Return a scope with automatic failover. By default, it has a witness, an owner at A and another host at B."""
+    scope = Scope(
+        f"failover-{name}",
+        about,
+        (0, 1),
+        budget,
+        state=PairState.PAIR,
+        fence=FenceLevel.NEVER,
+        pairs=pairs,
+        grouped=pairs,
+        operated=True,
+        has_challenges=True,
+        in_turn=True,
+        settings=_AUTOMATIC,
+        prelude=(_RESERVE_AT_A,),
+        script=script,
+    )
+    return replace(scope, **changes)
+
+
+def _with_each_arbiter(scope: Scope) -> tuple[Scope, Scope]:
+    about = f"{scope.about}; the primary is the arbiter"
+    return scope, replace(scope, name=f"{scope.name}-primary", about=about, has_witness=False)
+
+
+_WITH_EACH_ARBITER = (
+    _failover("renewal", "the owner renews, and the link breaks", _CUT, _RESERVE_AT_A),
+    _failover("write", "the owner writes, and the link breaks", _CUT, ("write", 0)),
+    _failover("release", "the owner releases, and the link breaks", _CUT, ("release", 0)),
+    _failover("claim", "a host at A claims the disk, and the link breaks", _CUT, _RESERVE_AT_A, prelude=()),
+    _failover("swap", "a host at B claims the disk of a silent owner, and the link breaks", _CUT, _RESERVE_AT_B,
+              prelude=_CHALLENGED),
+    _failover("swap-group", "a host at B claims a group, and the link breaks", _CUT, _RESERVE_AT_B, prelude=(),
+              pairs=2),
+    _failover("swap-crash", "a host at B claims the disk, and an array crashes", _CRASH, _RESERVE_AT_B, prelude=()),
+    _failover("crash", "the owner writes, and an array crashes", _CRASH, ("write", 0)),
+    _failover("power", "the owner writes, and an array loses its power", Budget(darks=1), ("write", 0)),
+    _failover("stop", "either array of a group is stopped while the owner renews", Budget(stops=1), _RESERVE_AT_A,
+              pairs=2),
+    _failover("stop-claim", "either array is stopped while a host at B claims the disk", Budget(stops=1),
+              _RESERVE_AT_B, prelude=()),
+)  # fmt: skip
+_FAILOVER = (
+    *(each for scope in _WITH_EACH_ARBITER for each in _with_each_arbiter(scope)),
+    _failover("race", "hosts at both sites claim the disk, and the link breaks", _CUT, _RESERVE_AT_B, _RESERVE_AT_A,
+              prelude=(), is_eager=True),
+    _failover("flap", "the owner renews during a link flap", _CUT, _RESERVE_AT_A, has_reconnects=True),
+    _failover("flap-claim", "a host at A claims the disk at any point of a link flap and the resync", _CUT,
+              _RESERVE_AT_A, prelude=(), has_reconnects=True, is_eager=True),
+    _failover("unaware", "a host at B wins, and the owner renews at an array that has not detected the link loss",
+              _CUT, _RESERVE_AT_B, _RESERVE_AT_A, is_silent=True),
+    _failover("rival", "a host at the owner's site wins, the earlier owner resets and writes, and the link breaks",
+              _CUT, ("reserve", 1), ("reset", 0), ("write", 0), sites=(0, 0), prelude=_CHALLENGED),
+    _failover("deadline", "the link breaks, and the owner's renewal outlasts the shim's deadline",
+              Budget(cuts=1, late=1), _RESERVE_AT_A),
+    _failover("arming", "a challenge expires, and the link breaks", _CUT, ("reset", 1)),
+    _failover("stop-cut", "either array is stopped, and the link breaks", Budget(stops=1, cuts=1)),
+    _failover("split", "Figure 10: the quorum disk of a group is split, and the link breaks", _CUT, _SPLIT_QUORUM,
+              pairs=2),
+    _failover("split-swap", "Figure 12: a host at B claims the split disk of a group, and the link breaks", _CUT,
+              _RESERVE_AT_B, prelude=(_RESERVE_AT_A, _SPLIT_QUORUM), pairs=2),
+    _failover("split-data", "a host at B claims a group with a split data volume, and the link breaks", _CUT,
+              _RESERVE_AT_B, prelude=(_SPLIT_DATA, ("write", 0)), pairs=2, written_lun=1),
+    _failover("on", "a group gets automatic failover, and the link breaks", _CUT, ("configure",), pairs=2,
+              settings=_MANUAL, change=_AUTOMATIC),
+    _failover("off", "a group gets a fence level, and the link breaks", _CUT, ("configure",), pairs=2, change=_MANUAL),
+    _failover("fencing", "a host at B preempts a node with paths to both arrays, and the link breaks", _CUT,
+              ("preempt", 1), sites=(0, 1, 1), prelude=_REGISTERED, pairs=2, written_lun=1),
+    _failover("forced", "without a witness, the link breaks, an operator takes over at B, and two hosts claim there",
+              _CUT, ("operate", "takeover", 1), _RESERVE_AT_B, ("reserve", 2), sites=(0, 1, 1), has_witness=False),
+)  # fmt: skip
+
 SCOPES = {
     scope.name: scope
     for scopes in (
@@ -514,6 +628,7 @@ SCOPES = {
         _WRITES,
         _ACTIVE_ACTIVE,
         _OPERATED,
+        _FAILOVER,
     )
     for scope in scopes
 }

@@ -13,6 +13,8 @@ from tests.model_check.active_active_invariants import ActiveActiveChecker
 from tests.model_check.active_active_world import ActiveActiveWorld
 from tests.model_check.arming_world import ArmingWorld
 from tests.model_check.audit import audit
+from tests.model_check.failover_invariants import FailoverChecker
+from tests.model_check.failover_world import FailoverWorld
 from tests.model_check.invariants import Checker
 from tests.model_check.operated_world import OperatedChecker, OperatedWorld
 from tests.model_check.reconfigured_world import ReconfiguredWorld
@@ -260,6 +262,8 @@ class Search:
 
 
 def _make_world(scope: Scope) -> World:
+    if scope.settings is not None:
+        return FailoverWorld(scope)
     if scope.change is not None:
         return ReconfiguredWorld(scope)
     if scope.active_active:
@@ -272,6 +276,8 @@ def _make_world(scope: Scope) -> World:
 
 
 def _make_checker(world: World) -> Checker:
+    if isinstance(world, FailoverWorld):
+        return FailoverChecker(world)
     if isinstance(world, OperatedWorld):
         return OperatedChecker(world)
     return ActiveActiveChecker(world) if isinstance(world, ActiveActiveWorld) else Checker(world)

@@ -26,6 +26,10 @@ class Host(NamedTuple):
     writing: int = 0
     earlier: tuple[int, ...] = ()
     """The values that were readable before the pending write began."""
+    rival_epoch: int = 0
+    """With automatic failover, the latest epoch for which another host had GOOD when the last command began."""
+    is_preempted: bool = False
+    """Whether the host's key was known to be preempted when the last command began."""
 
     def with_commands(self, commands: "tuple[Command | str, ...]") -> "Host":
         return Host(self[0], commands, *self[2:])

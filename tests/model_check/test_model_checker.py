@@ -47,7 +47,7 @@ def test_search_stopped_by_state_limit_is_incomplete() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [name for name, scope in SCOPES.items() if not scope.active_active])
+@pytest.mark.parametrize("name", [name for name, scope in SCOPES.items() if not scope.has_tiebreak])
 def test_first_600_states_of_active_passive_scope_have_no_violation(name: str) -> None:
     outcome = run_search(SCOPES[name], Limits(states=600, audits=2))
     assert outcome.violation is None, describe_outcome(outcome)
@@ -83,6 +83,14 @@ def test_active_active_io_during_link_loss_has_no_violation() -> None:
     assert outcome.states >= 1_000
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["renewal", "swap-primary", "stop-claim-primary", "forced"])
+def test_small_scope_with_automatic_failover_is_explored_to_the_end(name: str) -> None:
+    outcome = run_search(SCOPES[f"failover-{name}"], Limits(audits=2))
+    assert outcome.violation is None, describe_outcome(outcome)
+    assert outcome.complete and outcome.states > 100
+
+
 def describe_outcome(outcome: Outcome) -> str:
     assert outcome.violation is not None
     return "\n".join([outcome.violation.invariant, *outcome.violation.trace])
@@ -91,13 +99,15 @@ def describe_outcome(outcome: Outcome) -> str:
 QUICK_MUTANTS = frozenset(
     "goes-on-without-asking silence-is-refusal forwarded-twice gate-held younger-each-time "
     "renewal-ignored last-mark-missing promise-broken promises-forgotten read-then-put swap-through-copy "
-    "unsaved-promise loser-keeps-the-wwid forgery-counts retired-while-connected failover-by-halves".split()
+    "unsaved-promise loser-keeps-the-wwid forgery-counts retired-while-connected failover-by-halves "
+    "witness-forgets arbitrates-before-tiebreak renewal-unconfirmed release-awaits-peer late-renewal-withdraws "
+    "claim-moves-one-pair winner-needs-peer".split()
 )
-"""The active-active-pair mutants that are caught quickly. ``scripts/explore --variants`` checks the others too."""
+"""The mutants with a tiebreak that are caught quickly. ``scripts/explore --variants`` checks the others too."""
 
 
 @pytest.mark.parametrize(
-    "name", [name for name, mutant in MUTANTS.items() if name in QUICK_MUTANTS or not mutant.scope.active_active]
+    "name", [name for name, mutant in MUTANTS.items() if name in QUICK_MUTANTS or not mutant.scope.has_tiebreak]
 )
 @pytest.mark.slow
 def test_mutant_is_caught(name: str) -> None:
@@ -105,12 +115,13 @@ def test_mutant_is_caught(name: str) -> None:
     with mutant.applied():
         outcome = run_search(mutant.scope, Limits(states=60_000, audits=0))
     assert outcome.violation is not None
+    assert outcome.violation.invariant.startswith(mutant.invariant)
     assert mutant.scope in SCOPES.values() and (not mutant.scope.depth or outcome.depth < mutant.scope.depth)
     assert len(outcome.violation.trace) == outcome.violation.length >= 1
 
 
-@pytest.mark.parametrize("name", [name for name, mutant in MUTANTS.items() if mutant.scope.active_active])
-def test_active_active_mutant_patches_attributes_that_exist(name: str) -> None:
+@pytest.mark.parametrize("name", MUTANTS)
+def test_mutant_patches_attributes_that_exist(name: str) -> None:
     with MUTANTS[name].applied():
         pass
 

@@ -139,6 +139,7 @@ _PLAIN = {
     "read": "host {host} sends READ",
     "compare": "host {host} sends COMPARE AND WRITE",
     "reset": "host {host} sends LOGICAL UNIT RESET",
+    "preempt": "host {host} sends PREEMPT",
     "abandon": "host {host} aborts its RESERVE",
     "die": "the shim of host {host} crashes and restarts",
     "late": "shim {host}: a command times out",
@@ -185,6 +186,8 @@ def describe_event(event: tuple[Any, ...], message: Any, sites: tuple[int, ...])
     match name:
         case "early":
             return f"{describe_event(rest[1], message, sites)} (and is interrupted after {rest[0]} turns)"
+        case "script":
+            return describe_event(rest[0], message, sites)
         case "operate":
             return f"the operator sends {rest[0]} to array {_SITES[rest[1]]}"
         case "deliver":
