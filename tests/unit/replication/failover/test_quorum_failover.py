@@ -252,6 +252,25 @@ async def test_secondary_does_not_take_over_once_a_member_has_a_fence_level() ->
         assert cluster.b.states == {(PairRole.S_VOL, PairState.PSUE)}
 
 
+async def test_pair_that_loses_its_arbiter_during_a_tiebreak_is_resynced() -> None:
+    async with running_cluster() as (cluster, _):
+        for array in cluster.arrays:
+            array.members["quorum"].configure(has_auto_failover=False)
+        await cluster.quiet()
+
+        cluster.witness.set_reachable_from()
+        cluster.wire.cut_at(is_type(FrameType.PROPOSE), delivered=False)
+        for array in cluster.arrays:
+            array.members["data"].configure(has_auto_failover=False)
+        await sleep(TIEBREAK_SECONDS)
+        assert cluster.a.members["data"].replica.is_in_doubt
+
+        await cluster.connect()
+        await sleep(3 * TIEBREAK_SECONDS)
+
+        assert cluster.b.states == {(PairRole.S_VOL, PairState.PAIR)}
+
+
 async def test_forced_takeover_lets_hosts_race_without_a_named_owner() -> None:
     async with Cluster() as cluster:
         await cluster.disks["a"].do(PairVerb.CREATE, should_arm=True)
