@@ -31,7 +31,8 @@ AGENT = "/usr/lib/ocf/resource.d/pairvol/quorum"
 AGENT_WITHOUT_FENCING = """\
 #!/usr/local/lib/pairvol/bin/python
 from initiator_shim.resource_agent import __main__, ownership
-ownership.acquire = ownership.fence_others = lambda *_: None
+ownership.acquire = lambda quorum, volume, key: volume.other_paths
+ownership.fence_others = lambda *_: None
 raise SystemExit(__main__.main())
 """
 LOST_CHALLENGE = re.compile(r"Result of start operation for quorum on .*another node defends")
