@@ -85,6 +85,7 @@ async def test_point_of_a_superseded_primary_is_not_latest_until_the_vault_relea
     berlin = active_passive.berlin
     paris = active_passive.paris
     oslo = installation.oslo
+    await active_passive.witness.kill()  # it would show the takeover to berlin, which would stop serving
     berlin.process.send_signal(signal.SIGSTOP)
     await wait_until(lambda: "is down" in paris.log, within=SECONDS, what="the link loss")
     await paris.cli("pair", "takeover", "ap", "--force")
