@@ -136,7 +136,7 @@ class SideFile:
         """Read and check the bitmap."""
         if self.file.size_bytes != side_file_bytes(self.size_bytes):
             raise SideFileDamaged(f"it has {self.file.size_bytes} bytes, not {side_file_bytes(self.size_bytes)}")
-        await self.file.flush()  # a bit that a killed process has left in the cache must be durable before it is used
+        await self._flush_inherited_bits()
         for step in self._list_steps():
             sectors = bytes(await self.file.read(step.start * SECTOR_BYTES, len(step) * SECTOR_BYTES))
             for index in step:
@@ -147,6 +147,17 @@ class SideFile:
                 self.bits[at : at + _BITMAP_BYTES_PER_SECTOR] = sector[_SECTOR_HEADER.size :]
                 if self._encode_sector(index) != sector:
                     raise SideFileDamaged("its bitmap has a wrong checksum")
+
+    async def _flush_inherited_bits(self) -> None:
+        """Flush the bits that a killed process has left in the cache, which must be durable before they are used."""
+        try:
+            await self.file.flush()
+        except VolumeError:
+            # Linux now counts these pages as clean. Write them again, or the next attempt's flush would skip them.
+            for step in self._list_steps():
+                offset = step.start * SECTOR_BYTES
+                await self.file.write(offset, await self.file.read(offset, len(step) * SECTOR_BYTES))
+            raise
 
     def _list_steps(self) -> list[range]:
         sectors = range(self._sector_count)
