@@ -116,7 +116,7 @@ SLOW_COMMANDS = {
         "volume move log --site berlin --force",
         "volume add files 1M --active-passive --fence data",
         "volume set log --group files",
-        "volume set log --group shop",
+        "volume set log --group shop --auto-failover",
         "volume set log --local --force",
         "volume set log --active-passive --group shop",
         "volume remove log --force",
