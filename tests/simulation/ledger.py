@@ -106,7 +106,7 @@ class Ledger:
         if record.committed.epoch > before.committed.epoch:
             if self._is_forced(serial, pair, record.committed):
                 self._force(serial, pair, before, record)
-            elif self._is_deletion(serial, pair, record.committed):
+            elif self._is_deletion(serial, pair, record.committed) or self._is_lone_race(serial, pair, before, record):
                 self._go_alone(serial, pair, record.committed)
         self._join(pair)
         self._votes_of(serial, pair, record)
@@ -139,6 +139,15 @@ class Ledger:
         """Return True if this is the array's own forced deletion, rather than one that it adopted or voted for."""
         alone = (pair, serial) in self._deletions and value.state is PairState.SMPL
         return alone and self._values.get((pair, value.epoch)) != value
+
+    def _is_lone_race(self, serial: str, pair: str, before: PairRecord, record: PairRecord) -> bool:
+        """Return True if an array that has taken over changes only the owner or the arming of its quorum disk."""
+        old = before.committed
+        new = record.committed
+        has_taken_over = bool(old.superseded) and old.p_serial == serial
+        keeps_roles = (new.state, new.p_serial, new.superseded) == (PairState.PSUE, serial, old.superseded)
+        changes_ownership = (new.owner, new.should_arm) != (old.owner, old.should_arm)
+        return has_taken_over and keeps_roles and changes_ownership and self._values.get((pair, new.epoch)) != new
 
     def _go_alone(self, serial: str, pair: str, value: PairEpoch) -> None:
         """Commit an epoch without the peer's vote. Any epoch that only the peer has prepared becomes void."""
