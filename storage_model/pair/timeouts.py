@@ -24,10 +24,10 @@ PING_INTERVAL_SECONDS: Final = 1.0
 PEER_TIMEOUT_SECONDS: Final = 3.0
 """Time without any data from the peer after which an array closes the replication link. Also limits the TLS
 handshake."""
-ACTIVE_ACTIVE_PING_INTERVAL_SECONDS: Final = 0.5
-"""Idle time after which an array with active/active pairs sends a keepalive on the replication link."""
-ACTIVE_ACTIVE_PEER_TIMEOUT_SECONDS: Final = 2.0
-"""Time without data from the peer after which an array with active/active pairs closes the link and fails over.
+FAILOVER_PING_INTERVAL_SECONDS: Final = 0.5
+"""Idle time after which an array with automatic failover sends a keepalive on the replication link."""
+FAILOVER_PEER_TIMEOUT_SECONDS: Final = 2.0
+"""Time without data from the peer after which an array with automatic failover closes the link and fails over.
 Host I/O waits during this time."""
 LINK_CONNECT_TIMEOUT_SECONDS: Final = 3.0
 """Time limit for one attempt to connect to the peer."""
@@ -48,12 +48,10 @@ GENERATION_INTERVAL_SECONDS: Final = 0.25
 undetected if it rolls the array back by less than this."""
 
 assert 2 * PING_INTERVAL_SECONDS < PEER_TIMEOUT_SECONDS, "one late keepalive must not close the link"
-assert PING_INTERVAL_SECONDS < ACTIVE_ACTIVE_PEER_TIMEOUT_SECONDS, (
+assert PING_INTERVAL_SECONDS < FAILOVER_PEER_TIMEOUT_SECONDS, (
     "one array gets its first active/active volume before the other"
 )
-assert 2 * ACTIVE_ACTIVE_PING_INTERVAL_SECONDS < ACTIVE_ACTIVE_PEER_TIMEOUT_SECONDS, (
-    "one late keepalive must not fail over"
-)
+assert 2 * FAILOVER_PING_INTERVAL_SECONDS < FAILOVER_PEER_TIMEOUT_SECONDS, "one late keepalive must not fail over"
 
 # Pair state changes
 
@@ -213,7 +211,7 @@ assert (
 PEER_REQUEST_STALL_SECONDS: Final = 8.0
 """Time that a request from the peer, such as a replicated write, may wait for the local disk. After that its pair is
 suspended; the link and the other pairs are unaffected."""
-ACTIVE_ACTIVE_PEER_REQUEST_STALL_SECONDS: Final = 5.0
+DISPENSABLE_REQUEST_STALL_SECONDS: Final = 5.0
 """Time that the peer's request may wait for the local disk if the pair is active/active or has fence level ``never``.
 A flush keeps the longer limit of other pairs, because a slow but healthy disk may need it."""
 DISK_IO_TIMEOUT_TICKS: Final = 12
@@ -241,14 +239,14 @@ FAILED_DISK_DELAY_SECONDS: Final = 5.0
 """Additional time that an array waits before the tiebreak if its disk has failed, so that a live peer wins."""
 
 assert PEER_REQUEST_STALL_SECONDS < LINK_REQUEST_TIMEOUT_SECONDS, "a stalled disk must fail its pair, not the link"
-assert ACTIVE_ACTIVE_PEER_REQUEST_STALL_SECONDS <= PEER_REQUEST_STALL_SECONDS, "the link checks the shorter limit first"
-assert ACTIVE_ACTIVE_PEER_REQUEST_STALL_SECONDS < DISK_IO_TIMEOUT_TICKS * HEARTBEAT_INTERVAL_SECONDS, (
+assert DISPENSABLE_REQUEST_STALL_SECONDS <= PEER_REQUEST_STALL_SECONDS, "the link checks the shorter limit first"
+assert DISPENSABLE_REQUEST_STALL_SECONDS < DISK_IO_TIMEOUT_TICKS * HEARTBEAT_INTERVAL_SECONDS, (
     "if both disks are slow, the secondary must fail first, so that the primary stays where it is"
 )
 assert STATE_SAVE_TIMEOUT_TICKS * HEARTBEAT_INTERVAL_SECONDS < LINK_REQUEST_TIMEOUT_SECONDS, (
     "an array with a stalled state directory must isolate itself before the link times out and reconnects"
 )
-assert ACTIVE_ACTIVE_PEER_TIMEOUT_SECONDS + LEASE_GRANT_SECONDS < FAILED_DISK_DELAY_SECONDS, (
+assert FAILOVER_PEER_TIMEOUT_SECONDS + LEASE_GRANT_SECONDS < FAILED_DISK_DELAY_SECONDS, (
     "the peer must have time to detect the link loss and to win"
 )
 

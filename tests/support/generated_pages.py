@@ -53,7 +53,7 @@ _MAX_OPTIONS = 5
 _TYPE_NOTES = {int: " (integer)", list: " (list)", object: " (string or list)"}
 _HOST_VISIBLE_TIMEOUTS = {
     "PEER_TIMEOUT_SECONDS": "Silence after which an array closes the link",
-    "ACTIVE_ACTIVE_PEER_TIMEOUT_SECONDS": "Silence after which it closes the link if it has active/active volumes",
+    "FAILOVER_PEER_TIMEOUT_SECONDS": "Silence after which it closes the link if a volume has automatic failover",
     "LINK_FLAP_SECONDS": "Time that the primary waits after a link loss before it claims the tiebreak",
     "P_VOL_HEAD_START_SECONDS": "Additional time that the secondary waits, so that a live primary wins",
     "WITNESS_REQUEST_TIMEOUT_SECONDS": "Limit for one request to the witness",

@@ -8,7 +8,7 @@ A failover, from the missed heartbeat to the first write (the constants are in `
 0. While the pair is in PAIR, ``ArbiterSelection`` commits an *arbiter* at both arrays: a fresh write-once register at
    the witness or, if the witness is unreachable, the P-VOL's array. The pair is then *failover-ready*: neither array
    may acknowledge a write alone without the arbiter's decision.
-1. Heartbeats and all other frames from the peer stop. After ``ACTIVE_ACTIVE_PEER_TIMEOUT_SECONDS`` the link closes, and
+1. Heartbeats and all other frames from the peer stop. After ``FAILOVER_PEER_TIMEOUT_SECONDS`` the link closes, and
    ``Peer`` calls ``PairControl.on_link_down``, which reaches ``Tiebreak.start`` through the ``ReplicaGroup``.
 2. The group is now *partitioned*. Host commands that need the peer are held for up to ``MAX_IO_HOLD_SECONDS``.
 3. The tiebreak waits for ``LINK_FLAP_SECONDS``, at the S-VOL's array also for ``P_VOL_HEAD_START_SECONDS``.

@@ -457,9 +457,9 @@ class LinkConnection(asyncio.BufferedProtocol):
         """
         return next(self._request_ids)
 
-    def set_active_active(self, has_active_active_pairs: bool) -> None:
-        """Select the timeouts for a link with or without active/active pairs, after a reload has changed the pairs."""
-        self._link.has_active_active_pairs = has_active_active_pairs
+    def set_auto_failover(self, has_auto_failover: bool) -> None:
+        """Select the timeouts for a link with or without automatic failover, after a reload has changed the pairs."""
+        self._link.has_auto_failover = has_auto_failover
         self._schedule_timer()
 
     def send(self, frame: Frame, *, at_once: bool = False) -> None:

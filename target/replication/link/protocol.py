@@ -9,8 +9,8 @@ from dataclasses import dataclass, replace
 
 from storage_model.errors import RemoteProtocolError
 from storage_model.pair.timeouts import (
-    ACTIVE_ACTIVE_PEER_TIMEOUT_SECONDS,
-    ACTIVE_ACTIVE_PING_INTERVAL_SECONDS,
+    FAILOVER_PEER_TIMEOUT_SECONDS,
+    FAILOVER_PING_INTERVAL_SECONDS,
     PEER_TIMEOUT_SECONDS,
     PING_INTERVAL_SECONDS,
 )
@@ -74,7 +74,7 @@ class LinkProtocol:
         self.peer_release: Release | None = None
         """The release in the peer's HELLO, even if the handshake has failed."""
         self._sites = sites or SiteNames()
-        self.has_active_active_pairs = ACTIVE_ACTIVE_FEATURE in hello.required_features
+        self.has_auto_failover = ACTIVE_ACTIVE_FEATURE in hello.required_features
         """Selects the shorter timeouts. A reload can change it."""
         self._hello = hello = replace(hello, peer_identity=peer_identity)
         self._peer: Hello | None = None
@@ -94,11 +94,11 @@ class LinkProtocol:
 
     @property
     def _ping_interval(self) -> float:
-        return ACTIVE_ACTIVE_PING_INTERVAL_SECONDS if self.has_active_active_pairs else PING_INTERVAL_SECONDS
+        return FAILOVER_PING_INTERVAL_SECONDS if self.has_auto_failover else PING_INTERVAL_SECONDS
 
     @property
     def _peer_timeout(self) -> float:
-        return ACTIVE_ACTIVE_PEER_TIMEOUT_SECONDS if self.has_active_active_pairs else PEER_TIMEOUT_SECONDS
+        return FAILOVER_PEER_TIMEOUT_SECONDS if self.has_auto_failover else PEER_TIMEOUT_SECONDS
 
     def receive_data(self, data: Buffer, now: float) -> list[LinkEvent]:
         """Process received bytes and return the resulting events, which keep no reference to ``data``."""

@@ -19,7 +19,7 @@ from storage_model.errors import RemoteProtocolError, UserError, fix_for_listeni
 from storage_model.options.address import format_address, is_loopback
 from storage_model.pair.generation import Generation
 from storage_model.pair.timeouts import (
-    ACTIVE_ACTIVE_PEER_REQUEST_STALL_SECONDS,
+    DISPENSABLE_REQUEST_STALL_SECONDS,
     LINK_CONNECT_TIMEOUT_SECONDS,
     LINK_RECONNECT_BACKOFF_SECONDS,
     LINK_STABLE_SECONDS,
@@ -250,7 +250,7 @@ class LinkTransport:
         """Send the current pair list, and the names of the added, removed or modified pairs, if the link is up."""
         if self._connection is not None:
             pairs = self._get_pairs()
-            self._connection.set_active_active(any(pair.needs_arbiter for pair in pairs))
+            self._connection.set_auto_failover(any(pair.needs_arbiter for pair in pairs))
             self._connection.send(PairsUpdate(tuple(pairs), tuple(changed)).to_frame())
 
     async def start(self, listen: tuple[str, int], *peers: tuple[str, int]) -> None:
@@ -450,7 +450,7 @@ class LinkTransport:
         """Answer DISK_STALLED to peer requests whose disk I/O has timed out. Their eventual answers are dropped."""
         for local_id, pending in list(self._peer_requests.items()):
             age = now - pending.received_at
-            if age < ACTIVE_ACTIVE_PEER_REQUEST_STALL_SECONDS:
+            if age < DISPENSABLE_REQUEST_STALL_SECONDS:
                 break
             if pending.connection is not connection or pending.pair is None:
                 continue

@@ -9,8 +9,8 @@ from dataclasses import replace
 import pytest
 
 from storage_model.pair.timeouts import (
-    ACTIVE_ACTIVE_PEER_REQUEST_STALL_SECONDS,
-    ACTIVE_ACTIVE_PEER_TIMEOUT_SECONDS,
+    DISPENSABLE_REQUEST_STALL_SECONDS,
+    FAILOVER_PEER_TIMEOUT_SECONDS,
     PEER_REQUEST_STALL_SECONDS,
     PEER_TIMEOUT_SECONDS,
     PING_INTERVAL_SECONDS,
@@ -198,8 +198,8 @@ def test_malformed_answers_frame_fails_the_link() -> None:
 
 def test_first_active_active_pair_shortens_the_timeout_of_an_open_link() -> None:
     a, _ = opened()
-    a.has_active_active_pairs = True
-    (event,) = a.handle_deadline(ACTIVE_ACTIVE_PEER_TIMEOUT_SECONDS)
+    a.has_auto_failover = True
+    (event,) = a.handle_deadline(FAILOVER_PEER_TIMEOUT_SECONDS)
     assert isinstance(event, LinkFailed)
 
 
@@ -364,7 +364,7 @@ async def test_answer_from_an_old_connection_is_not_sent_on_the_new_one() -> Non
     ("kind", "active_active", "seconds"),
     [
         (FrameType.WRITE, False, PEER_REQUEST_STALL_SECONDS),
-        (FrameType.WRITE, True, ACTIVE_ACTIVE_PEER_REQUEST_STALL_SECONDS),
+        (FrameType.WRITE, True, DISPENSABLE_REQUEST_STALL_SECONDS),
         (FrameType.FLUSH, True, PEER_REQUEST_STALL_SECONDS),
     ],
 )
