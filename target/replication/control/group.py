@@ -9,7 +9,6 @@ one tiebreak must never decide for pairs of both modes.
 
 from asyncio import create_task
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
 from typing import Any, Protocol
 
 from storage_model.errors import RemoteProtocolError
@@ -59,11 +58,6 @@ class GroupTiebreak(Tiebreaker, Protocol):
     async def stop(self) -> None:
         """Cancel a running tiebreak and start no new one."""
         ...
-
-
-async def _flush(replica: Replica) -> None:
-    with suppress(VolumeError):  # the replica has handled it as a disk error
-        await replica.flush()
 
 
 class PairGroup:
@@ -144,13 +138,14 @@ class PairGroup:
 
         if replica.identity.is_won_by_claim and replica.role is PairRole.P_VOL and replica.is_connected:
             self.requests.tasks.add(create_task(report()))
-        if replica.can_arbitrate_alone and replica.group is self.replicas:
-            self.pairs[replica.identity.name].update_quorum()  # a release or the arming may have waited for the peer
+        pair = self.pairs.get(replica.identity.name)
+        if pair is None:  # it has left the group while the suspension was being saved
+            return
 
-        # A standalone P-VOL restarts unfenced and is the resync source, so it must not lose the mirrored writes.
-        is_standalone = replica.has_auto_failover and replica.accepts_unmirrored_writes
-        if is_standalone and replica.dirty.has_unflushed and not self.replicas.has_disk_fault:
-            self.requests.tasks.add(create_task(_flush(replica)))
+        if replica.can_arbitrate_alone:
+            pair.update_quorum()  # a release or the arming may have waited for the peer
+        if replica.has_auto_failover and replica.dirty.has_unflushed:
+            pair.flush_if_standalone()
 
     def on_disk_recovered(self) -> None:
         """Notify the peer that the disk is usable again, and start a resync: either array may be waiting for it."""

@@ -1,11 +1,14 @@
 """The components of one pair at this array, and the checks that a volume must pass before a pair change. [C]"""
 
+from asyncio import create_task
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Protocol
 
 from storage_model.pair.record import PairEpoch, PairRefused, is_transparent
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.link_frames import PeerStatusFlag
+from storage_model.volume import VolumeError
 from target.replication.control.handshake import Handshake
 from target.replication.control.host_hold import HoldableUnit
 from target.replication.control.lu_sync import LuSync, SharedUnit
@@ -71,6 +74,8 @@ class Pair:
             self._steady_since = value.epoch
         if self._applied.state is PairState.SMPL or self._applied.wwid != value.wwid:
             self.handshake.send_attachments(self.replica.hooks.list_attachments())
+        if value.state is PairState.PSUE and value.p_serial != self._applied.p_serial:
+            self.flush_if_standalone()
         self._applied = value
         if self.replica.role is PairRole.S_VOL:
             self.last_s_vol_epoch = value.epoch
@@ -86,6 +91,19 @@ class Pair:
         self.update_quorum()
         self.start_growth()
         self.update_settings()
+
+    def flush_if_standalone(self) -> None:
+        """Flush the local disk in the background if this P-VOL continues without the peer.
+
+        Such a P-VOL restarts unfenced and is the resync source, so a power loss must not remove the mirrored writes.
+        """
+
+        async def flush() -> None:
+            with suppress(VolumeError):  # the replica has handled it as a disk error
+                await self.replica.flush()
+
+        if self.replica.accepts_unmirrored_writes and not self.replica.group.has_disk_fault:
+            self.tasks.add(create_task(flush()))
 
     async def resolve_reservations(self) -> None:
         """Commit or abort the in-doubt reservation update, so that none is pending when the leader changes.

@@ -155,6 +155,20 @@ async def test_winner_of_a_tiebreak_serves_the_mirrored_writes_after_a_power_los
         assert await read_all(group.a) == {"new"}
 
 
+@in_every_mode
+async def test_secondary_that_has_taken_over_serves_the_mirrored_writes_after_a_power_loss(mode: str) -> None:
+    async with written_group(mode, has_witness=True) as group:
+        await group.a.crash()
+        await group.quiet()
+        if mode == "manual":
+            await group.b.do(PairVerb.TAKEOVER)
+        await wait_until(lambda: group.b.states == {(PairRole.P_VOL, PairState.PSUE)}, what="takeover", interval=0.001)
+        await group.quiet()
+
+        await restart(group.b, loses_power=True)
+        assert await read_all(group.b) == {"new"}
+
+
 @pytest.mark.parametrize("is_split", [False, True])
 async def test_group_that_only_the_primary_has_is_not_fenced(is_split: bool) -> None:
     async with written_group() as group:
