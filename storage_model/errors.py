@@ -78,7 +78,7 @@ class UnknownName(UserError):
 
 
 class NotConfirmed(UserError):
-    """The refusal of a command that has losses, but lacks ``--force``."""
+    """The refusal of a command that has a loss which the operator has not accepted."""
 
     code = ErrorCode.NEEDS_FORCE
 

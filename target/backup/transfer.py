@@ -42,6 +42,7 @@ from target.model.backup.protocol import (
     VerifyRequest,
     VolumeShape,
 )
+from target.model.management.plan import LossKind, format_accept
 from target.runtime.background_tasks import Offload, run_inline
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.change_tracker import ChangeTracker, FullComparison, TrackedPoint
@@ -270,10 +271,16 @@ async def verify_point(vault: VaultAccess, point: RecoveryPoint, copier: Copier)
     return await vault.call(LEASE, PointRequest(point.name, point.id))
 
 
+def name_point(point: RecoveryPoint) -> str:
+    """Return the object of the loss from damage in ``point``."""
+    return f"{point.name}/{point.point}"
+
+
 def explain_damage(point: RecoveryPoint, problem: str) -> UserError:
+    accept = format_accept(LossKind.DATA, name_point(point))
     other = f"choose another from pairvol backup list {point.name}"
     return UserError(
         f"recovery point {point.point} of {point.name} is damaged, so nothing was restored: {problem}",
-        fix=f"to restore everything else, repeat the command with --force, or {other}" if point.volumes else other,
+        fix=f"to restore everything else, repeat the command with {accept}, or {other}" if point.volumes else other,
         code=ErrorCode.DAMAGED,
     )

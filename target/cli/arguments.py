@@ -18,7 +18,7 @@ examples:
   pairvol init berlin --address 192.0.2.1     set up the first of two sites
 
 A command that would lose data, snapshots, redundancy or a host's disk lists the losses and changes nothing, unless you
-add --force. --dry-run prints its plan.
+confirm them, on a terminal or with --accept KIND:OBJECT. --dry-run prints its plan.
 
 exit status (health, run and cci have their own; see their --help):
   0    success

@@ -14,6 +14,7 @@ from storage_model.process.locations import SYSTEM_STATE_DIR
 from target.api.client import ApiClient, CannotConnect, decode_result
 from target.cli.arguments import UsageError
 from target.cli.command import AddArguments, Command, print_error
+from target.cli.confirmation import add_confirmations, read_consent
 from target.cli.connection import (
     SiteRule,
     add_connection_arguments,
@@ -24,7 +25,7 @@ from target.cli.connection import (
 )
 from target.cli.progress_view import ProgressView
 from target.model.api import JsonObject
-from target.model.management.command import DRY_RUN, FORCE, IS_CHANGED, CommandSpec, RequestT, ResultT
+from target.model.management.command import ACCEPT, DRY_RUN, FORCE, IS_CHANGED, CommandSpec, RequestT, ResultT
 from target.model.management.plan import Plan
 from target.pair_control.exit_codes import OK
 
@@ -146,8 +147,10 @@ class Call(Generic[RequestT, ResultT]):
             request = spec.request(**{name: getattr(args, name) for name in spec.request.__struct_fields__})
         else:
             request = self.build_request(args)
-        options = {name: True for name in (DRY_RUN, FORCE) if not spec.is_read_only and getattr(args, name)}
-        args.request = request.as_json() | options
+        args.request = request.as_json()
+        if not spec.is_read_only:
+            read_consent(args)
+            args.request |= {name: value for name in (DRY_RUN, ACCEPT, FORCE) if (value := getattr(args, name))}
 
     async def run(self, api: ApiClient, args: argparse.Namespace) -> int:
         try:  # progress goes to standard error, so that standard output has only the result
@@ -159,7 +162,8 @@ class Call(Generic[RequestT, ResultT]):
                 print_error(f"interrupted; {args.verb} continues in the array, and pairvol events shows its outcome")
             raise
         if DRY_RUN in args.request:
-            return print_plan(args, decode_result(Plan, reply), is_confirmed=args.force)
+            plan = decode_result(Plan, reply)
+            return print_plan(args, plan, plan.format_missing(read_consent(args)))
         result = decode_result(self.spec.result, reply)
         print_result(args, reply, self.format_result(result))
         if self.follow is not None:
@@ -186,14 +190,14 @@ def choosing_command(
 ) -> ApiCommand:
     """Return the row of a command whose arguments ``choose`` the call. ``options`` are other fields of the row.
 
-    The command has --json and, unless it ``is_read_only``, --dry-run and --force.
+    The command has --json and, unless it ``is_read_only``, --dry-run and the confirmations.
     """
 
     def add_all_arguments(parser: argparse.ArgumentParser) -> None:
         add_arguments(parser)
         if not is_read_only:
             add_dry_run(parser)
-            add_force(parser)
+            add_confirmations(parser)
         parser.add_argument("--json", action="store_true", help="print the result as a JSON object")
 
     def run(api: ApiClient, args: argparse.Namespace) -> Awaitable[int]:
@@ -220,17 +224,13 @@ def array_command(
     )
 
 
-def add_force(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--force", action="store_true", help="accept the losses that --dry-run lists")
-
-
 def add_dry_run(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--dry-run", action="store_true", help="print what the command would do, and change nothing")
 
 
-def print_plan(args: argparse.Namespace, plan: Plan, *, is_confirmed: bool = True) -> int:
+def print_plan(args: argparse.Namespace, plan: Plan, missing_options: str = "") -> int:
     """Print the output of --dry-run, and return its exit status."""
-    print_result(args, plan.as_json() | {IS_CHANGED: not plan.is_empty}, plan.format(is_confirmed=is_confirmed))
+    print_result(args, plan.as_json() | {IS_CHANGED: not plan.is_empty}, plan.format(missing_options))
     return OK
 
 

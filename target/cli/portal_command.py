@@ -7,9 +7,10 @@ from contextlib import closing
 from initiator_shim.initiator.transport import IscsiSession
 from storage_model.formats import to_json_value
 from target.cli.client import Runner, print_plan, print_result
+from target.cli.confirmation import read_consent
 from target.cli.progress_view import ProgressView
 from target.cli.scsi_pairs import ScsiPairs
-from target.model.management.command import DRY_RUN, FORCE, IS_CHANGED, CommandSpec, RequestT, ResultT
+from target.model.management.command import ACCEPT, DRY_RUN, FORCE, IS_CHANGED, CommandSpec, RequestT, ResultT
 from target.model.management.plan import Plan
 from target.pair_control.access import PairAccess
 from target.pair_control.commands import Operator
@@ -28,7 +29,8 @@ def run_with_cdbs(
     """Return the ``run_at_portal`` of an ``array_command`` whose handler calls ``function``."""
 
     async def run(session: IscsiSession, args: argparse.Namespace) -> int:
-        arguments = {name: value for name, value in args.request.items() if name not in (DRY_RUN, FORCE)}
+        arguments = {name: value for name, value in args.request.items() if name not in (DRY_RUN, ACCEPT, FORCE)}
+        consent = read_consent(args)
         plan = Plan()
 
         async def present(presented: Plan) -> None:
@@ -36,15 +38,15 @@ def run_with_cdbs(
             plan = presented
             if args.dry_run:
                 raise _DryRunEnded
-            plan.require_confirmation(is_forced=args.force)
+            plan.require_confirmation(consent)
 
         with closing(ProgressView()) as view:
-            operator = Operator(spec.name.split()[-1], view.show, present, args.force, args.dry_run)
+            operator = Operator(spec.name.split()[-1], view.show, present, consent, args.dry_run)
             try:
                 pairs = ScsiPairs(session, args.timeout_seconds)
                 result = await function(pairs, operator, spec.request.from_json(arguments))
             except _DryRunEnded:
-                return print_plan(args, plan, is_confirmed=args.force)
+                return print_plan(args, plan, plan.format_missing(consent))
         print_result(args, to_json_value(result) | {IS_CHANGED: not plan.is_empty}, format_result(result))
         return OK
 

@@ -8,7 +8,7 @@ command therefore needs neither the command lock nor an intent, and nothing retr
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import NoReturn, Protocol
 
 from storage_model.errors import UserError
@@ -36,7 +36,7 @@ from target.model.management.pair import (
     WaitRequest,
     WaitState,
 )
-from target.model.management.plan import Loss, LossKind, Plan
+from target.model.management.plan import Consent, Loss, LossKind, Plan
 from target.model.management.progress import Progress
 from target.pair_control.access import PairAccess, Reporter, refresh_status
 from target.pair_control.display import PairUnit, format_protection, is_in_target_state
@@ -96,7 +96,7 @@ class Operator(Reporter):
     """The operator of one command. ``present`` is as ``Context.present``, and a failure raises UserError."""
 
     present: Callable[[Plan], Awaitable[None]]
-    is_forced: bool = False
+    consent: Consent = field(default_factory=Consent)
     is_dry_run: bool = False
 
     def fail(self, name: str, exit_code: int, text: str) -> NoReturn:
@@ -148,10 +148,16 @@ async def _summarize(pairs: PairAccess, units: Sequence[PairUnit]) -> tuple[Volu
     return tuple(by_lun[unit.lun] for unit in units if unit.lun in by_lun)
 
 
+def _name_losses(plan: Plan, name: str, units: Sequence[PairUnit]) -> Plan:
+    """Return ``plan`` with ``name``, which has selected ``units``, as the object of their losses."""
+    return plan.for_group(name, [unit.status.pair_name for unit in units])
+
+
 async def _change(
     pairs: PairAccess,
     units: list[PairUnit],
     operator: Operator,
+    name: str,
     command: PairControlOut,
     plan: Plan,
     *,
@@ -159,9 +165,10 @@ async def _change(
 ) -> None:
     """Split or resync the pairs, with ``plan`` in addition to the command's own effects."""
     async with _explaining(pairs, units, operator):
-        if not is_rebuild and (operator.is_dry_run or not operator.is_forced):
+        if not is_rebuild and (operator.is_dry_run or operator.consent == Consent()):
             check_change(select_changed(units, command), command, operator)
-        await operator.present(plan + await plan_changes(pairs, units, command))
+        plan += await plan_changes(pairs, units, command)
+        await operator.present(_name_losses(plan, name, units))
         await change_pairs(pairs, units, command, operator)
 
 
@@ -174,7 +181,7 @@ async def split(pairs: PairAccess, operator: Operator, request: SplitRequest) ->
     if all(_is_split_as(unit.status, is_writable=request.writable) for unit in units):
         await operator.present(Plan())
     else:
-        await _change(pairs, units, operator, command, Plan())
+        await _change(pairs, units, operator, request.name, command, Plan())
     return await _finish(pairs, units, operator)
 
 
@@ -193,16 +200,16 @@ async def resync(pairs: PairAccess, operator: Operator, request: ResyncRequest) 
     command = build_resync(units, request.source, is_incomplete=request.incomplete)
     losses = []
     if request.incomplete:
-        losses.append(Loss(LossKind.DATA, f"{name} may lack writes, or be inconsistent, at both sites"))
+        losses.append(Loss(LossKind.DATA, name, f"{name} may lack writes, or be inconsistent, at both sites"))
     if request.source is not None and (tear := await _find_tear(pairs, units, command, request.source)):
         losses.append(tear)
     if is_rebuild := await _is_rebuild(pairs, units[0].status, request.source):
         text = f"any data of {name} at {units[0].status.peer_name}, which has lost its state, is overwritten"
-        losses.append(Loss(LossKind.DATA, text))
+        losses.append(Loss(LossKind.DATA, name, text))
     if all(_is_resynced(unit.status, command, request.source) for unit in units):
         await operator.present(Plan())
     else:
-        await _change(pairs, units, operator, command, Plan(losses=tuple(losses)), is_rebuild=is_rebuild)
+        await _change(pairs, units, operator, request.name, command, Plan(losses=tuple(losses)), is_rebuild=is_rebuild)
     result = await _finish_resync(pairs, units, operator, should_wait=request.wait)
     return await _add_wwid_changes(pairs, units, usage, result)
 
@@ -365,10 +372,10 @@ async def takeover(pairs: PairAccess, operator: Operator, request: TakeoverReque
             plan = await plan_takeovers(pairs, units, options)
         except TakeoverImpossible as error:
             operator.fail(name, error.exit_code, str(error))
-        await operator.present(plan)
+        await operator.present(_name_losses(plan, name, units))
         if _find_disconnected(units) is None and plan.actions:
             operator.note(name, f"{units[0].status.peer_name} is connected, so this is a swap, which loses nothing")
-        await take_over_and_restore(pairs, units, replace(options, is_forced=operator.is_forced), operator)
+        await take_over_and_restore(pairs, units, replace(options, is_forced=bool(plan.losses)), operator)
     return await _add_wwid_changes(pairs, group, usage, await _finish(pairs, units, operator))
 
 

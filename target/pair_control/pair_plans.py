@@ -50,9 +50,9 @@ def plan_change(command: PairControlOut, status: PairStatus, usage: PairUsage) -
             action = f"replicate {name} from {p_vol.site} to {s_vol.site}"
             if PairOption.OVERWRITE not in command.options:
                 return Plan((f"{action}, unless the volume there has data or hosts",))
-            data = Loss(LossKind.DATA, f"any data of {status.volume_name} at {s_vol.site} is overwritten")
+            data = Loss(LossKind.DATA, name, f"any data of {status.volume_name} at {s_vol.site} is overwritten")
             hosts = (f"host {host} loses {status.volume_name} at {s_vol.site}" for host in s_vol.usage.hosts)
-            return Plan((action,), (data, *(Loss(LossKind.HOST_DISK, text) for text in hosts)))
+            return Plan((action,), (data, *(Loss(LossKind.HOST_DISK, name, text) for text in hosts)))
         case PairOut.SPLIT:
             action = f"suspend the replication of {name}, so that only {p_vol.site} gets new writes"
             is_writable = PairOption.S_VOL_WRITABLE in command.options
@@ -70,18 +70,18 @@ def plan_change(command: PairControlOut, status: PairStatus, usage: PairUsage) -
     may_differ = command.good_side is not Side.NONE or (not is_swap and StatusFlag.S_VOL_WRITABLE in status.flags)
     if may_differ and (target.usage.has_own_writes or not target.is_known):
         writes = f"{'the' if target.is_known else 'any'} writes to {name} that only {target.site} has"
-        plan += Plan(losses=(Loss(LossKind.DATA, f"{writes} are discarded"),))
+        plan += Plan(losses=(Loss(LossKind.DATA, name, f"{writes} are discarded"),))
     plan += Plan(losses=tuple(_list_suspicions(status, source)))
     plan += Plan(losses=tuple(_list_unprotected(name, source, target, usage)))
     if target.usage.has_suspect_snapshots:
         text = f"the snapshots of {name} at {target.site} may become invalid, because they share the data that differs"
-        plan += Plan(losses=(Loss(LossKind.SNAPSHOTS, text),))
+        plan += Plan(losses=(Loss(LossKind.SNAPSHOTS, name, text),))
     if status.mismatches and (command.good_side is not Side.NONE or not is_swap):
         regions = f"the regions of {name} in which a verify has found different data"
-        plan += Plan(losses=(Loss(LossKind.DATA, f"{regions} are overwritten at {target.site}"),))
+        plan += Plan(losses=(Loss(LossKind.DATA, name, f"{regions} are overwritten at {target.site}"),))
     if command.good_side in p_vol.usage.new_wwid_sources:
         text = f"{name} gets a new WWID, so hosts at both sites must detach it, and need pairvol host reattach"
-        plan += Plan(losses=(Loss(LossKind.HOST_DISK, text),))
+        plan += Plan(losses=(Loss(LossKind.HOST_DISK, name, text),))
     return plan
 
 
@@ -96,15 +96,15 @@ def plan_promotion(method: TakeoverMethod, status: PairStatus, usage: PairUsage,
     loss = f"any writes to {name} that only {peer.site} has are missing at {local.site}"
     if status.role is PairRole.S_VOL and not status.flags & (StatusFlag.STALE | StatusFlag.SUPERSEDED):
         loss += "; none is on record, but not even a witness can prove that this replica is current"
-    losses = [Loss(LossKind.DATA, loss), *_list_suspicions(status, local)]
+    losses = [Loss(LossKind.DATA, name, loss), *_list_suspicions(status, local)]
     actions = [f"serve {name} at {local.site} without {peer.site}"]
     has_image = status.image is not None and status.image.state.is_restore_due
     if is_incomplete or has_image:
         text = f"if {name} gets a new WWID, its hosts must detach it, and need pairvol host reattach"
-        losses.append(Loss(LossKind.HOST_DISK, text))
+        losses.append(Loss(LossKind.HOST_DISK, name, text))
     if has_image:
         if is_incomplete:
-            losses.append(Loss(LossKind.SNAPSHOTS, f"the resync image of {name} is discarded"))
+            losses.append(Loss(LossKind.SNAPSHOTS, name, f"the resync image of {name} is discarded"))
         else:
             actions.append(f"restore the resync image of {name}, with a new WWID")
     return Plan(tuple(actions), tuple(losses))
@@ -115,14 +115,18 @@ def plan_new_owner(status: PairStatus, owner: ITNexus) -> Plan:
     plan = Plan((f"make {owner.initiator_name} the owner of {status.pair_name}",))
     if status.local_owner not in ("", owner.initiator_name):
         text = f"host {status.local_owner} loses the quorum disk {status.volume_name}"
-        plan += Plan(losses=(Loss(LossKind.HOST_DISK, text),))
+        plan += Plan(losses=(Loss(LossKind.HOST_DISK, status.pair_name, text),))
     return plan
 
 
 def _list_suspicions(status: PairStatus, kept: _Replica) -> Iterator[Loss]:
     if kept.usage.is_suspect:
         store = f"the store of {status.pair_name} at {kept.site}"
-        yield Loss(LossKind.DATA, f"{store} was missing, and is trusted although it may have returned with other data")
+        yield Loss(
+            LossKind.DATA,
+            status.pair_name,
+            f"{store} was missing, and is trusted although it may have returned with other data",
+        )
 
 
 def _plan_swap(status: PairStatus, new_p_vol: _Replica, old_p_vol: _Replica) -> Plan:
@@ -140,7 +144,7 @@ def _list_lost_images(name: str, *replicas: _Replica) -> Iterator[Loss]:
     for replica in replicas:
         if replica.usage.needs_resync_image:
             text = f"the resync image of {name} is discarded, which leaves {replica.site} only inconsistent data"
-            yield Loss(LossKind.SNAPSHOTS, text)
+            yield Loss(LossKind.SNAPSHOTS, name, text)
 
 
 def _list_unprotected(name: str, source: _Replica, target: _Replica, usage: PairUsage) -> Iterator[Loss]:
@@ -153,9 +157,13 @@ def _list_unprotected(name: str, source: _Replica, target: _Replica, usage: Pair
             f"{target.site} may have no consistent copy of {name} until the resync ends, because its resync image needs"
             f" up to {format_bytes(needed_bytes)}, and only {format_bytes(room_bytes)} can be used"
         )
-        yield Loss(LossKind.REDUNDANCY, text)
+        yield Loss(LossKind.REDUNDANCY, name, text)
 
 
 def _list_lost_hosts(status: PairStatus, lost: _Replica, kept: _Replica) -> Iterator[Loss]:
     for host in _list_exclusive_hosts(lost, kept):
-        yield Loss(LossKind.HOST_DISK, f"host {host} loses {status.volume_name}, which it uses only at {lost.site}")
+        yield Loss(
+            LossKind.HOST_DISK,
+            status.pair_name,
+            f"host {host} loses {status.volume_name}, which it uses only at {lost.site}",
+        )

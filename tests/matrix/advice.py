@@ -15,7 +15,7 @@ from target.harness.processes import ProcessResult
 from tests.matrix.installation import Installation, Property, Violation
 
 _TAKEOVER_SUCCESSES = (0, 1, 2, 4)
-_CONFIRMATIONS = ("--force", "--overwrite", "--incomplete", "--takeover")
+_CONFIRMATIONS = ("--accept", "--force", "--overwrite", "--incomplete", "--takeover")
 _SELF_HEALING_SECONDS = 2.0
 """Time for which the findings must stay the same before the operator follows their advice."""
 _STUCK_SECONDS = 25.0
@@ -39,6 +39,8 @@ def is_success(line: str, done: ProcessResult) -> bool:
 def find_confirmation(line: str, refusal: str) -> str:
     """Return the option that ``refusal`` advises to add to ``line``, or "". Advice for other commands is ignored."""
     text = re.sub(rf"pairvol (?!{' '.join(line.split()[:2])})[^;,\n]*", "", refusal)
+    if accepts := [each for each in re.findall(r"--accept [^\s;,]+", text) if f"{each} " not in f"{line} "]:
+        return " ".join(accepts)
     return next((each for each in _CONFIRMATIONS if each in text and each not in line and has_option(line, each)), "")
 
 

@@ -57,7 +57,7 @@ MUTANTS = [
     Mutant(
         "loss-needs-no-confirmation",
         "target/model/management/plan.py",
-        "if self.losses and not is_forced:",
+        "if losses := self.list_unaccepted(consent):",
         "if False:",
         "host-unmap/host-logged-in/active_active/berlin",
     ),

@@ -12,6 +12,7 @@ from storage_model.errors import UserError
 from storage_model.options.address import ISCSI_PORT
 from storage_model.process.locations import default_state_dir
 from target.cli.command import LocalCommand
+from target.cli.confirmation import add_confirmations
 from target.cli.systemd import ARRAY_SERVICE
 from target.management.setup.options import DEFAULT_RETENTION, LINK_PORT, VAULT_PORT
 from target.model.api import JsonObject
@@ -70,7 +71,7 @@ def _add_join_arguments(parser: argparse.ArgumentParser) -> None:
         help="for a replacement: overwrite this file or block device with the volume; repeatable"
         " (default: a new one in --store)",
     )
-    parser.add_argument("--force", action="store_true", help="overwrite a --file even if it has data")
+    add_confirmations(parser)
     add_state_arguments(parser)
 
 

@@ -16,6 +16,7 @@ from storage_model.process.standard_streams import print_checked
 from target.cli.client import array_command
 from target.cli.command import LocalCommand
 from target.cli.commands.setup import parse_port
+from target.cli.confirmation import add_confirmations, read_consent
 from target.cli.systemd import WITNESS_SERVICE
 from target.management.setup.options import WITNESS_PORT
 from target.model.management.plan import Loss, LossKind, Plan
@@ -88,7 +89,7 @@ def _add_token_arguments(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="replace the token; there is no automatic failover until pairvol witness set gives it to the sites",
     )
-    parser.add_argument("--force", action="store_true", help="with --rotate: accept the loss of the failover")
+    add_confirmations(parser)
     _add_state_dir(parser)
 
 
@@ -99,7 +100,7 @@ def _print_token(args: argparse.Namespace) -> int:
     token = directory.read_token()
     if args.rotate:
         text = "the sites have no automatic failover until you run pairvol witness set with the new token"
-        Plan(losses=(Loss(LossKind.REDUNDANCY, text),)).require_confirmation(is_forced=args.force)
+        Plan(losses=(Loss(LossKind.REDUNDANCY, "witness", text),)).require_confirmation(read_consent(args))
         token = directory.rotate()
     news = "rejects the old token. There is no automatic failover until the sites have the new one"
     print(f"The witness at {token.address} {news}." if args.rotate else f"The witness is at {token.address}.")

@@ -366,10 +366,14 @@ async def _plan_snapshots(
     if records and all(map(_is_expendable, records)) and not await context.has_space(needs):
         scopes = list_names(sorted({each.scope for each in records}))
         text = f"the scheduled snapshots of {scopes} are deleted for space, after any older ones in their file system"
-        plan += Plan(losses=(Loss(LossKind.SNAPSHOTS, text),))
+        plan += Plan(losses=(Loss(LossKind.SNAPSHOTS, records[0].scope, text),))
         needs = await list_needs({})
-    unsaved = (f"no snapshot keeps the present data of {each}, because {why}" for each, why in obstacles.items() if why)
-    return restore, plan + Plan(losses=tuple(Loss(LossKind.DATA, text) for text in unsaved), space=needs)
+    unsaved = (
+        Loss(LossKind.DATA, each, f"no snapshot keeps the present data of {each}, because {why}")
+        for each, why in obstacles.items()
+        if why
+    )
+    return restore, plan + Plan(losses=tuple(unsaved), space=needs)
 
 
 def _is_expendable(record: SnapshotRecord) -> bool:

@@ -60,7 +60,7 @@ async def _plan_reload(context: Context, new: ArrayConfig) -> Plan:
     new = replace(new, iqn=new.iqn or old.iqn, serial=new.serial or old.serial)
     removed = volume_changes(array.config, await keep_equivalent_paths(array.config, new)).removed
     losses = tuple(
-        Loss(LossKind.HOST_DISK, f"host {host} loses volume {volume.name} at {context.site}")
+        Loss(LossKind.HOST_DISK, volume.name, f"host {host} loses volume {volume.name} at {context.site}")
         for volume in removed
         for host in sorted(set(array.list_initiators(volume.lun)))
     )
@@ -116,16 +116,16 @@ def _list_portal_losses(context: Context, old: Setup, new: Setup) -> tuple[Loss,
     Behind NAT, a session does not show which public address its host uses, so it counts for each possible portal.
     """
     removed = [portal for portal in old.portals if portal not in new.portals]
-    texts = []
+    losses = []
     for host, connections in sorted(list_sessions(context).items()):
         used = {split_address(connection.local_address) for connection in connections}
         dropped = [address for address in used if not any(_accepts(portal, address) for portal in new.portals)]
-        texts += [
-            f"{host}, which is logged in at {portal}, cannot log in there again"
+        losses += [
+            Loss(LossKind.HOST_DISK, host, f"{host}, which is logged in at {portal}, cannot log in there again")
             for portal in removed
             if any(_accepts(old.localize(portal), address) for address in dropped)
         ]
-    return tuple(Loss(LossKind.HOST_DISK, text) for text in texts)
+    return tuple(losses)
 
 
 def _accepts(listener: Address, address: Address) -> bool:

@@ -193,7 +193,7 @@ async def _plan_new_store(
             raise UserError(f"volume {name}: {problem}", fix=f"to overwrite it, add --file {store.file}")
         losses += list_overwrite_losses(content, store.location)
     if old is not None and old != store:
-        losses.append(Loss(LossKind.DATA, f"volume {name} no longer uses {old.location}, which stays as it is"))
+        losses.append(Loss(LossKind.DATA, name, f"volume {name} no longer uses {old.location}, which stays as it is"))
     action = f"put volume {name} into {store.location} (its present store: {problem})"
     repair.plan += Plan((action,), tuple(losses))
     repair.stores[name] = store
@@ -349,7 +349,7 @@ def _plan_takeover(context: Context, replicas: Sequence[Member]) -> Plan:
     pairs = [each.pair for each in (*replicas, *others)]
     names = list_names(pairs)
     risk = f"{context.site} takes over {names}: if {peer} still serves hosts, both sites accept writes (split brain)"
-    losses = [Loss(LossKind.DATA, risk)]
+    losses = [Loss(LossKind.DATA, peer, risk)]
     for other in others:
         record = array.metadata.load_pair(other.pair)
         serial = array.config.serial
@@ -358,10 +358,12 @@ def _plan_takeover(context: Context, replicas: Sequence[Member]) -> Plan:
                 f"volume {other.volume} would be taken over too, and its replica at this site is incomplete",
                 fix=f"restore the whole group {other.group}",
             )
-        losses.append(Loss(LossKind.DATA, f"any writes to {other.pair} that only {peer} has are missing"))
-        losses.append(Loss(LossKind.HOST_DISK, f"pair {other.pair} may get a new WWID, and its hosts must rescan"))
-    if imaged := [each for each in pairs if array.metadata.load_pair(each).image]:
-        losses.append(Loss(LossKind.SNAPSHOTS, f"the resync image of {list_names(imaged)} is discarded"))
+        losses.append(Loss(LossKind.DATA, other.pair, f"any writes to {other.pair} that only {peer} has are missing"))
+        losses.append(
+            Loss(LossKind.HOST_DISK, other.pair, f"pair {other.pair} may get a new WWID, and its hosts must rescan")
+        )
+    imaged = (each for each in pairs if array.metadata.load_pair(each).image)
+    losses += (Loss(LossKind.SNAPSHOTS, each, f"the resync image of {each} is discarded") for each in imaged)
     return Plan((f"serve {names} at {context.site} without {peer}",), tuple(losses))
 
 

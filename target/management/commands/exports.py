@@ -68,7 +68,7 @@ async def _plan_export(context: Context, request: ExportRequest) -> Plan:
     at_risk = [name for name, lun in _find_live_volumes(context, host, records).items() if has_rules or lun in known]
     risk = f"{host} gets a second disk with the UUIDs of its live {', '.join(at_risk)}, and may mount the wrong one"
     space = await list_space_needs(context, {name: REGION_BYTES for name, each in exports.items() if each.is_writable})
-    return Plan(actions, (Loss(LossKind.HOST_DISK, risk),) if at_risk else (), space)
+    return Plan(actions, (Loss(LossKind.HOST_DISK, host, risk),) if at_risk else (), space)
 
 
 @step("snapshot.export")
@@ -180,7 +180,11 @@ async def _plan_unexport(context: Context, request: SnapshotRequest) -> Plan:
             continue
         written_bytes = array.snapshots.get_overlay_bytes(record)
         disk = f"the export of {record.volume} at LUN {current.lun} of {context.site}"
-        loss = Loss(LossKind.DATA, f"{current.host} loses {disk}, with {format_bytes(written_bytes)} of writes")
+        loss = Loss(
+            LossKind.DATA,
+            f"{request.name}/{request.snapshot}",
+            f"{current.host} loses {disk}, with {format_bytes(written_bytes)} of writes",
+        )
         plan += Plan((f"remove {disk}",), (loss,) if written_bytes else ())
     return plan
 

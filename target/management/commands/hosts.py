@@ -132,7 +132,7 @@ async def list_losses(context: Context, request: _HostRequest) -> Plan:
         for record in context.array.snapshots.table.list_records()
         if request.host is None and record.export is not None and record.export.host == name
     ]
-    return Plan() + Plan(losses=tuple(Loss(LossKind.HOST_DISK, text) for text in texts))
+    return Plan() + Plan(losses=tuple(Loss(LossKind.HOST_DISK, name, text) for text in texts))
 
 
 def _find_disturbance(context: Context, request: _HostRequest, connection: PortalConnection) -> str:
@@ -174,10 +174,10 @@ async def _plan_host(change: CatalogChange, sites: Sequence[_SiteFacts], name: s
         plan += Plan(tuple(_describe_access(name, old, host)))
     if (absent := change.absent_site) and before is not None and before.loses_access(host):
         text = f"{name} may be using {absent}, which is not connected, and applies the change when it learns of it"
-        plan += Plan(losses=(Loss(LossKind.HOST_DISK, text),))
+        plan += Plan(losses=(Loss(LossKind.HOST_DISK, name, text),))
     elif absent and not sites[0].rule_count:
         text = f"hosts that use {absent} without an access rule are locked out when that site connects"
-        plan += Plan(losses=(Loss(LossKind.HOST_DISK, text),))
+        plan += Plan(losses=(Loss(LossKind.HOST_DISK, absent, text),))
     return plan
 
 
@@ -307,7 +307,7 @@ def _keep_bystanders(sites: Sequence[_SiteFacts], name: str) -> tuple[dict[str, 
                 text = f"the shim {other} is locked out until it is restarted with a token from pairvol host add"
             else:
                 text = f"{other!r} is locked out, because it has no [[access]] rule and is not an iSCSI name"
-            plan += Plan(losses=(Loss(LossKind.HOST_DISK, text),))
+            plan += Plan(losses=(Loss(LossKind.HOST_DISK, other, text),))
     return hosts, plan
 
 

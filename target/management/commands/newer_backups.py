@@ -27,7 +27,7 @@ async def present_with_backups(context: Context, name: str, source: str | None, 
                 text = (
                     f"{newer.describe('this command keeps')} (to get that data afterwards, run {newer.restore_command})"
                 )
-                plan += _plan_loss(context, text)
+                plan += _plan_loss(context, name, text)
     await context.present(plan)
 
 
@@ -41,7 +41,7 @@ async def plan_beside_promotion(context: Context, vault: VaultAccess, point: Rec
         f"the restored data lacks all writes at {inventory.site} ({inventory.site} serves {list_names(promoted)} from a"
         " promotion, and the two cannot be merged)"
     )
-    return _plan_loss(context, text)
+    return _plan_loss(context, inventory.site, text)
 
 
 def plan_beside_restore(context: Context, vault: Vault, point: RecoveryPoint) -> Plan:
@@ -54,13 +54,14 @@ def plan_beside_restore(context: Context, vault: Vault, point: RecoveryPoint) ->
         f"the promoted data lacks all writes at {list_names(sites)} ({sites[0]} has begun to restore {point.name},"
         " and serves it when that ends)"
     )
-    return _plan_loss(context, text)
+    return _plan_loss(context, sites[0], text)
 
 
-def _plan_loss(context: Context, text: str) -> Plan:
-    if context.is_forced and not context.is_dry_run:  # the operator does not see the plan
+def _plan_loss(context: Context, name: str, text: str) -> Plan:
+    loss = Loss(LossKind.DATA, name, text)
+    if context.consent.covers(loss) and not context.is_dry_run:  # the operator may not have seen the plan
         context.note(text)
-    return Plan(losses=(Loss(LossKind.DATA, text),))
+    return Plan(losses=(loss,))
 
 
 def list_backup_jobs(context: Context, name: str) -> list[BackupJob]:

@@ -67,7 +67,7 @@ def _plan(host: str, disks: tuple[ReattachedDisk, ...]) -> Plan:
     if not disks:
         return Plan()
     labels = list_names([disk.label for disk in disks])
-    loss = Loss(LossKind.HOST_DISK, f"{host} corrupts {labels} if it has not detached the old disks")
+    loss = Loss(LossKind.HOST_DISK, host, f"{host} corrupts {labels} if it has not detached the old disks")
     return Plan(tuple(f"admit {host} to {disk.label}" for disk in disks), (loss,))
 
 

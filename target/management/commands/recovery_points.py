@@ -10,7 +10,7 @@ from typing import NamedTuple
 from storage_model.errors import UserError
 from target.backup.copier import Copier
 from target.backup.images import VolumeImage
-from target.backup.transfer import download, explain_damage, verify_point
+from target.backup.transfer import download, explain_damage, name_point, verify_point
 from target.management.backup.transport import VaultClient
 from target.management.commands.snapshots import report_while
 from target.management.execution.context import Context
@@ -199,14 +199,15 @@ async def download_point(
     *,
     accepts_damage: bool = False,
 ) -> RecoveryPoint:
-    """Like ``download``, with progress. ``--force`` accepts damage, so the command's result must have this result."""
+    """Like ``download``, with progress. Damage may be accepted, so the command's result must have this result."""
 
     def describe_progress() -> Progress:
         return Progress(f"copying {describe_point(point)}", copier.done_bytes, copier.total_bytes)
 
     get_round_trip = vault.get_round_trip if isinstance(vault, VaultClient) else lambda: 0.0
     copier = Copier(pacing=PacedJob(context.array.volumes.pacer, get_round_trip=get_round_trip))
-    work = download(vault, point, targets, copier, accepts_damage=accepts_damage or context.is_forced)
+    accepts_damage |= is_damage_accepted(context, point)
+    work = download(vault, point, targets, copier, accepts_damage=accepts_damage)
     return await report_while(context, work, describe_progress)
 
 
@@ -223,7 +224,12 @@ async def verify_with_progress(context: Context, vault: VaultAccess, point: Reco
 def plan_damage(point: RecoveryPoint) -> Plan:
     """Return the loss of a restore of ``point``, if that has known damage."""
     text = f"zeros replace the damaged data of {describe_point(point)} ({point.problem})"
-    return Plan(losses=(Loss(LossKind.DATA, text),) if point.damaged else ())
+    return Plan(losses=(Loss(LossKind.DATA, name_point(point), text),) if point.damaged else ())
+
+
+def is_damage_accepted(context: Context, point: RecoveryPoint) -> bool:
+    """Return True if the operator accepts the damage of ``point``, which may show only during the copy."""
+    return context.consent.covers(Loss(LossKind.DATA, name_point(point), ""))
 
 
 def describe_point(point: RecoveryPoint) -> str:

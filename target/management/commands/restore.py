@@ -183,10 +183,13 @@ async def _plan_restore(context: Context, source: SnapshotSource, *, keeps_wwids
     sizes = {each.volume: await SnapshotRollback(array.snapshots).measure(each) for each in source.records}
     plan = await plan_rollback(context, source.label, sizes, pairs, keeps_wwids=keeps_wwids)
     needs = {name: count_growth(array.volumes[name], size) + size.copied_bytes for name, size in sizes.items()}
+    snapshot = f"{source.records[0].scope}/{source.records[0].name}"
     if lost := describe_lost_regions(source.records):
-        plan += Plan(losses=(Loss(LossKind.DATA, f"{lost} become zeros, because the snapshot has lost them"),))
+        plan += Plan(
+            losses=(Loss(LossKind.DATA, snapshot, f"{lost} become zeros, because the snapshot has lost them"),)
+        )
     if suspicion := describe_suspicion(source.records):
-        plan += Plan(losses=(Loss(LossKind.DATA, f"the restored data may be wrong, because {suspicion}"),))
+        plan += Plan(losses=(Loss(LossKind.DATA, snapshot, f"the restored data may be wrong, because {suspicion}"),))
     return Plan(space=await list_space_needs(context, needs)) + plan
 
 
@@ -202,11 +205,12 @@ async def plan_rollback(
     peer = await _query_peer(context, pairs, sizes)
     array = context.array
     names = ", ".join(sizes)
+    scope = _name_scope(array.volumes.groups, sizes)
     rescan = "" if keeps_wwids else ", and the WWIDs change, so hosts must add the disks again"
     actions = [f"restore {names} to {label}", f"{'keep the' if keeps_wwids else 'assign new'} WWIDs"]
     if pairs.controls:
         actions.append(f"split and resync {', '.join(each.replica.identity.name for each in pairs.controls)}")
-    losses = [Loss(LossKind.DATA, f"all writes to {names} since {label} are lost{amount}{rescan}")]
+    losses = [Loss(LossKind.DATA, scope, f"all writes to {names} since {label} are lost{amount}{rescan}")]
     losses += _list_torn_groups(array.volumes.groups, sizes)
     logged_in = hosts.logged_in + (peer.hosts.logged_in if peer else ())
     if keeps_wwids:
@@ -216,7 +220,7 @@ async def plan_rollback(
         users.insert(0, f"any at {array.config.peer_site_name}, which is not reachable")
     if users:
         effect = f"corrupt {names} if still attached" if keeps_wwids else f"lose {names} until you reattach them"
-        losses.append(Loss(LossKind.HOST_DISK, f"these hosts {effect}: {_format_hosts(users)}"))
+        losses.append(Loss(LossKind.HOST_DISK, scope, f"these hosts {effect}: {_format_hosts(users)}"))
     host_steps = () if keeps_wwids else _list_host_steps(array, sizes)
     return Plan(tuple(actions), tuple(losses), peer.space if peer else (), host_steps)
 
@@ -228,13 +232,20 @@ def _list_host_steps(array: Array, volumes: Iterable[str]) -> tuple[str, ...]:
     return tuple(list_replacement_steps(_read_wwids(units), sorted(hosts))) if hosts else ()
 
 
+def _name_scope(groups: Groups, restored: Collection[str]) -> str:
+    """Return the name of the only restored volume, or else that of their group."""
+    first = min(restored)
+    names = (group.name for group in groups.by_name.values() if len(restored) > 1 and first in group.volumes)
+    return next(names, first)
+
+
 def _list_torn_groups(groups: Groups, restored: Collection[str]) -> Iterator[Loss]:
     """Yield a loss for each group of which only some volumes return to an earlier state."""
     for group in groups.by_name.values():
         others = [name for name in group.volumes if name not in restored]
         if 0 < len(others) < len(group.members):
             text = f"group {group.name} is no longer consistent, because the data of {list_names(others)} stays newer"
-            yield Loss(LossKind.DATA, text)
+            yield Loss(LossKind.DATA, group.name, text)
 
 
 def count_growth(volume: ServedVolume, size: RestoreSize) -> int:

@@ -26,6 +26,7 @@ from storage_model.volume import SpaceExhausted, VolumeError
 from target.array.served_volume import ServedVolume
 from target.backup.copier import measure_data
 from target.backup.images import VaultImage, VolumeImage
+from target.backup.transfer import name_point
 from target.configuration.derivation import check_volume
 from target.configuration.site_record import Store, VolumeRecord
 from target.configuration.volumes import Pending, PointUse, SourcePoint, check_name
@@ -37,6 +38,7 @@ from target.management.commands.recovery_points import (
     describe_point,
     download_point,
     hold_for_restore,
+    is_damage_accepted,
     plan_damage,
     release_after_restore,
 )
@@ -257,7 +259,7 @@ async def _plan_volume(
 
 def _plan_unreadable(point: RecoveryPoint) -> Plan:
     text = f"hosts get MEDIUM ERROR for the damaged data of {describe_point(point)} ({point.problem})"
-    return Plan(losses=(Loss(LossKind.DATA, text),) if point.damaged else ())
+    return Plan(losses=(Loss(LossKind.DATA, name_point(point), text),) if point.damaged else ())
 
 
 # The execution
@@ -278,7 +280,8 @@ async def adding_volumes(
     """Store the intent and add the hidden volumes. The block must call the yielded function, which completes them."""
     source = next(iter(planned.records.values())).source_point
     assert source is not None
-    order = _Order(source.restore_id, planned.point, _find_token(vault), context.is_forced, ends_backup)
+    accepts_damage = is_damage_accepted(context, planned.point)
+    order = _Order(source.restore_id, planned.point, _find_token(vault), accepts_damage, ends_backup)
 
     async def complete() -> BackupRestoreResult:
         point = await _complete(context, vault, order)
@@ -473,7 +476,7 @@ async def join_restore(
         )
     earlier = context.find_intent(resume_restore, _name_subject(point, source.restore_id))
     ends_backup = earlier is not None and earlier.ends_backup
-    order = _Order(source.restore_id, point, _find_token(vault), context.is_forced, ends_backup)
+    order = _Order(source.restore_id, point, _find_token(vault), is_damage_accepted(context, point), ends_backup)
     names = _list_volumes(context, order, Pending.RESTORE)
     plan = Plan((f"complete the restore of {source.describe()}",)) + plan_damage(point)
     await context.present(plan + (rest or Plan()))

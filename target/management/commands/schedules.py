@@ -152,7 +152,7 @@ async def _plan_schedule(context: Context, name: str, new: SnapshotSchedule, old
     if old and (coverage := old.keep.describe_lost_coverage(old.every_seconds, new.keep, new.every_seconds)):
         losses.append(f"the only schedule of {name} no longer keeps {coverage} (--keep takes several rules: 24,7d)")
     action = f"take a snapshot of {name} {format_timing(new.every_seconds, new.at_seconds)}, and keep {new.keep}"
-    return Plan((action,), tuple(Loss(LossKind.SNAPSHOTS, text) for text in losses))
+    return Plan((action,), tuple(Loss(LossKind.SNAPSHOTS, name, text) for text in losses))
 
 
 def _check_can_schedule(
@@ -202,16 +202,16 @@ async def add_backup(context: Context, request: BackupAddRequest) -> ScheduleRes
         backup = replace(backup, vault=inventory.site)
         if _is_own_vault(context, backup.token):
             text = f"{context.site} is its own vault, so {name} and its backups are lost together"
-            losses.append(Loss(LossKind.REDUNDANCY, text))
+            losses.append(Loss(LossKind.REDUNDANCY, name, text))
         if inventory.last_site and (old is None or VaultToken.decode(old.token).fingerprint != token.fingerprint):
             text = f"the recovery points of an earlier {name} from {inventory.last_site} expire as new ones arrive"
-            losses.append(Loss(LossKind.SNAPSHOTS, text))
+            losses.append(Loss(LossKind.SNAPSHOTS, name, text))
     async with changing_catalog(context, needs_peer=False) as change:
         _check_can_schedule(context, name, change.catalog.backups, change.catalog.with_backup(name, backup))
         entry = name_entry(BACKUP, name)
         if entry in change.catalog.overridden and entry in list_held(context.array.remote.conflicts):
             text = f"any recovery points of the other site's {name} expire as new ones arrive"
-            losses.append(Loss(LossKind.SNAPSHOTS, text))
+            losses.append(Loss(LossKind.SNAPSHOTS, name, text))
         action = f"back up {volumes} to {backup.vault} {format_timing(backup.every_seconds, backup.at_seconds)}"
         old = change.catalog.backups.get(name)
         backup = _keep_site(context, name, backup, old)
@@ -275,7 +275,7 @@ async def remove_backup(context: Context, request: BackupRemoveRequest) -> Sched
         recovered = [each.name for each in find_served(context.array, name) if each.config.needs_backup]
         if name in change.catalog.backups:
             vault = change.catalog.backups[name].vault
-            loss = Loss(LossKind.REDUNDANCY, f"later writes to {name} do not reach {vault}")
+            loss = Loss(LossKind.REDUNDANCY, name, f"later writes to {name} do not reach {vault}")
             job = context.scheduler.list_backups().get(name)
             suffix = job.inventory.suffix if job and job.inventory else ""
             notes.append(f"so that {vault} expects no more, run there: pairvol backup remove {name}{suffix} --received")

@@ -46,7 +46,7 @@ async def replace_site(context: Context, request: SiteRequest) -> SiteReplaceRes
             return SiteReplaceResult(lost, context.site, "rebuilding")
         unusable = await check_can_rebuild(context)
         losses = tuple(
-            Loss(LossKind.DATA, f"{lost} could no longer supply the data of {name}, whose replica here {cause}")
+            Loss(LossKind.DATA, name, f"{lost} could no longer supply the data of {name}, whose replica here {cause}")
             for name, cause in unusable.items()
         )
         retirement = f"lock the old machine of {lost} out, and copy the replicated volumes to the new one"
@@ -109,7 +109,9 @@ async def remove_site(context: Context, request: SiteRequest) -> SiteRemoveResul
         if volumes := [pair.volume for pair in config.pairs]:
             fix = f"for each, at the site of its primary, first run pairvol volume set {volumes[0]} --local --force"
             raise UserError(f"volumes are still replicated to {name}: {list_names(volumes)}", fix=fix)
-        loss = Loss(LossKind.REDUNDANCY, f"no volume could be replicated until an empty site joins in place of {name}")
+        loss = Loss(
+            LossKind.REDUNDANCY, name, f"no volume could be replicated until an empty site joins in place of {name}"
+        )
         await context.present(Plan((f"lock {name} out, and remove the link",), (loss,)))
         vaults = _list_vaults(context)
         with context.job.protected():

@@ -84,14 +84,14 @@ def list_abort_losses(array: Array, volumes: Sequence[str]) -> tuple[Loss, ...]:
         (paired, f"is replaced with that of {peer}, which lacks any writes since the pairs were last in sync"),
         ([each for each in volumes if each not in paired], "is served half restored, under a new WWID"),
     )
-    losses = [Loss(LossKind.DATA, f"the data of {', '.join(names)} {text}") for names, text in outcomes if names]
+    losses = [Loss(LossKind.DATA, name, f"the data of {name} {text}") for names, text in outcomes for name in names]
     return (*losses, *(describe_wwid_loss(each.replica.identity.name) for each in pairs.list_reverted()))
 
 
 def describe_wwid_loss(pair: str) -> Loss:
     """Return the loss for the hosts of a pair that returns to the older data of the peer."""
     text = f"the hosts of pair {pair} get older data, under a new WWID, and need pairvol host reattach"
-    return Loss(LossKind.HOST_DISK, text)
+    return Loss(LossKind.HOST_DISK, pair, text)
 
 
 async def report_while(context: Context, work: Awaitable[T], describe: Callable[[], Progress | str]) -> T:
@@ -247,7 +247,7 @@ async def _plan_deletion(context: Context, request: SnapshotRequest) -> Plan:
     if any(each.is_restore_failed for each in records):
         losses = list_abort_losses(array, [each.volume for each in records])
     elif all(each.state is SnapshotState.VALID for each in records):
-        losses = (Loss(LossKind.SNAPSHOTS, f"{label} is lost"),)
+        losses = (Loss(LossKind.SNAPSHOTS, request.name, f"{label} is lost"),)
     await check_disks_respond(array, (each.volume for each in records))
     chains = {each.volume: array.volumes[each.volume].filter.chain for each in records if each.volume in array.volumes}
     sizes = {volume: await chain.measure_merge(records[0].number) for volume, chain in chains.items()}

@@ -69,7 +69,7 @@ def _plan_rules(vault: Vault, new: Rules) -> Plan:
         actions.append(f"keep recovery points for {new.keep}")
     if new.hold_seconds != vault.rules.hold_seconds:
         actions.append(f"hold manual points for {format_interval(new.hold_seconds)}")
-    losses = (Loss(LossKind.SNAPSHOTS, text) for text in _list_losses(vault, new)) if actions else ()
+    losses = (Loss(LossKind.SNAPSHOTS, "vault", text) for text in _list_losses(vault, new)) if actions else ()
     return Plan(tuple(actions), tuple(losses))
 
 
@@ -100,7 +100,9 @@ def _change_source(request: VaultRequest, settings: VaultSettings) -> tuple[Sour
         plan = Plan((f"add source {name}",))
     elif request.rotate or (request.revoke and source.secret):
         loss = Loss(
-            LossKind.REDUNDANCY, f"each backup of source {name} stops until pairvol backup add gives it a new token"
+            LossKind.REDUNDANCY,
+            name,
+            f"each backup of source {name} stops until pairvol backup add gives it a new token",
         )
         action = f"{'replace' if request.rotate else 'revoke'} the token of source {name}"
         plan = Plan((action,), (loss,) if source.secret else ())
@@ -153,10 +155,12 @@ async def release_point(context: Context, request: PointNameRequest) -> Recovery
         policy = vault.get_policy(point.name)
         is_held = policy.without_holds(point, points) != policy
         effect = "may expire, and latest no longer considers it" if point.unresolved else "may expire"
-        loss = Loss(LossKind.SNAPSHOTS, f"{describe_point(point)} {effect}")
+        loss = Loss(LossKind.SNAPSHOTS, request.name, f"{describe_point(point)} {effect}")
         plan = Plan((f"release {describe_point(point)}",), (loss,)) if is_held else Plan()
         for site in (each.site for each in policy.restores.values() if each.point == point.point):
-            plan += Plan(losses=(Loss(LossKind.DATA, f"its unfinished restore at {site} fails if it expires"),))
+            plan += Plan(
+                losses=(Loss(LossKind.DATA, request.name, f"its unfinished restore at {site} fails if it expires"),)
+            )
         await context.present(_plan_record(vault, point.name) + plan)
         await vault.change_policy(point.name, lambda policy: policy.without_holds(point, points))
     context.scheduler.update()
@@ -174,7 +178,7 @@ async def expect_backups(context: Context, request: ExpectRequest) -> ScheduleRe
         plan = Plan((f"expect a recovery point of {name} every {format_interval(seconds)}",))
         if seconds > (old_seconds := vault.find_interval(name)) > 0:
             text = f"{context.site} no longer warns if {name} misses its interval of {format_interval(old_seconds)}"
-            plan += Plan(losses=(Loss(LossKind.REDUNDANCY, text),))
+            plan += Plan(losses=(Loss(LossKind.REDUNDANCY, name, text),))
         is_unchanged = vault.get_policy(name).expected_seconds == seconds
         await context.present(_plan_record(vault, name) + (Plan() if is_unchanged else plan))
         await vault.change_policy(name, lambda policy: replace(policy, expected_seconds=seconds, retired_after=""))

@@ -110,7 +110,7 @@ async def plan_removal(context: Context, request: Request) -> Plan:
         return Plan()
     await context.run(check_not_hand_written, request)
     groups = ", ".join(sorted({pair.group for pair in config.pairs if pair.needs_arbiter}))
-    loss = Loss(LossKind.REDUNDANCY, f"{groups} would no longer fail over automatically")
+    loss = Loss(LossKind.REDUNDANCY, "witness", f"{groups} would no longer fail over automatically")
     return Plan((f"remove the witness and its credentials at {context.site}",), (loss,) if groups else ())
 
 

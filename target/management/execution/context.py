@@ -19,8 +19,8 @@ from target.management.execution.space import SpaceLedger
 from target.management.reconcile.intents import Intents, RunningIntent, StoredIntent
 from target.management.reconcile.shared_catalog import SharedCatalog
 from target.model.api import JsonObject
-from target.model.management.command import DRY_RUN, FORCE, IS_CHANGED, CommandSpec, Request, RequestT, ResultT
-from target.model.management.plan import Plan, SpaceNeed
+from target.model.management.command import ACCEPT, DRY_RUN, FORCE, IS_CHANGED, CommandSpec, Request, RequestT, ResultT
+from target.model.management.plan import Consent, Plan, SpaceNeed
 from target.model.management.progress import Progress
 from target.replication.link.interface import LinkDown
 from target.replication.link.rpc import RpcConnection
@@ -121,7 +121,7 @@ class _Approval:
     """The options that decide on a command's plan. ``is_granted`` is set when the command may execute it."""
 
     is_dry_run: bool = False
-    is_forced: bool = False
+    consent: Consent = field(default_factory=Consent)
     is_granted: bool = False
     has_changes: bool = False
     reservations: ExitStack = field(default_factory=ExitStack)
@@ -175,8 +175,8 @@ class Context:
         return f"{self.origin} at {self.site}"
 
     @property
-    def is_forced(self) -> bool:
-        return self._approval is not None and self._approval.is_forced
+    def consent(self) -> Consent:
+        return Consent() if self._approval is None else self._approval.consent
 
     @property
     def is_dry_run(self) -> bool:
@@ -198,8 +198,8 @@ class Context:
     async def present(self, plan: Plan) -> None:
         """Return if the command may execute ``plan``, and reserve its space at this site until the command ends.
 
-        Ends the command if it is a dry run. Raises UserError if a site lacks the space, if the plan has losses and the
-        command lacks ``--force``, or if its token was revoked before its first plan, as during the wait for the lock.
+        Ends the command if it is a dry run. Raises UserError if a site lacks the space, if the plan has a loss that
+        is not accepted, or if its token was revoked before its first plan, as during the wait for the lock.
         """
         approval = self._approval
         assert approval is not None, "only a command that changes something has a plan"
@@ -210,13 +210,13 @@ class Context:
             self.check_caller()
         if approval.is_dry_run:
             raise _DryRunEnded(plan)
-        plan.require_confirmation(is_forced=approval.is_forced)
+        plan.require_confirmation(approval.consent)
         approval.is_granted = True
         approval.has_changes |= not plan.is_empty
 
     async def preview(self, part: Callable[["Context"], Awaitable[object]]) -> Plan:
         """Return the plan that ``part`` of a command would present, without its space. Raises its UserError."""
-        approval = _Approval(is_dry_run=True, is_forced=self.is_forced)
+        approval = _Approval(is_dry_run=True, consent=self.consent)
         try:
             with approval.reservations:
                 await part(replace(self, _approval=approval))
@@ -458,7 +458,9 @@ class CommandHandler(Generic[RequestT, ResultT]):
         approval = _Approval()
         if not self.is_read_only:
             approval.is_dry_run = _decode(f"{self.name}: {DRY_RUN}", bool, arguments.pop(DRY_RUN, False))
-            approval.is_forced = _decode(f"{self.name}: {FORCE}", bool, arguments.pop(FORCE, False))
+            is_forced = _decode(f"{self.name}: {FORCE}", bool, arguments.pop(FORCE, False))
+            accepted = _decode(f"{self.name}: {ACCEPT}", list[str], arguments.pop(ACCEPT, []))
+            approval.consent = Consent.parse(accepted, is_forced=is_forced)
         request = _decode(self.name, self.spec.request, arguments)
         context = replace(context, _approval=approval)
         try:

@@ -109,8 +109,10 @@ async def probe_file_data(path: Path, block_length: int) -> Content:
 def list_overwrite_losses(content: Content, location: str) -> tuple[Loss, ...]:
     """Return the loss from overwriting the store ``location``, unless it is proven empty."""
     if content is Content.UNKNOWN:
-        return (Loss(LossKind.DATA, f"any data in {location} is overwritten (the store is too large to check)"),)
-    return (Loss(LossKind.DATA, f"the data in {location} is overwritten"),) if content is Content.DATA else ()
+        return (
+            Loss(LossKind.DATA, location, f"any data in {location} is overwritten (the store is too large to check)"),
+        )
+    return (Loss(LossKind.DATA, location, f"the data in {location} is overwritten"),) if content is Content.DATA else ()
 
 
 async def delete_store(store: Store) -> None:

@@ -19,6 +19,7 @@ from target.management.setup import commands
 from target.management.setup.default_store import parse_default_store
 from target.management.setup.witness_access import check_built_in_witness, check_etcd, find_token, resolve_token
 from target.model.api import JsonObject
+from target.model.management.plan import Consent
 from target.model.management.witness import WitnessSettings
 from target.volumes.block_device import find_stable_path
 
@@ -92,4 +93,6 @@ def run_command(args: argparse.Namespace) -> JsonObject:
     token = JoinToken.decode(sys.stdin.read(4096) if args.token == "-" else args.token)  # noqa: S105 - stdin
     options = _site_options(args)
     files = _parse_files(args.file)
-    return asyncio.run(commands.join(state_dir, options, token, files, is_forced=args.force))
+    return asyncio.run(
+        commands.join(state_dir, options, token, files, Consent.parse(args.accept, is_forced=args.force))
+    )

@@ -33,7 +33,7 @@ from target.management.setup.vault_settings import load_settings, set_up_vault
 from target.model.api import JsonObject
 from target.model.backup.retention import parse_retention
 from target.model.management.backup import FIRST_SOURCE
-from target.model.management.plan import Loss, Plan
+from target.model.management.plan import Consent, Loss, Plan
 from target.model.management.witness import WitnessSettings
 from target.replication.link.tls import generate_certificate
 
@@ -251,11 +251,11 @@ def issue_token(state_dir: Path) -> JsonObject:
 
 
 async def join(
-    state_dir: Path, options: SiteOptions, token: JoinToken, files: dict[str, str], *, is_forced: bool = False
+    state_dir: Path, options: SiteOptions, token: JoinToken, files: dict[str, str], consent: Consent | None = None
 ) -> JsonObject:
     """Set up the second site or a replacement. If the issuer is unavailable, leave the join to the array.
 
-    ``files`` may have data only if ``is_forced``. Raises UserError; a refused token changes nothing.
+    ``files`` may have data only with ``consent``. Raises UserError; a refused token changes nothing.
     """
     if options.name == token.issuer:
         raise UserError(f"{token.issuer} is the site that issued the token", fix="give this site another name")
@@ -271,7 +271,7 @@ async def join(
             await _confirm_membership(site, token)
             reason = _explain_unused_replacement(site, token, options.name)
             return site.describe(peer_site=token.issuer, status="unchanged", reason=reason, volumes=[])
-        await _confirm_overwriting(site, files, is_forced=is_forced)
+        await _confirm_overwriting(site, files, consent or Consent())
         site.is_changed = True
         site.joins = replace(site.joins, pending_token=token.encode(), files=files or site.joins.files)
         try:
@@ -291,12 +291,12 @@ async def join(
         return site.describe(peer_site=token.issuer, status="joined", reason=None, volumes=list(reply.volumes))
 
 
-async def _confirm_overwriting(site: _Site, files: dict[str, str], *, is_forced: bool) -> None:
+async def _confirm_overwriting(site: _Site, files: dict[str, str], consent: Consent) -> None:
     unconfirmed = [path for path in files.values() if path not in site.joins.files.values()]
     losses: tuple[Loss, ...] = ()
     for path in unconfirmed:
         losses += list_overwrite_losses(await probe_file_data(Path(path), 512), path)
-    Plan(losses=losses).require_confirmation(is_forced=is_forced)
+    Plan(losses=losses).require_confirmation(consent)
 
 
 async def _redeem_with_stored_key(site: _Site, token: JoinToken) -> JoinReply:

@@ -80,7 +80,7 @@ def _describe_tear(some: Sequence[PairStatus], site: str, others: Sequence[PairS
         f"group {some[0].group_name} is no longer consistent, with the data of {site} in {names} and that of"
         f" {other_site} in {other_names}"
     )
-    return Loss(LossKind.DATA, text)
+    return Loss(LossKind.DATA, some[0].group_name, text)
 
 
 def _list_paired(group: Sequence[PairStatus]) -> list[PairStatus]:

@@ -6,8 +6,9 @@ from typing import Generic, TypeVar
 from storage_model.formats import Message
 
 DRY_RUN = "dry_run"
+ACCEPT = "accept"
 FORCE = "force"
-"""The boolean arguments that each command accepts besides its request, unless it is read-only."""
+"""The arguments that each command accepts besides its request, unless it is read-only."""
 IS_CHANGED = "is_changed"
 """The key that the array adds to the result of such a command. It is False if the plan was empty."""
 

@@ -1,14 +1,17 @@
 """The effects of a command, which it computes before it changes anything."""
 
+import shlex
+from collections.abc import Collection
+from dataclasses import dataclass, replace
 from enum import Enum
 
-from storage_model.errors import NotConfirmed
+from storage_model.errors import ErrorCode, NotConfirmed, UserError
 from storage_model.formats import Message, Unsigned
 from storage_model.options.sizes import format_bytes
 
 
 class LossKind(Enum):
-    """The things that a command gives up only with ``--force``."""
+    """The things that a command gives up only with a confirmation."""
 
     DATA = "data"
     SNAPSHOTS = "snapshots"
@@ -17,10 +20,49 @@ class LossKind(Enum):
 
 
 class Loss(Message, frozen=True):
-    """One loss. ``text`` is a clause that names the objects: ``host web1 loses volume db``."""
+    """One loss, which ``KIND:OBJECT`` confirms. ``text`` is a clause: ``host web1 loses volume db``.
+
+    ``object`` names the volume, group, host, site or store that has the loss. A loss that would surprise an operator
+    who expects another of the same kind needs an object of its own.
+    """
 
     kind: LossKind
+    object: str
     text: str
+
+    @property
+    def confirmation(self) -> str:
+        return f"{self.kind.value}:{self.object}"
+
+
+def format_accept(kind: LossKind, name: str) -> str:
+    """Return the option that confirms a loss of the object ``name``: ``--accept redundancy:db``."""
+    return f"--accept {shlex.quote(f'{kind.value}:{name}')}"
+
+
+@dataclass(frozen=True, slots=True)
+class Consent:
+    """The losses that the operator accepts: those that ``confirmations`` name or, if ``is_forced``, all."""
+
+    confirmations: frozenset[str] = frozenset()
+    is_forced: bool = False
+
+    @classmethod
+    def parse(cls, values: Collection[str], *, is_forced: bool = False) -> "Consent":
+        """Return the consent of the ``values`` of ``--accept``. Raises UserError."""
+        kinds = [kind.value for kind in LossKind]
+        for value in values:
+            kind, _, name = value.partition(":")
+            if kind not in kinds or not name:
+                raise UserError(
+                    f"--accept {value}: expected KIND:OBJECT, where KIND is one of {', '.join(kinds)}",
+                    fix="omit the option to see the confirmations that the command needs",
+                    code=ErrorCode.INVALID_REQUEST,
+                )
+        return cls(frozenset(values), is_forced)
+
+    def covers(self, loss: Loss) -> bool:
+        return self.is_forced or loss.confirmation in self.confirmations
 
 
 class SpaceNeed(Message, frozen=True):
@@ -58,22 +100,35 @@ class Plan(Message, frozen=True):
         losses = dict.fromkeys(self.losses + other.losses)
         return Plan(tuple(actions), tuple(losses), self.space + other.space, self.host_steps + other.host_steps)
 
-    def require_confirmation(self, *, is_forced: bool) -> None:
-        """Raise NotConfirmed, which lists the losses, if there are any and the command lacks ``--force``."""
-        if self.losses and not is_forced:
-            losses = "; ".join(loss.text for loss in self.losses)
+    def for_group(self, group: str, members: Collection[str]) -> "Plan":
+        """Return this plan with ``group`` as the object of its members' losses, so that one confirmation covers all."""
+        losses = (replace(loss, object=group) if loss.object in members else loss for loss in self.losses)
+        return replace(self, losses=tuple(losses))
+
+    def list_unaccepted(self, consent: Consent) -> list[Loss]:
+        return [loss for loss in self.losses if not consent.covers(loss)]
+
+    def format_missing(self, consent: Consent) -> str:
+        """Return the options that confirm the losses which ``consent`` does not cover."""
+        return " ".join(dict.fromkeys(format_accept(loss.kind, loss.object) for loss in self.list_unaccepted(consent)))
+
+    def require_confirmation(self, consent: Consent) -> None:
+        """Raise NotConfirmed if there are losses that ``consent`` does not cover. It lists them, with their options."""
+        if losses := self.list_unaccepted(consent):
+            verb = "add" if consent.confirmations else "repeat it with"
             raise NotConfirmed(
-                f"nothing was changed. If you confirm this command, {losses}",
-                fix="to accept that, repeat it with --force",
+                f"nothing was changed. If you confirm this command, {'; '.join(loss.text for loss in losses)}",
+                fix=f"to accept that, {verb} {self.format_missing(consent)}",
             )
 
-    def format(self, *, is_confirmed: bool) -> str:
-        """Return the output of ``--dry-run``. ``is_confirmed`` is whether the command line accepts the losses."""
+    def describe(self) -> str:
+        """Return the effects, one per line."""
         lines = [f"would {action}" for action in self.actions]
         lines += [f"needs {need.format_size()} for {need.path} at {need.site}" for need in self.space]
         lines += [f"LOSS: {loss.text}" for loss in self.losses]
         lines += self.host_steps
-        outcome = "dry run: nothing was changed" + (
-            "; the command needs --force" if self.losses and not is_confirmed else ""
-        )
-        return "\n".join((*(lines or ["nothing to do"]), outcome))
+        return "\n".join(lines) or "nothing to do"
+
+    def format(self, options: str = "") -> str:
+        """Return the output of ``--dry-run``. ``options`` are the confirmations that the command line lacks."""
+        return f"{self.describe()}\ndry run: nothing was changed" + (options and f"; the command needs {options}")

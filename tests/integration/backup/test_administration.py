@@ -175,7 +175,7 @@ async def test_schedules_end_with_the_removal_of_their_last_volume(installation:
     for name in ("shop", "own"):
         await installation.add_backup(name)
         await berlin.manage("snapshot schedule", name=name, every=RARELY, keep=1)
-    with pytest.raises(UserError, match=r"the backups of own end.*--force"):
+    with pytest.raises(UserError, match=r"the backups of own end.*--accept"):
         await berlin.manage("volume remove", name="own")
     for site, name, left in (
         (paris, "own", {"own", "shop"}),

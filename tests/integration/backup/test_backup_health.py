@@ -100,7 +100,7 @@ async def test_damage_is_reported_until_the_source_has_repaired_it(installation:
     verified = await berlin.cli("backup", "verify")
     assert verified.status == 1 and "volume db has lost 64.0 KiB, in the blocks 0-127" in verified.output
     assert [each.kind for each in (await berlin.fetch_health()).findings] == [Kind.BACKUP_DAMAGED]
-    with pytest.raises(UserError, match=r"damaged.*--force"):
+    with pytest.raises(UserError, match=r"damaged.*--accept"):
         await berlin.manage("backup restore", name="shop", new_name="copy")
     await oslo.kill()
     await oslo.start()

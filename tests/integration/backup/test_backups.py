@@ -73,7 +73,7 @@ async def test_restore_in_place_changes_both_sites_and_keeps_snapshots(installat
     await sites[site].manage("snapshot create", name="shop", snapshot="later")
     later = await read_all(sites.berlin, "db", "log")
     wwid = (await find_volume(sites.berlin, "db"))["wwid"]
-    with pytest.raises(UserError, match=r"all writes to db, log since recovery point .* --force"):
+    with pytest.raises(UserError, match=r"all writes to db, log since recovery point .* --accept"):
         await sites[site].manage("backup restore", name="shop")
 
     await sites[site].manage("backup restore", name="shop", point=point["point"], force=True)
@@ -197,10 +197,10 @@ async def test_wrong_input_gets_a_fix_and_a_rotation_revokes_the_token(installat
         (berlin, "backup add", {"name": "db", "token": token}, "the backup of shop includes volume db"),
         (berlin, "backup restore", {"point": "1999"}, f"matches no recovery points.* such as {point['point']}"),
         (berlin, "backup promote", {}, "berlin is not a vault"),
-        (berlin, "backup remove", {}, "later writes to shop do not reach oslo.*--force"),
+        (berlin, "backup remove", {}, "later writes to shop do not reach oslo.*--accept"),
         (berlin, "backup delete", {"point": "latest"}, "berlin is not a vault"),
         (oslo, "backup delete", {}, "needs either POINT or --all"),
-        (oslo, "backup delete", {"point": point["point"]}, "all backed-up data of shop is lost.*--force"),
+        (oslo, "backup delete", {"point": point["point"]}, "all backed-up data of shop is lost.*--accept"),
         (oslo, "backup verify", {"token": "/var/empty"}, "--vault /var/empty has no recovery points"),
     ]:
         with pytest.raises(UserError, match=message):

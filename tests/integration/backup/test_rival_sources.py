@@ -41,7 +41,7 @@ async def test_name_of_another_installations_backup_needs_force(installation: In
         await berlin.manage("backup add", name="shop", token=installation.token, every=RARELY, rate="64K")
         for advance in (partial(wait_for_status, berlin, "total_bytes"), partial(installation.add_backup, rate="1G")):
             await advance()
-            with pytest.raises(UserError, match=r"an earlier shop from berlin expire.*--force"):
+            with pytest.raises(UserError, match=r"an earlier shop from berlin expire.*--accept"):
                 await rome.manage("backup add", name="shop", token=installation.token)
 
 

@@ -64,7 +64,7 @@ async def test_damaged_copy_on_a_read_only_disk_gives_all_but_one_region_back(tm
         for number, (point, data) in enumerate(points.items()):
             words = "backup", "restore", "db", point, "--as", f"db{number}", "--vault", str(copy)
             refused = await rome.cli(*words)
-            assert refused.status and "blocks 1152-1279" in refused.error and "--force" in refused.error
+            assert refused.status and "blocks 1152-1279" in refused.error and "--accept data:" in refused.error
             restored = await rome.cli(*words, "--force")
             assert restored.status == 0 and "db has lost 64.0 KiB, in the blocks 1152-1279" in restored.output
             assert await read_all(rome, f"db{number}") == [data.replace(data[_COLD], bytes(REGION_BYTES))]

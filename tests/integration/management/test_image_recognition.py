@@ -260,7 +260,7 @@ async def test_mbr_that_fits_both_block_sizes_needs_the_option(workshop: Worksho
 
 async def test_mbr_partition_beyond_the_end_needs_force(workshop: Workshop) -> None:
     os.truncate(disk := workshop.make_disk("o"), MIB + 512)
-    with pytest.raises(UserError, match=r"truncated disk: the MBR partition table.*--force"):
+    with pytest.raises(UserError, match=r"truncated disk: the MBR partition table.*--accept"):
         await workshop.add(disk)
 
 

@@ -26,7 +26,7 @@ LUNS = DB, LOG = 0, 1
 FIRST_LBA = {"berlin": 100, "paris": 5000}
 """Each site writes to its own region, so that a resync has to undo the writes of one and copy those of the other."""
 SITES = tuple(FIRST_LBA)
-NEEDS_FORCE = "; to accept that, repeat it with --force\n"
+NEEDS_CONFIRMATION = "; to accept that, repeat it with --accept data:"
 
 
 class Sites(PairOfArrays):
@@ -144,7 +144,7 @@ async def test_resync_discards_writes_to_the_secondary_only_with_force(sites: Si
     await sites.succeed(site, "split db --writable")
     assert await sites.write("paris")
     error = await sites.refuse(site, "resync db")
-    assert "the writes to db that only paris has are discarded" in error and error.endswith(NEEDS_FORCE)
+    assert "the writes to db that only paris has are discarded" in error and NEEDS_CONFIRMATION in error
     await sites.succeed(site, "resync db --force --wait")
     assert sites.list_writers() == [[], []]
 
@@ -260,7 +260,7 @@ async def test_takeover_needs_force_only_without_the_peer(sites: Sites) -> None:
     await sites.cut()
     loss = "any writes to db that only paris has are missing at berlin"
     error = await sites.refuse("berlin", "takeover db")
-    assert loss in error and error.endswith(NEEDS_FORCE)
+    assert loss in error and NEEDS_CONFIRMATION in error
     assert f"LOSS: {loss}; none is on record" in await sites.plan("berlin", "takeover db --force")
     assert not await sites.write("berlin")
     await sites.succeed("berlin", "takeover db --force")
@@ -272,7 +272,7 @@ async def test_superseded_replica_is_served_only_with_incomplete(sites: Sites) -
     await sites.split_brain()
     await sites.cut()
     assert "use --incomplete" in await sites.refuse("berlin", "takeover db --force")
-    assert (await sites.refuse("berlin", "takeover db --incomplete")).endswith(NEEDS_FORCE)
+    assert NEEDS_CONFIRMATION in await sites.refuse("berlin", "takeover db --incomplete")
     await sites.succeed("berlin", "takeover db --incomplete --force")
     await sites.a.reattach()  # because the WWID is new
     assert (await sites.a.status(DB)).role is PairRole.P_VOL and await sites.write("berlin")
@@ -291,7 +291,7 @@ async def test_resync_rebuilds_a_peer_that_has_lost_its_state(sites: Sites, surv
 
     await wait_until(is_advised, what="the advice to rebuild")
     await sites.refuse(survivor, f"resync db --from {lost} --force")
-    assert (await sites.refuse(survivor, line.removesuffix(" --force"))).count(NEEDS_FORCE) == 1
+    assert (await sites.refuse(survivor, line.removesuffix(" --force"))).count(NEEDS_CONFIRMATION) == 1
     assert f"would resync db from {survivor} to {lost}" in await sites.plan(survivor, line)
     await sites.succeed(survivor, f"{line} --wait")
     assert sites.list_writers() == 2 * [["berlin"]] and await sites.states(survivor) == 2 * [PairState.PAIR]

@@ -22,7 +22,7 @@ from target.model.management.pair import PAIR_USAGE
 from target.model.management.plan import Loss, LossKind, Plan, SpaceNeed
 
 CHANGING = sorted(name for name, command in COMMANDS.items() if not command.is_read_only)
-LOSSY = Plan(("erase db",), (Loss(LossKind.DATA, "the data of db is erased"),))
+LOSSY = Plan(("erase db",), (Loss(LossKind.DATA, "db", "the data of db is erased"),))
 
 
 class EraseRequest(Request, frozen=True):
@@ -81,7 +81,7 @@ async def test_dry_run_returns_the_plan_and_changes_nothing(bench: Bench, force:
 
 
 async def test_loss_is_named_and_needs_force(bench: Bench) -> None:
-    with pytest.raises(UserError, match=r"If you confirm this command, the data of db is erased; .* --force"):
+    with pytest.raises(UserError, match=r"If you confirm this command, the data of db is erased; .* --accept data:db"):
         await bench.run(LOSSY)
     bench.reloader.change_record.assert_not_called()
     assert await bench.run(LOSSY, force=True) == {"name": "db", "is_changed": True}

@@ -201,7 +201,7 @@ async def test_site_is_replaced_while_a_volume_of_the_survivor_is_dead(sites: Ma
     new = sites.new_machine("paris")
     with pytest.raises(UserError, match="the replica of archive at berlin is offline"):
         await new.join(earlier)
-    with pytest.raises(UserError, match=r"could no longer supply the data of archive.*--force"):
+    with pytest.raises(UserError, match=r"could no longer supply the data of archive.*--accept"):
         await berlin.manage("site replace", name="paris")
     await new.join((await berlin.manage("site replace", name="paris", force=True))["token"])
     await new.start()

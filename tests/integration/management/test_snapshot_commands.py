@@ -228,7 +228,7 @@ async def test_restore_at_the_s_vol_keeps_the_roles_and_a_lost_snapshot_is_never
     assert await try_write(berlin) == NOT_READY
     with pytest.raises(UserError, match=r"invalid: .*damaged.*half-restored volumes, run pairvol snapshot delete shop"):
         await restore(berlin, "two")
-    with pytest.raises(UserError, match="the data of db, logs is replaced with that of paris"):
+    with pytest.raises(UserError, match="the data of db is replaced with that of paris.*data of logs is"):
         await berlin.manage("snapshot delete", name="shop", snapshot="two")
     await berlin.manage("snapshot delete", name="shop", snapshot="two", force=True)
     assert (await berlin.cli("pair", "wait", "shop")).status == 0
@@ -306,7 +306,7 @@ async def test_bad_input_gets_one_line_with_the_fix(sites: ManagedSites) -> None
     assert [line.split()[:3] for line in listed[1:]] == [["shop", "one", "berlin"], ["db", "two", "paris"]]
 
     await paris.kill()
-    with pytest.raises(UserError, match=r"snapshot one of shop at berlin is lost; .*--force"):
+    with pytest.raises(UserError, match=r"snapshot one of shop at berlin is lost; .*--accept"):
         await berlin.manage("snapshot delete", name="shop", snapshot="one")
     await berlin.manage("snapshot delete", name="shop", snapshot="one", force=True)
     result = await berlin.manage("snapshot list")

@@ -204,7 +204,7 @@ async def test_host_keeps_its_existing_account_until_the_secret_is_rotated(site:
 
 async def test_erase_does_not_confirm_the_loss_of_snapshots(site: Site) -> None:
     await site.run("snapshot create", name="db", snapshot="monday")
-    with pytest.raises(UserError, match=r"volume db loses its snapshots at .*: monday; .* --force$"):
+    with pytest.raises(UserError, match=r"volume db loses its snapshots at .*: monday; .* --accept"):
         await site.run("volume remove", name="db", erase=True)
     await site.run("volume remove", name="db", erase=True, force=True)
     assert not site.array.metadata.load_snapshots() and not list(site.state.glob("db.img*"))

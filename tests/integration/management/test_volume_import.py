@@ -70,7 +70,7 @@ async def test_image_that_names_other_files_needs_confirmation(
         make_image("flat.vmdk", "-osubformat=monolithicFlat"),
     ):
         name = Path(image).stem
-        with pytest.raises(UserError, match=r"hosts can read any file of this machine.*--force"):
+        with pytest.raises(UserError, match=r"hosts can read any file of this machine.*--accept"):
             await site.manage("volume add", name=name, image=image)
         await site.manage("volume add", name=name, image=image, force=True)
         assert await read_all(site, name) == [DATA]

@@ -314,7 +314,7 @@ async def test_primary_that_was_missing_serves_without_its_peer_only_if_confirme
     await return_late_with_a_difference(sites.berlin)
     await sites.berlin.cli("config", "reload")
     assert await find_suspicion(sites.berlin)
-    assert "--force" in (await sites.berlin.cli(*command.split())).error
+    assert "--accept" in (await sites.berlin.cli(*command.split())).error
     assert (await sites.berlin.status(0)).host_service is HostService.NONE
     assert (await sites.berlin.cli(*command.split(), "--force")).status == 0
     if command == "volume accept db":  # it vouches for the store, but paris may still have taken over

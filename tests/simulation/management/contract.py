@@ -98,7 +98,8 @@ class _Check:
             assert refusal.outcome == (2, "needs_force"), f"without --force: {refusal}"
         assert await self._observe() == before, "a dry run or a refusal has changed something"
 
-        result = await self._pairvol(line if plan.document["losses"] else line.replace(" --force", ""))
+        accepts = "".join(f" --accept {loss['kind']}:{loss['object']}" for loss in plan.document["losses"])
+        result = await self._pairvol(line.replace(" --force", "") + accepts)
         assert result.outcome == plan.outcome, f"the dry run gave {plan}, but the command {result}"
         after = await self._observe()
         assert result.document["is_changed"] or after == before, "a change was not reported"

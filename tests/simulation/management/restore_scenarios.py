@@ -139,7 +139,7 @@ async def _expect_refusal(world: World, line: str, text: str, site: str = "berli
 
 async def _expect_loss(world: World, line: str, text: str, site: str = "berlin") -> None:
     reply = await world.pairvol(line, site)
-    assert reply.status and text in reply.error and "repeat it with --force" in reply.error, reply
+    assert reply.status and text in reply.error and "repeat it with --accept" in reply.error, reply
 
 
 async def _list_points(world: World, name: str) -> dict[str, str]:

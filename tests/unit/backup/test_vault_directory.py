@@ -109,7 +109,7 @@ async def test_scrub_reads_shared_data_once(history: History) -> None:
 
 async def test_damage_is_listed_durably_for_exactly_the_points_that_share_it(history: History) -> None:
     history.rot(fill(2, 1))
-    with pytest.raises(UserError, match=r"is damaged.* 64.0 KiB, in the blocks 128-255.*--force"):
+    with pytest.raises(UserError, match=r"is damaged.* 64.0 KiB, in the blocks 128-255.*--accept"):
         await history.restore(history.points[-1])
     await history.restart()
     assert [bool(each.problem) for each in await history.list_points()] == [False, False, True, True]

@@ -24,7 +24,7 @@ from target.cli.selection import (
     parse_selection,
     selected_name,
 )
-from target.model.management.plan import Loss, LossKind, Plan
+from target.model.management.plan import Consent, Loss, LossKind, Plan
 from target.pair_control.access import PairAccess, Reporter, refresh_status
 from target.pair_control.cci import format_cli_table
 from target.pair_control.display import (
@@ -225,8 +225,9 @@ async def _plan_reservations(pairs: PairAccess, units: list[PairUnit], command: 
     if command.service_action is not PairOut.DELETE:
         return Plan()
     dropped = await list_dropped_reservations(pairs, units)
-    texts = (f"{name} drops {what}, so hosts that were fenced can write again" for name, what in dropped.items())
-    return Plan(losses=tuple(Loss(LossKind.DATA, text) for text in texts))
+    effect = "so hosts that were fenced can write again"
+    losses = (Loss(LossKind.DATA, name, f"{name} drops {what}, {effect}") for name, what in dropped.items())
+    return Plan(losses=tuple(losses))
 
 
 def _is_confirmed(args: argparse.Namespace) -> bool:
@@ -251,7 +252,7 @@ async def _dry_run_change(session: IscsiSession, args: argparse.Namespace) -> in
     if exit_code := check_change(select_changed(units, command), command, _reporter(args)):
         return exit_code
     plan = await plan_changes(pairs, units, command) + await _plan_reservations(pairs, units, command)
-    return print_plan(args, plan, is_confirmed=_is_confirmed(args))
+    return print_plan(args, plan, "--force" if plan.losses and not _is_confirmed(args) else "")
 
 
 async def _check_losses(
@@ -267,9 +268,9 @@ async def _check_losses(
     if is_refused or not (plan := await plan_changes(pairs, units, command)).losses:
         return OK
     try:
-        (plan + await _plan_reservations(pairs, units, command)).require_confirmation(is_forced=False)
+        (plan + await _plan_reservations(pairs, units, command)).require_confirmation(Consent())
     except UserError as error:
-        _reporter(args).fail(selected_name(args), EX_INVSTP, str(error))
+        _reporter(args).fail(selected_name(args), EX_INVSTP, f"{error.problem}; to accept that, repeat it with --force")
     return EX_INVSTP
 
 

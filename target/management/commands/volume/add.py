@@ -169,7 +169,7 @@ def parse_volume(context: Context, request: VolumeAddRequest) -> VolumeConfig:
 def list_read_losses(name: str, settings: VolumeSettings, before: str = "confirmed") -> tuple[Loss, ...]:
     """Return the loss by a change from the read mode ``before`` to that of ``settings``."""
     text = f"hosts can read stale data from {name} after a site's machine was paused, as a VM can be"
-    return (Loss(LossKind.DATA, text),) if settings.reads == "lease" and before != "lease" else ()
+    return (Loss(LossKind.DATA, name, text),) if settings.reads == "lease" and before != "lease" else ()
 
 
 def parse_settings(context: Context, request: VolumeAddRequest, wanted: VolumeConfig) -> VolumeSettings:
@@ -515,7 +515,7 @@ def plan_inherited_hosts(
     hosts = change.catalog.list_volume_hosts(name, [site.facts.serial for site in sites])
     own = change.catalog.list_volume_hosts(name, [source.facts.serial] if source.facts.volume else [])
     text = f"gets access to the data of {name}, because it was given another volume with that name"
-    return Plan(losses=tuple(Loss(LossKind.DATA, f"{host} {text}") for host in hosts if host not in own))
+    return Plan(losses=tuple(Loss(LossKind.DATA, host, f"{host} {text}") for host in hosts if host not in own))
 
 
 def plan_inherited_backups(context: Context, name: str, sites: Sequence[InspectedSite], group: str = "") -> Plan:
@@ -525,7 +525,7 @@ def plan_inherited_backups(context: Context, name: str, sites: Sequence[Inspecte
     existing = {each.group for site in sites for each in site.facts.inventory.members}
     existing |= {name} if list_replicas(sites) else set()
     losses = (
-        Loss(LossKind.SNAPSHOTS, f"the recovery points of an earlier {each} expire, because its backup continues")
+        Loss(LossKind.SNAPSHOTS, each, f"the recovery points of an earlier {each} expire, because its backup continues")
         for each in sorted({name, group} - existing)
         if each in backups and (group or backups[each].site == config.serial)
     )
@@ -573,7 +573,7 @@ def _plan_adoption(site: InspectedSite, volume: VolumeSurvey, name: str, setting
     move = f"{where} from LUN {volume.settings.lun} to LUN {settings.lun}"
     if volume.is_named_by_lun:
         raise UserError(f"both sites need the same LUN, and {source} names it", fix=f"edit it to move {move}")
-    losses = (Loss(LossKind.HOST_DISK, f"{host} loses {where} until it rescans") for host in volume.used_by)
+    losses = (Loss(LossKind.HOST_DISK, name, f"{host} loses {where} until it rescans") for host in volume.used_by)
     return Plan((f"move {move}",), tuple(losses))
 
 

@@ -229,7 +229,9 @@ def check_is_managed(site: InspectedSite, volume: VolumeSurvey, name: str, fix: 
 
 
 def describe_lost_registration(name: str, host: str) -> Loss:
-    return Loss(LossKind.HOST_DISK, f"{host}, which is not logged in, loses its registration or reservation on {name}")
+    return Loss(
+        LossKind.HOST_DISK, name, f"{host}, which is not logged in, loses its registration or reservation on {name}"
+    )
 
 
 @handles(VOLUME_LIST)

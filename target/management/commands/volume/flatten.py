@@ -173,7 +173,7 @@ async def flatten_volume(context: Context, request: VolumeFlattenRequest) -> Vol
     await report_while(context, flattening.survey(), lambda: f"measuring {point.describe()}")
     flattening.check_can_zero()
     action = f"copy {format_bytes(flattening.total_bytes)} of {point.describe()} to volume {name}"
-    losses = (Loss(LossKind.DATA, f"zeros replace {flattening.describe_damage()}"),) if flattening.damaged else ()
+    losses = (Loss(LossKind.DATA, name, f"zeros replace {flattening.describe_damage()}"),) if flattening.damaged else ()
     await context.present(Plan((action,), losses))
     async with context.this_site():
         if volume.require().source_point == point and point.use is PointUse.DRILL:  # so that the array continues it

@@ -153,7 +153,7 @@ def list_schedule_losses(context: Context, name: str, old_group: str, new_group:
     catalog = context.catalog.version.catalog
     remains = bool(context.array.volumes.groups.list_others(old_group, name))
     return [
-        Loss(LossKind.REDUNDANCY, f"the {noun} of {old_group} no longer include volume {name}")
+        Loss(LossKind.REDUNDANCY, name, f"the {noun} of {old_group} no longer include volume {name}")
         for noun, table in (("scheduled snapshots", catalog.schedules), ("backups", catalog.backups))
         if old_group in table and old_group != new_group and (remains or old_group != name)
     ]

@@ -38,9 +38,10 @@ async def add_or_import_volume(context: Context, request: VolumeAddRequest) -> V
     await _check_options(context, request, source := Path(request.image))
     settings = _parse_settings(context, request)
     image = await access_store(source, partial(DiskImage.examine, source))
-    if image.has_references and not context.is_forced:  # qemu-img opens them even to check the image
-        text = f"hosts can read any file of this machine that {source} names as a backing file, data file or extent"
-        await context.present(Plan((f"import {source}",), (Loss(LossKind.DATA, text),)))
+    text = f"hosts can read any file of this machine that {source} names as a backing file, data file or extent"
+    exposure = Loss(LossKind.DATA, str(source), text)
+    if image.has_references and not context.consent.covers(exposure):  # qemu-img opens them even to check the image
+        await context.present(Plan((f"import {source}",), (exposure,)))
     named_files = await report_while(context, image.check(), lambda: f"checking {source}")
     image_bytes, data_bytes = await report_while(context, image.measure(), lambda: f"measuring {source}")
     content = await image.identify_content(image_bytes)
@@ -56,7 +57,7 @@ async def add_or_import_volume(context: Context, request: VolumeAddRequest) -> V
     if await access_store(source, lambda: source.resolve() == temporary.resolve()):
         raise UserError(f"--from {source}: the import needs that name for its copy", fix="rename the image")
     request = replace(request, image=None, size=str(settings.size_bytes), file=str(path))
-    losses = tuple(Loss(LossKind.DATA, warning) for warning in warnings)
+    losses = tuple(Loss(LossKind.DATA, str(source), warning) for warning in warnings)
     copy = Plan((f"copy {source} ({description}) to {path}",), losses)
     await context.present(copy + await _plan(context, request, settings, data_bytes))
 
@@ -117,7 +118,7 @@ def _warn_of_files(source: Path, named_files: Sequence[str]) -> Iterator[str]:
 
 
 def _list_warnings(image: DiskImage, image_bytes: int, content: DiskContent | None, block: int) -> Iterator[str]:
-    """Yield the signs that hosts cannot use the volume. Each can also be intended, so ``--force`` accepts it."""
+    """Yield the signs that hosts cannot use the volume. Each can also be intended, so it can be accepted."""
     if image.has_partial_sector:
         yield f"hosts may get a truncated disk: {image.path} ends in the middle of a 512-byte sector"
     if content is None:

@@ -281,7 +281,11 @@ async def _prepare_move(context: Context, order: _Order) -> _Move:
         losses += filter(None, [find_resync_tear([status], group, status.peer_name)])
     losses += list_overwrite_losses(content, store.location)
     if is_intact and status.replication_state is PairState.PAIR:
-        losses.append(Loss(LossKind.REDUNDANCY, f"volume {volume.name} has only one replica until the copy has ended"))
+        losses.append(
+            Loss(
+                LossKind.REDUNDANCY, volume.name, f"volume {volume.name} has only one replica until the copy has ended"
+            )
+        )
     action = f"copy volume {volume.name} from {config.peer_site_name} to {store.location} at {site}"
     if status.is_active_active and status.role is PairRole.P_VOL:
         action += f", and make {config.peer_site_name} the primary site of group {pair.group}"
@@ -311,7 +315,9 @@ async def _list_lost_writes(context: Context, name: str, *, must_settle: bool) -
         else:
             losses = list(list_replica_losses(array, name, replica))
             if defect:
-                losses.append(Loss(LossKind.DATA, f"pair {name} keeps only the replica at {peer}, which {defect}"))
+                losses.append(
+                    Loss(LossKind.DATA, name, f"pair {name} keeps only the replica at {peer}, which {defect}")
+                )
             if is_final or not losses:
                 return losses
         await wait.pause(f"waiting for the resync of pair {name}")

@@ -113,13 +113,13 @@ def _list_emptied_names(
 
 
 def _plan_schedule_ends(catalog: Catalog, names: Sequence[str]) -> Plan:
-    texts = (
-        f"the backups of {each} end, and a restore then needs --vault TOKEN"
+    losses = (
+        Loss(LossKind.REDUNDANCY, each, f"the backups of {each} end, and a restore then needs --vault TOKEN")
         for each in names
         if each in catalog.backups
     )
     actions = tuple(f"end the schedules of {each}" for each in names)
-    return Plan(actions, tuple(Loss(LossKind.REDUNDANCY, text) for text in texts))
+    return Plan(actions, tuple(losses))
 
 
 def check_is_removable(site: InspectedSite, volume: VolumeSurvey, name: str) -> None:
@@ -156,7 +156,9 @@ async def check_disk(context: Context, request: VolumeRequest) -> None:
 async def plan_removal(site: InspectedSite, volume: VolumeSurvey, name: str, *, should_erase: bool = False) -> Plan:
     """Plan to remove the volume from one site. Raises UserError."""
     where = f"volume {name} at {site.facts.name}"
-    losses = tuple(Loss(LossKind.HOST_DISK, f"{host} loses {where}, which it is using") for host in volume.used_by)
+    losses = tuple(
+        Loss(LossKind.HOST_DISK, name, f"{host} loses {where}, which it is using") for host in volume.used_by
+    )
     if volume.is_named_by_lun:
         problem = f"{where}: an access rule in {site.facts.source} lists LUN {volume.settings.lun}"
         raise UserError(problem, fix="delete it from the rule first")
@@ -177,13 +179,13 @@ async def check_removal(context: Context, request: _RemovalRequest) -> tuple[Los
     point = config.source_point
     is_backed = point is not None and point.is_backing and config.pending is None
     if request.erase and (is_backed or not await _is_empty(context, volume.name)):
-        losses.append(Loss(LossKind.DATA, f"the data of volume {volume.name} at {context.site} is erased"))
+        losses.append(Loss(LossKind.DATA, volume.name, f"the data of volume {volume.name} at {context.site} is erased"))
     elif is_backed:
         text = f"the store of volume {volume.name} at {context.site} becomes unusable, because it is not flattened"
-        losses.append(Loss(LossKind.DATA, text))
+        losses.append(Loss(LossKind.DATA, volume.name, text))
     if find_imposed_removal(context, volume.name) is not None and volume.has_served_alone:
         text = f"volume {volume.name} loses any writes that {context.site} has acknowledged alone"
-        losses.append(Loss(LossKind.DATA, text))
+        losses.append(Loss(LossKind.DATA, volume.name, text))
     return tuple(losses)
 
 
@@ -231,7 +233,8 @@ def plan_absent_peer(change: CatalogChange, name: str) -> Plan:
         " acknowledged writes alone, they are never replicated, and the removal needs a confirmation there)"
     )
     return Plan(
-        (f"remove volume {name} at {peer} when it connects, and keep its store",), (Loss(LossKind.HOST_DISK, text),)
+        (f"remove volume {name} at {peer} when it connects, and keep its store",),
+        (Loss(LossKind.HOST_DISK, name, text),),
     )
 
 

@@ -216,10 +216,10 @@ async def _abandon_reconfiguration(change: CatalogChange, name: str) -> None:
     serial = context.array.config.serial
     order = _find_reconfiguration(change, name)
     assert order is not None
-    losses = [Loss(LossKind.REDUNDANCY, f"volume {name} is not replicated again, and each site keeps its own")]
+    losses = [Loss(LossKind.REDUNDANCY, name, f"volume {name} is not replicated again, and each site keeps its own")]
     if order.hidden_at == serial:
         text = f"volume {name} at {context.site} has a new WWID, and lacks all writes since its pair was deleted"
-        losses.append(Loss(LossKind.DATA, text))
+        losses.append(Loss(LossKind.DATA, name, text))
     await context.present(Plan((f"make volume {name} a local volume at {context.site}",), tuple(losses)))
     entry = replace(change.catalog.volumes[name], removal=Removal(order.kept_at, dead_hosts=order.dead_hosts))
     await change.commit(lambda catalog: catalog.with_volume(name, entry), name_volume(name))
@@ -244,7 +244,7 @@ async def _stop_replicating(
     await check_disks(replicas, name)
     dead_hosts = list_dead_hosts(sites, name, replicas)
     losses = (
-        Loss(LossKind.REDUNDANCY, f"volume {name} exists only at {here.facts.name}"),
+        Loss(LossKind.REDUNDANCY, name, f"volume {name} exists only at {here.facts.name}"),
         *list_schedule_losses(change.context, name, own.settings.group, settings.group),
         *add.plan_inherited_backups(change.context, name, [here], settings.group).losses,
         *(describe_lost_registration(name, host) for host in dead_hosts),
@@ -297,7 +297,7 @@ def _plan_group(
         *list_schedule_losses(context, name, p_vol.settings.group, settings.group),
         *add.plan_inherited_backups(context, name, sites, settings.group).losses,
         *(
-            Loss(LossKind.SNAPSHOTS, f"snapshot {each} at {site.facts.name} cannot be restored across two groups")
+            Loss(LossKind.SNAPSHOTS, name, f"snapshot {each} at {site.facts.name} cannot be restored across two groups")
             for site, volume in replicas
             for each in (volume.group_snapshots if settings.group != volume.settings.group else ())
         ),
@@ -358,10 +358,10 @@ async def _replicate_again(
     copy = f"the replica of {name} at {target.facts.name}"
     duration = "for a moment" if settings.mode is Mode.ACTIVE_ACTIVE else "as long as that is the passive one"
     losses = (
-        Loss(LossKind.REDUNDANCY, f"{copy} is overwritten, and is unusable until the copy has completed"),
+        Loss(LossKind.REDUNDANCY, name, f"{copy} is overwritten, and is unusable until the copy has completed"),
         *group_losses,
         *add.list_read_losses(name, settings),
-        *(Loss(LossKind.HOST_DISK, f"{host} loses its paths to {copy} {duration}") for host in s_vol.used_by),
+        *(Loss(LossKind.HOST_DISK, name, f"{host} loses its paths to {copy} {duration}") for host in s_vol.used_by),
         *(describe_lost_registration(name, host) for host in dead_hosts),
     )
     plan = Plan((f"make volume {name} {settings.mode}, in group {settings.group}",), losses)

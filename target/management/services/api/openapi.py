@@ -12,13 +12,19 @@ from storage_model.process.version import VERSION
 from target.management.commands.table import COMMANDS_BY_PATH
 from target.management.execution.context import CommandHandler
 from target.model.api import HTTP_STATUSES, JSON_TYPE, STREAM_TYPE, Failure, JsonObject, StreamLine
-from target.model.management.command import DRY_RUN, FORCE, IS_CHANGED
+from target.model.management.command import ACCEPT, DRY_RUN, FORCE, IS_CHANGED
 from target.model.management.plan import Plan
 
 _SCHEMAS = "#/components/schemas/"
 _OPTIONS = {
     DRY_RUN: {"type": "boolean", "default": False, "description": "Return the plan, and change nothing."},
-    FORCE: {"type": "boolean", "default": False, "description": "Accept the losses that the plan lists."},
+    ACCEPT: {
+        "type": "array",
+        "items": {"type": "string"},
+        "default": [],
+        "description": "The losses to accept, each as the KIND:OBJECT of the plan. Any other loss refuses the command.",
+    },
+    FORCE: {"type": "boolean", "default": False, "description": "Accept every loss, even an unexpected one."},
 }
 _CHANGE_REPORT = {
     "type": "object",
