@@ -78,11 +78,6 @@ class ChangeTracker:
         if len(recent) > _MAX_RECENT_REGIONS:
             self._move_recent()
 
-    def has_changed(self, offset_bytes: int) -> bool:
-        """Return True if the region that contains a byte was written since the base."""
-        region = offset_bytes // REGION_BYTES
-        return any(region in each for each in (self._recent, self._after_checkpoint, self._before_checkpoint))
-
     def _move_recent(self) -> None:
         self._after_checkpoint.set_each(self._recent)
         self._recent.clear()

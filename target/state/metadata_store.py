@@ -40,7 +40,11 @@ _APPLICATION_ID = 0x70766F6C
 """The PRAGMA application_id of the database, "pvol" in ASCII. The array never modifies a database with another ID."""
 _OLDEST_SCHEMA = 7
 """The oldest schema version that can be opened. Lower numbers were never released."""
-_MIGRATIONS: tuple[str, ...] = ("",)
+_MIGRATIONS: tuple[str, ...] = (
+    # In format 7, hosts could overwrite the samples of a store until it was closed.
+    """UPDATE content SET record = json_set(json_remove(record, '$.samples'), '$.is_depleted', json('true'))
+       WHERE json_extract(record, '$.is_closed') IS NULL;""",
+)
 """SQL scripts that each upgrade the schema by one version, starting at ``_OLDEST_SCHEMA``. New tables need no SQL.
 
 The schema version is the format number of the whole state directory. If only another file has changed, add "".
@@ -619,7 +623,7 @@ class MetadataStore:
         """Durably store the samples of stores, by volume ID. An empty record deletes them. Raises MediumFailure."""
         statements: list[SqlStatement] = [
             ("REPLACE INTO content VALUES (?, ?)", (key, record.encode()))
-            if record.samples
+            if record != ContentRecord()
             else ("DELETE FROM content WHERE volume_id = ?", (key,))
             for key, record in records.items()
         ]

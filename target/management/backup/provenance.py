@@ -148,4 +148,4 @@ async def end_line_if_emptied(marks: Marks, name: str, volume: ServedVolume) -> 
         volume.filter.reset_tracker(FullComparison.DATA_LOST)  # it has not seen that change
         marks.set(name, replace(marks.get(name), line="", accepted=""))
         await marks.flush()
-        await content.sampler.reset()
+        await content.sampler.set_emptied(was_emptied=False)

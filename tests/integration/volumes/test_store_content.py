@@ -126,17 +126,15 @@ async def test_crash_after_a_change_of_all_samples_raises_no_alarm(tmp_path: Pat
         assert (describe_offline(array), list_states(array)) == ("", ["valid"])
 
 
-async def test_older_data_after_a_crash_invalidates_the_snapshots_that_it_contradicts(tmp_path: Path) -> None:
+async def test_older_data_after_a_crash_stays_offline(tmp_path: Path) -> None:
     async with running(tmp_path) as array:
         await array.units[0].volume.write(0, NEW)
         await create_snapshot(array, "v", "s")
         await array.units[0].volume.write(REGION_BYTES, NEW)
-        wwid = array.units[0].identity
         await array.crash()
     overwrite_unseen(tmp_path / "v.img", OLD)
     async with running(tmp_path) as array:
-        assert list_states(array)[0].startswith("invalid")
-        assert array.units[0].identity != wwid
+        assert "has older or other data" in describe_offline(array)
 
 
 async def test_write_error_of_a_local_volume_outlasts_restarts_until_the_blocks_are_rewritten(tmp_path: Path) -> None:
@@ -328,11 +326,13 @@ async def test_primary_that_was_missing_serves_without_its_peer_only_if_confirme
 
 
 @pytest.mark.slow
-async def test_primary_that_matches_no_sample_after_a_crash_is_verified(sites: ManagedSites) -> None:
+async def test_primary_that_has_no_sample_after_a_crash_is_verified(sites: ManagedSites) -> None:
     await sites.berlin.stop()  # so that all data is sampled
     await sites.berlin.start()
     await wait_for_outcome(sites.berlin, Outcome.COPIED)
     await sites.berlin.kill()
+    with closing(sqlite3.connect(sites.berlin.state / "metadata.sqlite")) as database:
+        database.execute("PRAGMA user_version = 7")  # whose samples were exact only after a clean stop
     overwrite_unseen(sites.berlin.state / "db.img", b"x" * MIB)
     await sites.berlin.start()
     await wait_for_outcome(sites.paris, Outcome.DIFFERENT)

@@ -1,10 +1,13 @@
-"""Content samples never make a store look emptied that has only lost power, and do recognize one that was emptied."""
+"""Every stored content sample matches the disk, whatever hosts write and whenever the power fails."""
 
 import asyncio
 from random import Random
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from storage_model.volume import Buffer, MediumFailure
+from target.snapshots.snapshot_volume import SnapshotVolume
 from target.volumes.content_samples import (
     MAX_DATA_SAMPLES,
     MAX_RECENT_SAMPLES,
@@ -13,52 +16,137 @@ from target.volumes.content_samples import (
     ContentSampler,
     compare_samples,
 )
-from target.volumes.unflushed_writes import MAX_EXACT_RANGES, MAX_LATEST_WRITES, Range, UnflushedWrites
+from target.volumes.unflushed_writes import MAX_EXACT_RANGES, MAX_LATEST_WRITES, UnflushedWrites
 from tests.support.fake_disk import FakeDisk
 
 BLOCKS = 256
 DATA = b"x" * SAMPLE_BYTES
 
 
+class SlowDisk(FakeDisk):
+    """A disk on which writes and flushes take a random time."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(BLOCKS * SAMPLE_BYTES)
+        self.random = Random(seed)
+
+    async def pass_time(self) -> None:
+        for _ in range(self.random.choice((0, 1, 3, 40))):
+            await asyncio.sleep(0)
+
+    async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
+        await self.pass_time()
+        await super().write(offset_bytes, data, fua=fua)
+
+    async def flush(self) -> None:
+        await super().flush()
+        await self.pass_time()
+
+
 class Bench:
-    def __init__(self) -> None:
-        self.disk = FakeDisk(BLOCKS * SAMPLE_BYTES)
+    def __init__(self, seed: int = 0) -> None:
+        self.disk = SlowDisk(seed)
         self.stored = ContentRecord()
-        self.sampler = ContentSampler(self.disk, self.stored, self._save, self._on_emptied)
-        self.was_emptied = False
-        self.recent: list[Range] = []
+        self.save_count = 0
+        self.on_foreign_write = AsyncMock()
+        self.sampler = ContentSampler(self.disk, self.stored, self._save, self.on_foreign_write)
+        self.volume = SnapshotVolume(self.disk, Mock(is_empty=True, preserve=AsyncMock()))
+        self.volume.set_sampler(self.sampler)
 
     async def _save(self, record: ContentRecord) -> None:
+        await self.disk.pass_time()
         self.stored = record
-
-    async def _on_emptied(self, offsets: object) -> None:
-        self.was_emptied = True
+        self.save_count += 1
+        await self.disk.pass_time()
 
     async def write(self, block: int, data: bytes = DATA) -> None:
-        await self.disk.write(block * SAMPLE_BYTES, data)
-        self.recent.append((block * SAMPLE_BYTES, len(data)))
+        await self.volume.write(block * SAMPLE_BYTES, data)
 
     async def unmap(self, first: int, count: int) -> None:
-        async with self.sampler.zeroing(first * SAMPLE_BYTES, count * SAMPLE_BYTES):
-            await self.disk.unmap(first * SAMPLE_BYTES, count * SAMPLE_BYTES)
+        await self.volume.unmap(first * SAMPLE_BYTES, count * SAMPLE_BYTES)
 
     async def update(self) -> None:
-        await self.sampler.update(self.recent, 0, self.disk.flush)
+        async def drain() -> None:
+            if not await self.volume.try_drain():
+                raise MediumFailure("a write may continue")
+
+        await self.sampler.update(list(self.volume.recent_writes), drain)
+
+    async def write_and_sample(self, blocks: range) -> None:
+        for block in blocks:
+            await self.write(block)
+        await self.update()
 
     async def looks_zeroed(self) -> bool:
         return (await compare_samples(self.disk, self.stored)).is_zeroed
 
 
-@pytest.mark.parametrize("seed", range(20))
-async def test_power_loss_after_writes_and_unmaps_raises_no_alarm(seed: int) -> None:
-    random = Random(seed)
-    bench = Bench()
-    for _ in range(30):
-        first = random.randrange(4)
-        steps = (lambda: bench.write(random.randrange(4)), lambda: bench.unmap(first, 4), bench.update)  # noqa: B023 (called in this iteration)
-        await asyncio.gather(*(random.choice(steps)() for _ in range(3)))
+@pytest.mark.parametrize("seed", range(10))
+async def test_power_cut_during_writes_and_sampling_leaves_only_matching_samples(seed: int) -> None:
+    bench = Bench(seed)
+    random = bench.disk.random
+
+    async def write() -> None:
+        while True:
+            offset = random.randrange(96) * 512
+            data = random.randbytes(1024)
+            match random.randrange(6):
+                case 0:
+                    await bench.volume.unmap(offset, len(data))
+                case 1:
+                    await bench.volume.write_zeros(offset, len(data))
+                case _:
+                    await bench.volume.write(offset, data)
+            await bench.disk.pass_time()
+
+    async def sample() -> None:
+        while True:
+            await bench.update()
+            await bench.disk.pass_time()
+
+    checked_count = 0
+    for _ in range(20):
+        tasks = [asyncio.create_task(each()) for each in (write, write, write, sample)]
+        for _ in range(random.randrange(200)):
+            await asyncio.sleep(0)
+        assert all(task.cancel() for task in tasks)
+        await asyncio.wait(tasks)
         bench.disk.power_cut(lambda: random.random() < 0.5)
-        assert not await bench.looks_zeroed()
+        assert not (await compare_samples(bench.disk, bench.stored)).differing
+        checked_count += len(bench.stored.samples)
+    assert checked_count and not bench.on_foreign_write.called
+
+
+async def test_hot_blocks_share_saves_and_displace_no_cold_sample() -> None:
+    bench = Bench()
+    await bench.write_and_sample(range(MAX_DATA_SAMPLES))
+    cold = bench.stored
+    hot = range(MAX_DATA_SAMPLES, MAX_DATA_SAMPLES + MAX_RECENT_SAMPLES)
+    await bench.write_and_sample(hot)
+    bench.save_count = 0
+    for block in (*hot, *hot):
+        await bench.write(block)
+    assert bench.save_count < len(hot) / 3
+    assert bench.stored == cold
+
+
+@pytest.mark.parametrize("data", [DATA, bytes(SAMPLE_BYTES)], ids=["data", "zeros"])
+async def test_record_is_depleted_from_the_write_to_its_last_sample_until_the_next_update(data: bytes) -> None:
+    bench = Bench()
+    await bench.write_and_sample(range(1))
+    await bench.write(0, data)
+    assert bench.stored == ContentRecord(is_depleted=True)
+    await bench.update()
+    assert bench.stored.samples and not bench.stored.is_depleted
+
+
+async def test_store_has_no_samples_during_a_restore() -> None:
+    bench = Bench()
+    await bench.write_and_sample(range(4))
+    async with bench.volume.bypassed():
+        with pytest.raises(MediumFailure):
+            await bench.update()
+        assert not bench.stored.samples
 
 
 async def test_samples_that_were_read_before_an_unmap_are_not_stored() -> None:
@@ -91,36 +179,14 @@ async def test_data_that_a_store_has_brought_along_is_sampled() -> None:
     assert bench.stored.has_data
 
 
-async def test_unreadable_samples_keep_their_digests_and_their_snapshot() -> None:
+async def test_unreadable_samples_keep_their_digests() -> None:
     bench = Bench()
     await bench.write(1)
     await bench.update()
     before = bench.stored
     bench.disk.fail("read")
-    assert not await bench.sampler.update(bench.recent, 7, bench.disk.flush)
-    assert bench.stored == before
-
-
-@pytest.mark.parametrize(
-    ("sampled", "changed", "byte", "is_wiped", "is_doubtful"),
-    [
-        (8, 8, 0, True, True),
-        (8, 7, 0, False, False),
-        (7, 7, 0, False, True),
-        (8, 8, 1, False, True),
-        (7, 7, 1, False, False),
-    ],
-)
-async def test_only_a_change_of_all_samples_is_suspicious(
-    sampled: int, changed: int, byte: int, is_wiped: bool, is_doubtful: bool
-) -> None:
-    bench = Bench()
-    for block in range(sampled):
-        await bench.write(block)
     await bench.update()
-    await bench.write(0, bytes([byte]) * changed * SAMPLE_BYTES)
-    comparison = await compare_samples(bench.disk, bench.stored)
-    assert (comparison.is_wiped, comparison.is_doubtful) == (is_wiped, is_doubtful)
+    assert bench.stored == before
 
 
 async def test_bad_block_is_no_difference() -> None:
@@ -128,7 +194,7 @@ async def test_bad_block_is_no_difference() -> None:
     for block in (1, 2, 3):
         await bench.write(block)
     await bench.update()
-    await bench.write(3, b"y" * SAMPLE_BYTES)
+    await bench.disk.write(3 * SAMPLE_BYTES, b"y" * SAMPLE_BYTES)
     bench.disk.fail("read", at=SAMPLE_BYTES)
     assert (await compare_samples(bench.disk, bench.stored)).differing == [3 * SAMPLE_BYTES]
 
@@ -156,4 +222,4 @@ async def test_write_does_not_hide_that_another_program_has_emptied_the_store(is
         await bench.disk.write(0, bytes(BLOCKS * SAMPLE_BYTES))
     await bench.write(0, b"y" * SAMPLE_BYTES)
     await bench.update()
-    assert bench.was_emptied is not is_unmapped
+    assert bench.on_foreign_write.called is not is_unmapped
