@@ -113,7 +113,7 @@ def _format_argument(action: argparse.Action) -> str:
 def _synopsis(command: Command) -> str:
     parser = argparse.ArgumentParser(add_help=False)
     command.declare(parser)
-    common = {"--dry-run", "--force", "--json", "--single", "--instance", "-a", "-d", "-g"}
+    common = {"--dry-run", "--accept", "--advice", "--force", "--json", "--single", "--instance", "-a", "-d", "-g"}
     actions = [
         action
         for group in parser._action_groups

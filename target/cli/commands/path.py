@@ -64,7 +64,7 @@ def _add_grant_arguments(parser: argparse.ArgumentParser) -> None:
 
 def _add_revoke_arguments(parser: argparse.ArgumentParser) -> None:
     _add_path(parser)
-    parser.add_argument("--force", action="store_true", help="forget the grant even if its file system is absent")
+    parser.add_argument("--forget", "--force", action="store_true", help="forget the grant even if its file system is absent")
 
 
 def _print_change(args: argparse.Namespace, path: str, outcome: str, *, is_changed: bool) -> None:
@@ -85,8 +85,8 @@ async def _grant(grants: Grants, args: argparse.Namespace) -> None:
 
 async def _revoke(grants: Grants, args: argparse.Namespace) -> None:
     found = [each for each in grants.grants if each.path in (args.path, find_stable_path(args.path))]
-    await grants.revoke(found, should_force=args.force)
-    if grants.problems and not args.force:
+    await grants.revoke(found, should_forget=args.forget)
+    if grants.problems and not args.forget:
         raise grants.problems[0]
     outcome = "is revoked; an open volume keeps it until the array restarts" if found else "was not granted"
     _print_change(args, args.path, outcome, is_changed=bool(found))

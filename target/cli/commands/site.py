@@ -80,7 +80,7 @@ def _format_replace(result: SiteReplaceResult) -> str:
 def _format_removal(result: SiteRemoveResult) -> str:
     return (
         f"{result.site} is removed.\n"
-        f"To keep using {result.site} alone, run there: pairvol site remove {result.survivor} --force"
+        f"To keep using {result.site} alone, run there: pairvol site remove {result.survivor}"
     ) + _advise_rotation(result)
 
 

@@ -157,12 +157,12 @@ class Grants:
                 await self._reduce(before)
             raise (error if isinstance(error, UserError) else _explain(need, error)) from None
 
-    async def revoke(self, grants: Collection[PathGrant], *, should_force: bool = False) -> None:
-        """End grants. One whose disk is absent stays in the list to be revoked later, unless ``should_force``."""
+    async def revoke(self, grants: Collection[PathGrant], *, should_forget: bool = False) -> None:
+        """End grants. One whose disk is absent stays in the list to be revoked later, unless ``should_forget``."""
         unfinished = []
         for grant in grants:
             remaining = [each for each in self.grants if each.key != grant.key]
-            if await self._reduce(_combine(self.grants), _combine(remaining)) or should_force:
+            if await self._reduce(_combine(self.grants), _combine(remaining)) or should_forget:
                 self._save(remaining)
             else:
                 unfinished.append(grant)
@@ -179,7 +179,7 @@ class Grants:
             try:
                 await _access(path, partial(undo_change, self._account, path, change, remaining))
             except FileNotFoundError:
-                fix = "mount it and run pairvol path apply, or, if it is gone, run pairvol path revoke with --force"
+                fix = "mount it and run pairvol path apply, or, if it is gone, run pairvol path revoke with --forget"
                 self.problems.append(UserError(f"cannot revoke {path} yet: its directory is absent", fix=fix))
                 is_complete = False
             except StoreUnresponsive as error:

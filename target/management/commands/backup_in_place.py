@@ -205,7 +205,7 @@ def _list_notes(context: Context, order: _Order, source: PointSource) -> list[st
     if kept := [each for each in records if each.name == restore.snapshot]:
         problem = next((each.problem for each in kept if each.problem), "")
         content = f"is invalid ({problem})" if problem else "has the overwritten data"
-        command = f"pairvol snapshot delete {kept[0].scope} {restore.snapshot} --force"
+        command = f"pairvol snapshot delete {kept[0].scope} {restore.snapshot}"
         notes.append(f"snapshot {restore.snapshot} {content}; to free its space, run {command}")
     return notes
 
