@@ -19,6 +19,7 @@ from storage_model.options.sizes import format_bytes
 from storage_model.snapshot import UNLIMITED_BYTES, SnapshotRecord, SnapshotState, compute_reserve_bytes
 from storage_model.volume import MediumFailure, SpaceExhausted, Volume, VolumeError
 from target.runtime.worker_threads import WorkerThreads
+from target.snapshots.interfaces import ReserveReached
 from target.snapshots.side_file import bitmap_bytes
 from target.volumes.companion_files import SIDE_DIRECTORY_SUFFIX
 from target.volumes.file_system import sync_parent_directory
@@ -182,7 +183,7 @@ class SideFileDirectory:
             free_bytes = self._free_bytes
             reserve_bytes = reserves * self._reserve_bytes
             if length_bytes > free_bytes - reserve_bytes:
-                raise SpaceExhausted(
+                raise ReserveReached(
                     f"{format_bytes(length_bytes)} is needed, but the file system of {self.directory} has"
                     f" {format_bytes(free_bytes)} free, and snapshots leave {format_bytes(reserve_bytes)} for other"
                     " data; free some space, or delete a snapshot",

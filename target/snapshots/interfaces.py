@@ -5,7 +5,7 @@ from typing import Protocol, TypeAlias
 
 from storage_model.pair.dirty_bitmap import DirtyBitmap
 from storage_model.snapshot import SnapshotRecord
-from storage_model.volume import Buffer, Extent, MediumFailure, Volume
+from storage_model.volume import Buffer, Extent, MediumFailure, SpaceExhausted, Volume
 
 Invalidate: TypeAlias = Callable[[Collection[int], str], Awaitable[None]]
 """A function that records, with a reason, that a volume's snapshots with these numbers are lost.
@@ -20,6 +20,10 @@ ReadFromPeer: TypeAlias = Callable[[int, int], Awaitable[Buffer | None]]
 
 async def read_from_nowhere(offset_bytes: int, length_bytes: int) -> None:
     """The ``ReadFromPeer`` of a local volume."""
+
+
+class ReserveReached(SpaceExhausted):
+    """A side file would use the space that is reserved for other data. No write has failed."""
 
 
 class RegionLost(MediumFailure):
@@ -66,7 +70,7 @@ class SideFileStore(Protocol):
         ...
 
     async def check_space(self, length_bytes: int, *, is_overlay: bool = False) -> None:
-        """Raise ``SpaceExhausted`` if storing this much would use the space that is reserved for other data.
+        """Raise ``ReserveReached`` if storing this much would use the space that is reserved for other data.
 
         An overlay leaves twice that reserve, so that the host of an export cannot make the next copy fail.
         """

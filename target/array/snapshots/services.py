@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from storage_model.errors import UserError
 from storage_model.nexus import normalise_name
-from storage_model.snapshot import UNLIMITED_BYTES, SnapshotRecord, SnapshotState
+from storage_model.snapshot import UNLIMITED_BYTES, SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import VolumeError
 from target.array.served_volume import (
     ServedVolume,
@@ -116,11 +116,15 @@ class SnapshotServices:
     def drop_resync_images(self, loop: asyncio.AbstractEventLoop, device: int) -> None:
         """Free the space of the temporary snapshots on a full file system. Blocks, in the failed write's thread.
 
-        A snapshot without its side file is invalid, so the write need not wait for the event loop or the catalog.
+        A snapshot without its side file is invalid, so the write need not wait for the event loop or the catalog. An
+        image stays if an older manual snapshot depends on it.
         """
         records = self.snapshots.table.list_records()
         restoring = {each.volume for each in records if each.state is SnapshotState.RESTORING}
+        manual = [each for each in records if each.kind is SnapshotKind.USER and each.is_usable]
         for image in records:
+            if any(each.volume == image.volume and each.number < image.number for each in manual):
+                continue
             volume = self._volumes.get(image.volume)
             if volume is None or volume.side_files is None or volume.side_files.device != device:
                 continue

@@ -7,13 +7,14 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
 from storage_model.snapshot import SnapshotKind
 from storage_model.volume import SpaceExhausted
 from target.harness.waiting import wait_until
+from target.snapshots.side_file import SideFile
 from tests.support import handoff_loop
 from tests.support.snapshot_array import FILE, NEW, OLD, OTHER, SIZE_BYTES, list_states, read_snapshot, running
 
@@ -57,7 +58,7 @@ def _on_a_disk(monkeypatch: pytest.MonkeyPatch) -> None:
 @contextmanager
 def full_file_system(directory: Path) -> Iterator[None]:
     """Fail writes to volume v with ENOSPC while the side file of the other volume has data, even if it is deleted."""
-    (path,) = (directory / "other.img.snapshots").iterdir()
+    path = max((directory / "other.img.snapshots").iterdir())  # that of the newest snapshot
     volume = directory / "v.img"
 
     def wrap(write: Callable[..., int]) -> Callable[..., int]:
@@ -107,16 +108,33 @@ async def test_snapshot_of_an_operator_does_not_yield_its_space(tmp_path: Path) 
         assert await read_snapshot(array, number, "other") == bytes(len(OLD))
 
 
-async def test_side_files_leave_a_reserve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_resync_image_stays_for_an_older_manual_snapshot(tmp_path: Path) -> None:
+    async with running(tmp_path, FILE + OTHER) as array:
+        await array.snapshots.create(["other"], "other", "s")
+        await array.snapshots.create(["other"], "other", "image", SnapshotKind.RESYNC)
+        with full_file_system(tmp_path), pytest.raises(SpaceExhausted):
+            await array.units[0].volume.write(0, NEW)
+    async with running(tmp_path, FILE + OTHER) as array:
+        assert list_states(array) == ["valid", "valid"]
+
+
+async def test_only_a_manual_snapshot_grows_into_the_reserve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("target.snapshots.file_store._MEASUREMENT_SECONDS", 0)
     async with running(tmp_path) as array:
-        await array.snapshots.create(["v"], "v", "s")
+        await array.units[0].volume.write(0, OLD)
+        await array.snapshots.create(["v"], "v", "image", SnapshotKind.RESYNC)
+        number = await array.snapshots.create(["v"], "v", "s")
         four_percent_free = os.statvfs_result((4096, 4096, 100_000, 4000, 4000, 0, 0, 0, 0, 255))
         monkeypatch.setattr(os, "statvfs", lambda path: four_percent_free)
         with pytest.raises(SpaceExhausted, match=r"has 15\.6 MiB free, and snapshots leave 19\.5 MiB .* free some"):
             await array.snapshots.create(["v"], "v", "another")
         await array.units[0].volume.write(0, NEW)
         assert list_states(array)[0].startswith("invalid no space for its side file")
+        assert await read_snapshot(array, number) == OLD
+
+        monkeypatch.setattr(SideFile, "store", AsyncMock(side_effect=SpaceExhausted("No space left on device")))
+        await array.units[0].volume.write(SIZE_BYTES - len(NEW), NEW)
+        assert list_states(array)[1] == "invalid no space for its side file: No space left on device"
 
 
 @pytest.mark.parametrize("fua", [False, True])
