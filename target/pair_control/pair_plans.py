@@ -78,7 +78,11 @@ def plan_change(command: PairControlOut, status: PairStatus, usage: PairUsage) -
         plan += Plan(losses=(Loss(LossKind.SNAPSHOTS, name, text),))
     if status.mismatches and (command.good_side is not Side.NONE or not is_swap):
         regions = f"the regions of {name} in which a verify has found different data"
-        plan += Plan(losses=(Loss(LossKind.DATA, name, f"{regions} are overwritten at {target.site}"),))
+        keeping = (
+            f"try to keep the present data of {name} at {target.site} in a snapshot mismatch-NUMBER"
+            " (see pairvol snapshot list, export and delete)"
+        )
+        plan += Plan((keeping,), (Loss(LossKind.DATA, name, f"{regions} are overwritten at {target.site}"),))
     if command.good_side in p_vol.usage.new_wwid_sources:
         text = f"{name} gets a new WWID, so hosts at both sites must detach it, and need pairvol host reattach"
         plan += Plan(losses=(Loss(LossKind.HOST_DISK, name, text),))

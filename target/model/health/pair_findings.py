@@ -286,7 +286,9 @@ def _check_blocks(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
     if status.mismatches:
         text = f"mismatch: verify found different data in {_format_extents(status.mismatches)}"
         fixes = _suggest_repair(status) if view.is_replicating else suggest_resync(view)
-        detail = "" if view.is_replicating else "no resync starts by itself if hosts have written those regions"
+        detail = "a repair keeps the overwritten data in a snapshot (see pairvol snapshot list, export and delete)"
+        if not view.is_replicating:
+            detail += "; no resync starts by itself if hosts have written those regions"
         yield view.report(Kind.MISMATCH, text, detail, *fixes)
     if (last := view.volume.verification.last) is not None and last.outcome is Outcome.FAILED:
         fix = Fix("After fixing the cause", f"pairvol volume verify {view.volume.name}")

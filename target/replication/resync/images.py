@@ -32,7 +32,7 @@ from storage_model.snapshot import RESYNC_IMAGE_NAME, UNLIMITED_BYTES, SnapshotK
 from storage_model.volume import VolumeError
 from target.replication.replica.replica import Replica
 from target.replication.replica.replica_group import ReplicaGroup
-from target.runtime.background_tasks import BackgroundTasks, WaitWithTimeout
+from target.runtime.background_tasks import BackgroundTasks, WaitWithTimeout, gather_all
 from target.snapshots.array_snapshots import ArraySnapshots
 
 log = logging.getLogger("pairvol.pair")
@@ -178,11 +178,9 @@ def _describe_damage(replica: Replica) -> str:
     return damage or ("the disk has lost writes" if replica.has_lost_writes else "")
 
 
-def _overwrites_mismatch_unasked(target: Replica, value: PairEpoch) -> bool:
-    """Return True for a host's claim of a split quorum disk, which no mismatch stops. The bitmaps must be merged."""
-    is_claim = target.identity.is_won_by_claim and value.owner is not None and value.state is PairState.COPY
-    is_confirmed = value.is_repair or value.is_forced
-    return is_claim and not is_confirmed and target.has_dirty_mismatch and not _describe_known_inconsistency(target)
+def _overwrites_mismatch(target: Replica, value: PairEpoch) -> bool:
+    """Return True if a resync overwrites data that may be the correct version. The bitmaps must be merged."""
+    return value.state is PairState.COPY and target.has_dirty_mismatch and not _describe_known_inconsistency(target)
 
 
 class ResyncImages:
@@ -299,14 +297,11 @@ class ResyncImages:
         targets = [
             each for each in targets if needs_image(each.record, epochs[each.identity.name], each.identity.serial)
         ]
-        for replica in targets:
-            if _overwrites_mismatch_unasked(replica, epochs[replica.identity.name]):
-                await self._keep_mismatch(replica)
         async with self._lock:
             had_images = any(replica.record.image for replica in self._replicas.values())
             assigned = await self._release_unusable(targets)
             try:
-                await self._take_missing(epochs, targets, assigned)
+                await self._take_snapshots(epochs, targets, assigned)
                 resumed = {each.record.image for each in targets}
                 await self._replicas.save(partial(self._apply, epochs, change, resumed, assigned), {*pairs, *assigned})
             finally:
@@ -317,15 +312,32 @@ class ResyncImages:
                 volume.chain.expect_writes(replica.dirty.bitmap.copy())
         self._restore.start([self._replicas[name] for name in epochs if name in self._replicas])
 
-    async def _keep_mismatch(self, replica: Replica) -> None:
+    async def _take_snapshots(self, epochs: EpochsByPair, targets: Sequence[Replica], assigned: _Assignments) -> None:
+        """Take the missing images and the snapshots of mismatches, in parallel because the commit has one timeout."""
+        is_claim = any(
+            value.owner not in (None, self._replicas[name].record.committed.owner) for name, value in epochs.items()
+        )
+        seconds = QUORUM_IMAGE_TIMEOUT_SECONDS if is_claim else RESYNC_IMAGE_TIMEOUT_SECONDS
+        images = self._take_missing(epochs, targets, assigned, seconds)
+        if repaired := [each for each in targets if _overwrites_mismatch(each, epochs[each.identity.name])]:
+            await gather_all([images, *(self._keep_mismatch(each, seconds) for each in repaired)])
+        else:
+            await images
+
+    async def _keep_mismatch(self, replica: Replica, seconds: float) -> None:
         """Take a snapshot of ``replica`` that stays until an operator deletes it."""
         identity = replica.identity
         name = f"mismatch-{replica.record.committed.epoch}"
         creation = self._snapshots.create([identity.volume_name], identity.name, name)
-        if await self._query(creation, QUORUM_IMAGE_TIMEOUT_SECONDS, default=0):
-            log.warning("pair %s: a claim overwrites a mismatch; snapshot %s has the old data", identity.name, name)
+        if await self._query(creation, seconds, default=0):
+            log.warning(
+                "pair %s: a resync overwrites a mismatch; snapshot %s has the old data. Read it with pairvol snapshot"
+                " export, and remove it with pairvol snapshot delete",
+                identity.name,
+                name,
+            )
         else:
-            log.error("pair %s: a claim overwrites a mismatch, and no snapshot could be taken", identity.name)
+            log.error("pair %s: a resync overwrites a mismatch, and no snapshot could be taken", identity.name)
 
     def _apply(
         self,
@@ -365,7 +377,9 @@ class ResyncImages:
 
         return await self._query(has_changes(), _CHANGE_QUERY_SECONDS, default=True)
 
-    async def _take_missing(self, epochs: EpochsByPair, targets: Sequence[Replica], assigned: _Assignments) -> None:
+    async def _take_missing(
+        self, epochs: EpochsByPair, targets: Sequence[Replica], assigned: _Assignments, seconds: float
+    ) -> None:
         """Take images of the consistent ``targets`` that have none, and add the results to ``assigned``."""
 
         def lacks_image(replica: Replica) -> bool:
@@ -387,10 +401,6 @@ class ResyncImages:
         images = [[each] for each in fresh if each not in shared]  # also a joining pair, which fails over alone
         if any(each in fresh for each in shared):
             images.insert(0, shared)
-        is_claim = any(
-            value.owner not in (None, self._replicas[name].record.committed.owner) for name, value in epochs.items()
-        )
-        seconds = QUORUM_IMAGE_TIMEOUT_SECONDS if is_claim else RESYNC_IMAGE_TIMEOUT_SECONDS
         for replicas, (number, problem) in zip(images, await self._take_all(images, seconds), strict=True):
             assigned |= {each.identity.name: (number, problem) for each in replicas if number or each in fresh}
             if problem:

@@ -102,6 +102,13 @@ async def test_mismatches_are_repaired_from_the_operators_source(pair: Pair, opt
         assert pair.b.stored(region * PER_REGION + 7) == pair.a.stored(region * PER_REGION + 7) == kept
     assert mismatches(pair.a) == mismatches(pair.b) == []
 
+    await pair.quiet()
+    source, target = (pair.b, pair.a) if kept else (pair.a, pair.b)
+    (snapshot,) = target.array.snapshots.table.list_records()
+    overwritten = await target.array.snapshots.get_snapshots(snapshot.volume).read(snapshot.number, 7 * BLOCK, BLOCK)
+    assert overwritten == (bytes(BLOCK) if kept else block("rot"))
+    assert snapshot.name.startswith("mismatch-") and not source.array.snapshots.table.list_records()
+
 
 @pytest.mark.parametrize("event", ["link loss", "restart", "swap"])
 async def test_resync_without_an_operators_source_leaves_a_mismatch_alone(pair: Pair, event: str) -> None:
