@@ -30,6 +30,7 @@ _VOLUME_ID_PATTERN = re.compile(rb"[0-9a-f]{32}")
 
 PAIR_XATTR = "user.pairvol.paired"
 STAMP_XATTR = "user.pairvol.stamp"
+SAMPLES_XATTR = "user.pairvol.samples"
 GENERATION_XATTR = "user.pairvol.generation"
 _GENERATION_PATTERN = re.compile(rb"([0-9a-f]{32}) ([0-9]{1,19}) ([!-~]+)")
 
@@ -195,6 +196,20 @@ def advance_stamp(path: Path, inode: tuple[int, int]) -> int:
     return stamp
 
 
+def read_samples_version(path: Path) -> int:
+    """Return the version of the last content samples of a file, or 0 if it is unknown. Blocks."""
+    try:
+        return int(os.getxattr(path, SAMPLES_XATTR))
+    except (OSError, ValueError):
+        return 0
+
+
+def write_samples_version(path: Path, inode: tuple[int, int], version: int, *, is_durable: bool) -> None:
+    """Replace the version of a file's content samples. ``inode`` is as for the stamp. Blocks; raises OSError."""
+    with _changing_attributes(path, inode, is_durable=is_durable) as descriptor:
+        os.setxattr(descriptor, SAMPLES_XATTR, str(version).encode())
+
+
 class DataGeneration(NamedTuple):
     """The record of its latest data generation that a file has (``target.state.data_generations``)."""
 
@@ -222,15 +237,16 @@ def write_generation(path: Path, inode: tuple[int, int], generation: DataGenerat
 
 
 @contextmanager
-def _changing_attributes(path: Path, inode: tuple[int, int]) -> Iterator[int]:
-    """Yield a descriptor of the file ``inode`` at ``path``, and sync it afterwards. Blocks; raises OSError."""
+def _changing_attributes(path: Path, inode: tuple[int, int], *, is_durable: bool = True) -> Iterator[int]:
+    """Yield a descriptor of the file ``inode`` at ``path``, and sync it if ``is_durable``. Blocks; raises OSError."""
     with open(os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK), "rb") as file:
         descriptor = file.fileno()
         status = os.fstat(descriptor)
         if (status.st_dev, status.st_ino) != inode:
             raise OSError(errno.ESTALE, "another file has replaced it")
         yield descriptor
-        os.fsync(descriptor)
+        if is_durable:
+            os.fsync(descriptor)
 
 
 class PairMarker:

@@ -3,11 +3,13 @@
 The files here keep their ID, mtime and stamp, so that only their content shows a change, as with a block device.
 """
 
+import asyncio
 import os
 import sqlite3
 from collections.abc import AsyncIterator
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -17,6 +19,7 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import HostService
 from storage_model.volume import MediumFailure
+from target.array import store_content
 from target.array.array import Array
 from target.array.snapshots.operations import create_snapshot
 from target.harness.processes import running as running_site
@@ -107,16 +110,22 @@ async def test_write_after_the_last_samples_raises_no_alarm_after_a_clean_stop(t
         assert not describe_offline(array)
 
 
-@pytest.mark.parametrize("change", ["overwrite", "zero the samples", "unmap", "restore"])
+@pytest.mark.parametrize("change", ["overwrite", "zero the samples", "atomic", "batch", "unmap", "restore"])
 async def test_crash_after_a_change_of_all_samples_raises_no_alarm(tmp_path: Path, change: str) -> None:
     async with running(tmp_path) as array:
-        volume = array.units[0].volume
+        volume: Any = array.units[0].volume
         number = await array.snapshots.create(["v"], "v", "empty")
         await write_until_sampled(array)
         if change == "overwrite":
             await volume.write(0, NEW)
         elif change == "zero the samples":
             await volume.write(0, bytes(len(OLD)) + NEW)
+        elif change == "atomic":
+            await volume.write_atomic(0, NEW)
+        elif change == "batch":
+            done = asyncio.get_running_loop().create_future()
+            assert volume.submit_writes([(0, NEW)], done.set_result)
+            assert await done is None
         elif change == "unmap":
             await volume.unmap(0, SIZE_BYTES)
         else:
@@ -124,6 +133,44 @@ async def test_crash_after_a_change_of_all_samples_raises_no_alarm(tmp_path: Pat
         await array.crash()
     async with running(tmp_path) as array:
         assert (describe_offline(array), list_states(array)) == ("", ["valid"])
+
+
+@pytest.mark.parametrize("is_stalled", [False, True], ids=["failing", "stalled"])
+@pytest.mark.parametrize("does_recover", [False, True])
+async def test_unusable_state_directory_neither_blocks_a_write_nor_raises_an_alarm(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_stalled: bool, does_recover: bool
+) -> None:
+    async def fail(records: object) -> None:
+        if is_stalled:
+            await recovered.wait()
+        raise MediumFailure("disk I/O error")
+
+    recovered = asyncio.Event()
+    async with running(tmp_path) as array:
+        await fill_and_sample(array)
+        monkeypatch.setattr(store_content, "SAVE_TIMEOUT_SECONDS", 0.01)
+        monkeypatch.setattr(array.metadata, "save_contents", fail)
+        await asyncio.wait_for(array.units[0].volume.write(0, NEW), SECONDS)
+        if does_recover:
+            monkeypatch.undo()
+            recovered.set()
+            volume_id = array.volumes["v"].backend.volume_id
+            await wait_until(lambda: 0 not in array.metadata.load_content(volume_id).offsets, what="the repeated save")
+        await array.crash()
+    async with running(tmp_path) as array:
+        assert not describe_offline(array)
+
+
+async def test_samples_from_a_backup_of_the_state_directory_raise_no_alarm(tmp_path: Path) -> None:
+    async with running(tmp_path) as array:
+        await fill_and_sample(array)
+        volume_id = array.volumes["v"].backend.volume_id
+        backup = array.metadata.load_content(volume_id)
+        await array.units[0].volume.write(0, NEW)
+        await array.metadata.save_contents({volume_id: backup})
+        await array.crash()
+    async with running(tmp_path) as array:
+        assert not describe_offline(array)
 
 
 async def test_older_data_after_a_crash_stays_offline(tmp_path: Path) -> None:
