@@ -112,7 +112,7 @@ def make_assembly(
         run_in_thread=asyncio.to_thread,
         find_group=peer.find_group,
         on_regrouped=peer.on_regrouped,
-        is_doubted=lambda pair: storage.verifications.get(pair).doubted_at is not None,
+        is_doubted=storage.verifications.is_doubted,
         end_doubt=storage.verifications.end_doubt,
     )
 

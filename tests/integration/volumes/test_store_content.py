@@ -373,15 +373,16 @@ async def test_primary_that_was_missing_serves_without_its_peer_only_if_confirme
 
 
 @pytest.mark.slow
-async def test_primary_that_has_no_sample_after_a_crash_is_verified(sites: ManagedSites) -> None:
+async def test_replicas_without_samples_after_a_crash_are_verified_and_not_overwritten(sites: ManagedSites) -> None:
     await sites.berlin.stop()  # so that all data is sampled
     await sites.berlin.start()
     await wait_for_outcome(sites.berlin, Outcome.COPIED)
-    await sites.berlin.kill()
-    with closing(sqlite3.connect(sites.berlin.state / "metadata.sqlite")) as database:
-        database.execute("PRAGMA user_version = 7")  # whose samples were exact only after a clean stop
+    await asyncio.gather(sites.berlin.kill(), sites.paris.kill())
+    for site in (sites.berlin, sites.paris):
+        with closing(sqlite3.connect(site.state / "metadata.sqlite")) as database:
+            database.execute("PRAGMA user_version = 7")  # whose samples were exact only after a clean stop
     overwrite_unseen(sites.berlin.state / "db.img", b"x" * MIB)
-    await sites.berlin.start()
+    await asyncio.gather(sites.berlin.start(), sites.paris.start())
     await wait_for_outcome(sites.paris, Outcome.DIFFERENT)
 
 
