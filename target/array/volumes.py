@@ -54,6 +54,7 @@ from target.runtime.pacer import Pacer
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.state.metadata_store import ServedFile
+from target.volumes.content_samples import ContentRecord
 from target.volumes.file_volume import FileVolume
 from target.volumes.path_errors import CephUnreachable
 from target.volumes.shutdown import close_volumes
@@ -370,6 +371,8 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             content = self[volume.name].content
             if content is not None and content.record != storage.metadata.load_content(backend.volume_id):
                 contents[backend.volume_id] = content.record
+            elif backend.gateway is not None:  # samples from the image's time as a replica would become wrong
+                contents[backend.volume_id] = ContentRecord()
         await storage.metadata.save_contents(contents)
         await storage.closed_volumes.clear(volume_ids)
         for name in volume_ids:

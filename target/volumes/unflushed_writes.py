@@ -167,6 +167,7 @@ class UnflushedWrites:
         self.set_lost([(offset, min(length, size_bytes - offset)) for offset, length in everything])
         self._flushing = {}
         self._start_write_set()
+        self._earlier.clear()  # the page cache may return data that the disk lacks, which must not become a sample
         self.loss_count += 1
 
     def _start_write_set(self) -> None:

@@ -210,6 +210,13 @@ def test_latest_writes_outlast_a_compaction_and_a_flush(count: int) -> None:
     assert unflushed.list_latest() == writes[-MAX_LATEST_WRITES:]
 
 
+def test_lost_writes_are_not_sampled() -> None:
+    unflushed = UnflushedWrites()
+    unflushed.record_write(0, SAMPLE_BYTES)
+    unflushed.mark_all_lost(SAMPLE_BYTES)
+    assert not unflushed.list_latest()
+
+
 @pytest.mark.parametrize("is_unmapped", [False, True])
 async def test_write_does_not_hide_that_another_program_has_emptied_the_store(is_unmapped: bool) -> None:
     bench = Bench()
