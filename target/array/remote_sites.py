@@ -13,7 +13,6 @@ from target.configuration.witness import WitnessConfig
 from target.model.health.facts import CatalogProblem, Conflict, VaultFacts
 from target.model.management.backup import ScheduleStatus
 from target.model.management.catalog import Catalog
-from target.model.management.groups import Groups
 from target.model.management.rules import SiteInventory, find_conflicts
 from target.replication.link.rpc import RpcHandler
 from target.replication.link.tls import LinkTls
@@ -47,7 +46,7 @@ class RemoteSites:
         """The parts of the catalog that this array has failed to apply."""
         self.catalog = Catalog()
         """The latest stored catalog, which may not be in effect yet."""
-        self._conflicts: tuple[Catalog, Groups, tuple[Conflict, ...]] | None = None
+        self._conflicts: tuple[object, tuple[Conflict, ...]] | None = None
         self.schedules: tuple[ScheduleStatus, ...] = ()
         """The state of the scheduled snapshots and backups, at most a second old."""
         self.vault: VaultFacts | None = None
@@ -59,6 +58,7 @@ class RemoteSites:
     def inventory(self) -> SiteInventory:
         """The input of the catalog's rules for this site."""
         config = self._volumes.config
+        exports = self._volumes.exports
         return SiteInventory(
             config.site_name,
             config.serial,
@@ -66,15 +66,16 @@ class RemoteSites:
             "" if config.remote_copy is None else config.remote_copy.peer_serial,
             tuple(self._volumes.groups.members.values()),
             sum(rule.initiator not in self.catalog.hosts for rule in config.access),
+            {lun: (each.scope, each.name) for lun, each in exports.list_luns().items() if exports.is_served(each)},
         )
 
     @property
     def conflicts(self) -> tuple[Conflict, ...]:
         """The rules that ``catalog`` breaks at this site. They are checked after each change or merge."""
-        groups = self._volumes.groups
-        if self._conflicts is None or self._conflicts[0] is not self.catalog or self._conflicts[1] is not groups:
-            self._conflicts = self.catalog, groups, find_conflicts(self.catalog, self.inventory)
-        return self._conflicts[2]
+        inputs = self.catalog, self._volumes.groups, set(self._server.private_luns)
+        if self._conflicts is None or self._conflicts[0] != inputs:
+            self._conflicts = inputs, find_conflicts(self.catalog, self.inventory)
+        return self._conflicts[1]
 
     def create_peer(self, config: RemoteCopyConfig, tls: LinkTls | None) -> Peer:
         """Set ``peer``, which the caller prepares and starts."""

@@ -43,12 +43,12 @@ from target.configuration.schema import (
     read_keys,
     write_table,
 )
-from target.configuration.volumes import MAX_VOLUMES, NAME, VolumeConfig
+from target.configuration.volumes import NAME, VolumeConfig
 from target.configuration.witness import WitnessConfig
 from target.model.backup.periods import format_interval, parse_interval
 from target.model.health.verification import DEFAULT_INTERVAL_SECONDS
 from target.model.management.groups import Member
-from target.model.management.rules import MAX_ACCESS_RULES
+from target.model.management.rules import MAX_ACCESS_RULES, MAX_VOLUMES
 from target.runtime.pacer import CopyPriority
 
 _PREFIX = re.compile(r"\$(CREDENTIALS_DIRECTORY|\{CREDENTIALS_DIRECTORY\})/")

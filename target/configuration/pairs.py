@@ -93,9 +93,15 @@ def name_fence(settings: PairSettings) -> str:
 def describe_member(volume: VolumeConfig, pair: PairConfig | None) -> Member:
     """Return the mode and the group of a volume, which has ``pair``."""
     if pair is None:
-        return Member(volume.name, volume.lun, group=volume.group or "", is_quorum=volume.quorum)
+        return Member(
+            volume.name,
+            volume.lun,
+            group=volume.group or "",
+            is_quorum=volume.quorum,
+            size_bytes=volume.size_bytes or 0,
+        )
     mode = Mode.ACTIVE_ACTIVE if pair.is_active_active else Mode.REPLICATED
-    return Member(volume.name, volume.lun, mode, pair.group, pair.name, volume.quorum)
+    return Member(volume.name, volume.lun, mode, pair.group, pair.name, volume.quorum, volume.size_bytes or 0)
 
 
 def check_pairs(pairs: Sequence[PairConfig], volumes: Sequence[VolumeConfig]) -> None:

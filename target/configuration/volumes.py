@@ -24,7 +24,6 @@ from target.configuration.schema import (
 from target.model.health.facts import VolumeVerb
 from target.scsi.unit.limits import MAXIMUM_TRANSFER_BYTES
 
-MAX_VOLUMES = 4096
 MAX_LUN = 16383
 MAX_PHYSICAL_BLOCK_BYTES = 1 << 20
 MAX_NAME_LENGTH = 63

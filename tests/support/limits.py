@@ -13,18 +13,17 @@ from target.backup.archive import MAX_STORED_VOLUMES
 from target.backup.vault import MAX_BACKUPS, MAX_POINTS
 from target.ceph.record import MAX_GATEWAYS
 from target.configuration.portals import MAX_PORTAL_GROUPS, MAX_PORTALS
-from target.configuration.volumes import MAX_LUN, MAX_NAME_LENGTH, MAX_VOLUMES
+from target.configuration.volumes import MAX_LUN, MAX_NAME_LENGTH
 from target.configuration.witness import MAX_ENDPOINTS
 from target.events.history import MAX_EVENTS
 from target.iscsi.events import Limits
 from target.management.backup.scheduler import MAX_TRANSFERS_PER_VAULT
-from target.management.commands.api_access import MAX_TOKENS
 from target.management.commands.vault_policy import MAX_SOURCES
 from target.management.setup.site_directory import MAX_TOKENS as MAX_JOIN_TOKENS
 from target.model.api import MAX_REQUEST_BYTES
 from target.model.backup.policy import MAX_HOLDS
 from target.model.backup.protocol import MAX_VOLUME_BYTES
-from target.model.management.rules import MAX_ACCESS_RULES, MAX_SCHEDULES
+from target.model.management.rules import MAX_ACCESS_RULES, MAX_SCHEDULES, MAX_TOKENS, MAX_VOLUMES
 from target.replication.resync.resync_queue import MAX_CONCURRENT_RESYNCS
 from target.replication.witness.key_file import MAX_DATABASE_BYTES, MAX_KEYS
 from target.scsi.unit import limits as block_limits

@@ -15,7 +15,8 @@ from target.configuration.config import ArrayConfig, assign_default_files
 from target.configuration.lun_history import first_free
 from target.configuration.schema import check_unique
 from target.configuration.volume_files import load_volume_option
-from target.configuration.volumes import MAX_VOLUMES, VolumeConfig
+from target.configuration.volumes import VolumeConfig
+from target.model.management.rules import MAX_VOLUMES
 from target.scsi.unit.logical_unit import LogicalUnit
 
 MAX_BLOCK_IO_BYTES = 64 << 20

@@ -36,9 +36,9 @@ from target.model.management.api_access import (
 from target.model.management.catalog import ApiToken
 from target.model.management.command import Request
 from target.model.management.plan import Plan
+from target.model.management.rules import check_change
 from target.network.certificates import format_pinned_key, generate_service_certificate
 
-MAX_TOKENS = 256
 _TOKEN_BYTES = 20
 
 
@@ -50,8 +50,8 @@ async def add_token(context: Context, request: TokenAddRequest) -> TokenAddResul
         old = change.catalog.tokens.get(name)
         is_read_only = request.read_only or (old is not None and old.is_read_only)
         is_new = old is None or request.new_secret
-        if old is None and len(change.catalog.tokens) >= MAX_TOKENS:
-            raise UserError(f"there are {MAX_TOKENS} tokens, which is the limit", fix="remove one first")
+        inventory = context.array.remote.inventory
+        check_change(change.catalog, inventory, change.catalog.with_token(name, ApiToken("")), inventory)
         if old is not None and not is_new and is_read_only != old.is_read_only:
             raise UserError(f"token {name} is an administrator's", fix="to replace it, add --new-secret")
         sites = await _list_listeners(change)

@@ -367,6 +367,8 @@ class Conflict(Message, frozen=True):
     """The condition and the command line of each way to resolve the conflict."""
     held: tuple[str, ...] = ()
     """The snapshot schedules that delete nothing meanwhile, and the backups that pause, by ``name_entry``."""
+    excess: int = 0
+    """The amount by which a limit is exceeded."""
 
 
 class SiteFacts(Message, frozen=True):

@@ -19,12 +19,14 @@ class Member(Message, frozen=True):
     group: str = ""
     pair: str = ""
     is_quorum: bool = False
+    size_bytes: Unsigned = 0
+    """The configured size, or 0 if only the store knows it."""
 
     @classmethod
     def of(cls, name: str, settings: VolumeSettings) -> "Member":
         """Return the member for a volume that commands manage. Its pair has the same name."""
         pair = "" if settings.mode is Mode.LOCAL else name
-        return cls(name, settings.lun, settings.mode, settings.group, pair, settings.is_quorum)
+        return cls(name, settings.lun, settings.mode, settings.group, pair, settings.is_quorum, settings.size_bytes)
 
     @property
     def shared_name(self) -> str:

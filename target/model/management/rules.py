@@ -3,21 +3,27 @@
 A command refuses a change that breaks a rule. But two disconnected sites can each make a valid change, and the merge of
 both can break one. Each array therefore evaluates the same function, :func:`find_conflicts`, for every version of the
 catalog, and ``pairvol health`` reports the result. Nothing resolves a conflict automatically, and no snapshot or
-recovery point expires because of one.
+recovery point expires because of one. The first choice of each conflict keeps all data and snapshots.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+
+from msgspec import field
 
 from storage_model.errors import UserError
 from storage_model.formats import Message, Unsigned
+from storage_model.options.sizes import format_bytes
 from storage_model.pair.agreement import MAX_GROUP_PAIRS
+from storage_model.pair.record import MAX_PAIRED_BYTES
 from target.model.health.facts import Conflict, InstallationRule
 from target.model.health.report import list_names
 from target.model.management.catalog import BACKUP, SCHEDULE, Catalog, Mode, Schedule, name_entry
 from target.model.management.groups import Group, Groups, Member
 
+MAX_VOLUMES = 4096
 MAX_ACCESS_RULES = 1024
+MAX_TOKENS = 256
 MAX_SCHEDULES = 1024
 """The limit for the snapshot schedules, and that for the backups."""
 
@@ -37,6 +43,8 @@ class SiteInventory(Message, frozen=True):
     members: tuple[Member, ...] = ()
     written_rule_count: Unsigned = 0
     """The number of access rules that are not for a host of the catalog."""
+    exports: dict[int, tuple[str, str]] = field(default_factory=dict)
+    """The volume or group and the name of each snapshot that is being served, by LUN."""
 
     def with_member(self, member: Member) -> "SiteInventory":
         """Add a volume, or replace the one with its name."""
@@ -55,22 +63,59 @@ def find_conflicts(catalog: Catalog, site: SiteInventory) -> tuple[Conflict, ...
         *_check_luns(site, groups),
         *(conflict for group in groups.by_name.values() for conflict in _check_group(site, groups, group)),
         *(conflict for kind in _list_kinds(catalog) for conflict in _check_schedules(catalog, site, groups, kind)),
-        *_check_hosts(catalog, site),
+        *_check_hosts(catalog),
+        *_check_counts(catalog, site, groups),
         *_list_overridden(catalog, groups),
     )
 
 
 def check_change(before: Catalog, site_before: SiteInventory, after: Catalog, site_after: SiteInventory) -> None:
-    """Raise UserError if a change breaks a rule. A conflict that exists already does not prevent other changes."""
-    known = {(each.rule, each.subject) for each in find_conflicts(before, site_before)}
+    """Raise UserError if a change breaks a rule. An existing conflict prevents only changes that make it worse."""
+    known = {(each.rule, each.subject): each.excess for each in find_conflicts(before, site_before)}
     for conflict in find_conflicts(after, site_after):
-        if conflict.rule not in _TRANSITIONAL and (conflict.rule, conflict.subject) not in known:
+        key = conflict.rule, conflict.subject
+        if conflict.rule not in _TRANSITIONAL and (key not in known or conflict.excess > known[key]):
             raise UserError(conflict.text, fix=conflict.alternative)
 
 
 def list_held(conflicts: Iterable[Conflict]) -> set[str]:
     """Return the schedules and backups that must delete nothing, each as the result of ``name_entry``."""
     return {entry for conflict in conflicts for entry in conflict.held}
+
+
+# Limits
+
+
+def _check_limit(subject: str, excess: int, text: str, alternative: str, choice: _Choice) -> Iterator[Conflict]:
+    if excess > 0:
+        yield Conflict(InstallationRule.LIMIT, subject, text, alternative, (choice,), excess=excess)
+
+
+def _check_counts(catalog: Catalog, site: SiteInventory, groups: Groups) -> Iterator[Conflict]:
+    for noun, count, limit, command in (
+        ("volumes", len(groups.members), MAX_VOLUMES, "volume remove NAME"),
+        ("access rules", len(catalog.hosts) + site.written_rule_count, MAX_ACCESS_RULES, "host remove IQN"),
+        ("tokens", len(catalog.tokens), MAX_TOKENS, "token remove NAME"),
+        *(
+            (f"{each.name}s", len(each.schedules), MAX_SCHEDULES, each.end.format("NAME"))
+            for each in _list_kinds(catalog)
+        ),
+    ):
+        text = f"a site can have at most {limit} {noun}"
+        choice = "For each one too many", f"pairvol {command}"
+        yield from _check_limit(noun, count - limit, text, f"first run pairvol {command}", choice)
+
+
+def _check_group_limits(site: SiteInventory, name: str, replicated: Sequence[Member]) -> Iterator[Conflict]:
+    choice = _suggest_leaving(site, replicated[-1])
+    text = f"group {name} has more than {MAX_GROUP_PAIRS} replicated volumes"
+    yield from _check_limit(name, len(replicated) - MAX_GROUP_PAIRS, text, "choose another --group", choice)
+
+    size_bytes = sum(each.size_bytes for each in replicated)
+    subject = f"group {name}" if replicated[1:] else f"volume {replicated[0].volume}"
+    text = f"{subject} exceeds {format_bytes(MAX_PAIRED_BYTES)}, the limit for a replicated volume or group"
+    alternative = "use smaller volumes, in several groups"
+    yield from _check_limit(f"size of {name}", size_bytes - MAX_PAIRED_BYTES, text, alternative, choice)
 
 
 # Volumes and groups
@@ -99,7 +144,7 @@ def _suggest_removal(site: SiteInventory, member: Member) -> _Choice:
 def _report_namesake(site: SiteInventory, replicated: Member) -> Conflict:
     name = replicated.volume
     text = f"{name} is the name of a replicated volume, and of a local one at {site.name}"
-    choices = _suggest_removal(site, Member(name, 0)), _suggest_removal(site, replicated)
+    choices = _suggest_removal(site, replicated), _suggest_removal(site, Member(name, 0))
     return Conflict(InstallationRule.NAME, name, text, "choose another name", choices, _hold_both(name))
 
 
@@ -118,7 +163,15 @@ def _check_luns(site: SiteInventory, groups: Groups) -> Iterator[Conflict]:
     for member in groups.members.values():
         if (owner := owners.setdefault(member.lun, member)) is not member:
             text = f"LUN {member.lun} at {site.name} belongs to both {owner.volume} and {member.volume}"
-            choices = _suggest_removal(site, owner), _suggest_removal(site, member)
+            choices = _suggest_removal(site, member), _suggest_removal(site, owner)
+            yield Conflict(InstallationRule.LUN, member.volume, text, "choose another --lun", choices)
+        elif member.lun in site.exports:
+            scope, snapshot = site.exports[member.lun]
+            text = (
+                f"LUN {member.lun} at {site.name} belongs to both an exported snapshot of {scope} and {member.volume}"
+            )
+            condition = f"Once its host no longer needs the export or its writes to it, run at {site.name}"
+            choices = _suggest_removal(site, member), (condition, f"pairvol snapshot unexport {scope} {snapshot}")
             yield Conflict(InstallationRule.LUN, member.volume, text, "choose another --lun", choices)
 
 
@@ -134,11 +187,8 @@ def _check_group(site: SiteInventory, groups: Groups, group: Group) -> Iterator[
             InstallationRule.NAME, name, text, "choose another name or --group", tuple(choices), _hold_both(name)
         )
     replicated = [each for each in group.members if each.mode is not Mode.LOCAL]
-    if len(replicated) > MAX_GROUP_PAIRS:
-        text = f"group {name} has more than {MAX_GROUP_PAIRS} replicated volumes"
-        yield Conflict(
-            InstallationRule.LIMIT, name, text, "choose another --group", (_suggest_leaving(site, replicated[-1]),)
-        )
+    if replicated:
+        yield from _check_group_limits(site, name, replicated)
     if {Mode.REPLICATED, Mode.ACTIVE_ACTIVE} <= group.modes:
         text = f"group {name} cannot have both active/active and active/passive volumes"
         others = tuple(_suggest_leaving(site, each) for each in replicated if each.mode is not replicated[0].mode)
@@ -186,11 +236,6 @@ def _list_kinds(catalog: Catalog) -> tuple[_Kind, _Kind]:
 
 
 def _check_schedules(catalog: Catalog, site: SiteInventory, groups: Groups, kind: _Kind) -> Iterator[Conflict]:
-    if len(kind.schedules) > MAX_SCHEDULES:
-        text = f"there can be at most {MAX_SCHEDULES} {kind.name}s"
-        yield Conflict(
-            InstallationRule.LIMIT, f"{kind.name}s", text, "put volumes into groups", (kind.suggest_end("NAME"),)
-        )
     leaving = {each for name, entry in catalog.volumes.items() for each in (name, entry.settings.group)}
     selected = {name: _select_scheduled(site, groups, name, each) for name, each in kind.schedules.items()}
     for name, members in selected.items():
@@ -217,11 +262,7 @@ def _select_scheduled(site: SiteInventory, groups: Groups, name: str, schedule: 
 # Hosts
 
 
-def _check_hosts(catalog: Catalog, site: SiteInventory) -> Iterator[Conflict]:
-    if len(catalog.hosts) + site.written_rule_count > MAX_ACCESS_RULES:
-        text = f"a site can have at most {MAX_ACCESS_RULES} access rules"
-        choice = "For each host too many", "pairvol host remove IQN"
-        yield Conflict(InstallationRule.LIMIT, "hosts", text, "remove a host first", (choice,))
+def _check_hosts(catalog: Catalog) -> Iterator[Conflict]:
     mutual_secrets = {host.mutual.secret for host in catalog.hosts.values() if host.mutual}
     for name, host in catalog.hosts.items():
         if host.chap and host.chap.secret in mutual_secrets:

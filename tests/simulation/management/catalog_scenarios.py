@@ -286,7 +286,7 @@ async def _add_while_paris_adds_a_local_volume(world: World, local_volume: str) 
 @scenario
 async def local_volume_with_the_name_of_a_replicated_one_is_a_conflict(world: World) -> None:
     await _add_while_paris_adds_a_local_volume(world, "new 1M --local")
-    command, _ = await _expect_finding(world, "conflict", "and of a local one at paris")
+    _, command = await _expect_finding(world, "conflict", "and of a local one at paris")
     await _follow(world, command, "paris")
     await asyncio.sleep(_SETTLE_SECONDS)
     assert (await _describe(world, "paris", "mode"))["new"] == "active/passive"
@@ -295,11 +295,47 @@ async def local_volume_with_the_name_of_a_replicated_one_is_a_conflict(world: Wo
 @scenario
 async def local_volume_with_the_lun_of_a_replicated_one_is_a_conflict(world: World) -> None:
     await _add_while_paris_adds_a_local_volume(world, "mail 1M --local --lun 9")
-    command, _ = await _expect_finding(world, "conflict", "LUN 9 at paris belongs to both mail and new")
+    _, command = await _expect_finding(world, "conflict", "LUN 9 at paris belongs to both mail and new")
     await _follow(world, command, "paris")
     await asyncio.sleep(_SETTLE_SECONDS)
     assert (await _describe(world, "paris", "lun"))["new"] == 9
     assert (world.sites["paris"].disk.root / "mail.img").exists()
+
+
+async def _cut_link_during_addition(world: World, lun: int, line_at_paris: str) -> None:
+    """Cut the link when only berlin has stored the replicated volume ``new``, and run a command at paris."""
+
+    def cut() -> None:
+        world.set_connected("berlin", "paris", is_connected=False)
+
+    world.on_step = cut
+    await world.pairvol(f"volume add new 1M --active-passive --lun {lun}")
+    world.on_step = lambda: None
+    assert "new" in world.sites["berlin"].array.remote.catalog.volumes
+    async with _partitioned(world):
+        await world.must(line_at_paris, "paris")
+
+
+@scenario
+async def export_with_the_lun_of_a_replicated_volume_is_a_conflict(world: World) -> None:
+    await world.must("volume remove solo --force")
+    await world.must(f"host add {OTHER} --volume db")
+    await world.must("snapshot create log first --site paris")
+    await _cut_link_during_addition(world, 2, f"snapshot export log first --host {OTHER}")
+    _, command = await _expect_finding(world, "conflict", "LUN 2 at paris belongs to both an exported snapshot")
+    await _follow(world, command, "paris")
+    await _expect_healthy(world)
+
+
+@scenario
+async def first_advice_for_a_namesake_keeps_both_volumes(world: World) -> None:
+    await _cut_link_during_addition(world, 9, "volume add new 2M --local")
+    await world.must("snapshot create new first", "paris")
+    command, _ = await _expect_finding(world, "conflict", "and of a local one at paris")
+    await _follow(world, command)
+    await _expect_healthy(world)
+    assert [(await _describe(world, site, "size"))["new"] for site in world.sites] == ["1MiB", "2MiB"]
+    assert await _count_snapshots(world, "new", "paris") == 1
 
 
 # Groups

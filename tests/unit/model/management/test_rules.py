@@ -9,6 +9,7 @@ from target.model.backup.retention import Retention
 from target.model.health.facts import InstallationRule
 from target.model.management.catalog import (
     Account,
+    ApiToken,
     BackupSchedule,
     Catalog,
     Creation,
@@ -20,7 +21,14 @@ from target.model.management.catalog import (
 )
 from target.model.management.catalog_version import CatalogVersion
 from target.model.management.groups import Member
-from target.model.management.rules import MAX_ACCESS_RULES, SiteInventory, check_change, find_conflicts, list_held
+from target.model.management.rules import (
+    MAX_ACCESS_RULES,
+    MAX_TOKENS,
+    SiteInventory,
+    check_change,
+    find_conflicts,
+    list_held,
+)
 
 DB = VolumeEntry(VolumeSettings(0, 512, mode=Mode.ACTIVE_ACTIVE, group="shop"), Creation("1"))
 BASE = Catalog({"db": DB})
@@ -99,3 +107,20 @@ def test_only_the_site_of_a_schedule_reports_that_its_volume_is_gone() -> None:
         InstallationRule.SCHEDULE_SUBJECT
     ]
     assert list_rules(BASE.with_schedule("gone", SnapshotSchedule("2", 60, Retention(2)))) == []
+
+
+def test_limit_that_a_merge_has_exceeded_allows_removals_but_no_additions() -> None:
+    token = ApiToken("digest")
+    base = replace(BASE, tokens={str(number): token for number in range(MAX_TOKENS - 2)})
+    first, second = (base.with_token(f"{site}1", token).with_token(f"{site}2", token) for site in "ab")
+    merged = merge(base, first, second)
+    assert (list_rules(first), list_rules(merged)) == ([], [InstallationRule.LIMIT])
+    check_change(merged, BERLIN, merged.with_token("0", None), BERLIN)
+    with pytest.raises(UserError, match="at most 256 tokens"):
+        check_change(merged, BERLIN, merged.with_token("c", token), BERLIN)
+
+
+def test_growth_of_one_volume_at_each_site_exceeds_the_size_of_the_group() -> None:
+    base = BASE.with_volume("wal", replace(DB, settings=replace(DB.settings, lun=2)))
+    first, second = (base.with_size(name, 7 << 40) for name in base.volumes)
+    assert (list_rules(first), list_rules(merge(base, first, second))) == ([], [InstallationRule.LIMIT])
