@@ -31,6 +31,7 @@ from target.configuration.config import ArrayConfig
 from target.configuration.credentials import Secrets, changed_secrets, load_secrets, load_witness
 from target.configuration.derivation import Sources, is_closed
 from target.configuration.lun_history import LunHistory, update_history
+from target.configuration.pair_parameters import check_sizes
 from target.configuration.pairs import PairConfig
 from target.configuration.portals import all_portal_groups
 from target.configuration.reload import (
@@ -44,7 +45,7 @@ from target.configuration.reload import (
 )
 from target.configuration.schema import Document
 from target.configuration.site_record import SiteRecord
-from target.configuration.volume_files import keep_equivalent_paths
+from target.configuration.volume_files import base_directory, keep_equivalent_paths
 from target.configuration.volumes import VolumeConfig
 from target.model.management.catalog import Catalog
 from target.replication.link.tls import LinkTls
@@ -52,7 +53,9 @@ from target.replication.witness.store import NoWitness, WitnessClient
 from target.runtime.background_tasks import gather_all
 from target.runtime.worker_threads import WorkerThreads
 from target.state.site_files import SiteFiles
+from target.volumes.file_opening import probe_file
 from target.volumes.path_errors import StoreMissing
+from target.volumes.store_access import access_store
 
 if TYPE_CHECKING:
     from target.replication.control.control import PairControl
@@ -313,6 +316,28 @@ def _note_access_rules(sources: Sources, config: ArrayConfig) -> Sources:
     if not config.access or sources.record.requires_rule:
         return sources
     return replace(sources, record=replace(sources.record, has_had_rules=True))
+
+
+async def check_reloadable(array: Array, config: ArrayConfig) -> None:
+    """Raise the UserError that a reload would raise for the volumes and pairs of ``config``, but change nothing."""
+    volumes = array.volumes
+    volumes.exports.check_luns_free(config.volumes)
+    config = volumes.offline.remove_from(config)
+    changes = volume_changes(array.config, config)
+
+    sizes = await volumes.find_new_sizes(changes.retained, config.source)
+    for volume in changes.added:
+        sizes[volume.name] = volume.size_bytes or 0
+        if volume.file is not None:
+            path = base_directory(config) / volume.file
+            options = {"read_only": volume.write_protected, "thin": volume.thin, "is_served": False}
+            probe = partial(probe_file, path, volume.size_bytes, volume.block_length, **options)
+            _, sizes[volume.name] = await access_store(path, probe)
+    check_sizes(config, sizes)
+
+    pairs = pair_changes(array.config, config)
+    on_served = tuple(pair for pair in pairs.added if pair.volume in volumes)
+    _check_pairs_can_change(volumes, replace(pairs, added=on_served), config.source)
 
 
 async def _reload_array(array: Array, config: ArrayConfig, *, should_retry_ceph: bool = False) -> None:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from storage_model.errors import UserError
 from storage_model.options.address import Address, is_wildcard_address, split_address
+from target.array.reload import check_reloadable
 from target.configuration.config import ArrayConfig, config_document
 from target.configuration.credentials import changed_secrets, load_secrets
 from target.configuration.portals import all_portal_groups
@@ -58,7 +59,11 @@ async def _plan_reload(context: Context, new: ArrayConfig) -> Plan:
     array = context.array
     old = context.reloader.config
     new = replace(new, iqn=new.iqn or old.iqn, serial=new.serial or old.serial)
-    removed = volume_changes(array.config, await keep_equivalent_paths(array.config, new)).removed
+    equivalent = await keep_equivalent_paths(array.config, new)
+    if context.is_dry_run:  # the reload itself makes these checks as it opens and drains the volumes
+        await check_reloadable(array, equivalent)
+
+    removed = volume_changes(array.config, equivalent).removed
     losses = tuple(
         Loss(LossKind.HOST_DISK, volume.name, f"host {host} loses volume {volume.name} at {context.site}")
         for volume in removed

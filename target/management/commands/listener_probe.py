@@ -1,14 +1,18 @@
-"""The check that a new address of a listener is usable, so that a dry run predicts the command's refusal. [IO]"""
+"""The checks that a new address is usable, so that a dry run predicts the command's refusal. [IO]"""
 
 import asyncio
 import errno
 import os
 import socket
 from collections.abc import Collection
+from urllib.parse import parse_qs, urlsplit
 
 from storage_model.errors import UserError, fix_for_listening
 from storage_model.options.address import Address, is_wildcard_address
 from target.management.setup.site_directory import check_is_local
+
+_NBD_PORT = 10809
+_CONNECT_TIMEOUT_SECONDS = 5.0
 
 
 async def probe_listener(option: str, address: Address, replaced: Collection[Address]) -> None:
@@ -39,3 +43,17 @@ def _overlaps(one: Address, other: Address) -> bool:
 
 def _resolve(address: Address) -> set[object]:
     return {resolved for *_, resolved in socket.getaddrinfo(*address, type=socket.SOCK_STREAM)}
+
+
+async def probe_nbd_server(uri: str) -> None:
+    """Raise UserError unless a server listens at ``uri``. Omits the handshake, after which qemu-nbd would exit."""
+    try:
+        parts = urlsplit(uri)
+        async with asyncio.timeout(_CONNECT_TIMEOUT_SECONDS):
+            if paths := parse_qs(parts.query).get("socket"):
+                _, writer = await asyncio.open_unix_connection(paths[0])
+            else:
+                _, writer = await asyncio.open_connection(parts.hostname or "localhost", parts.port or _NBD_PORT)
+        writer.close()
+    except (OSError, ValueError):
+        raise UserError(f"{uri}: cannot connect", fix="check the URI, and that the NBD server is running") from None

@@ -319,6 +319,9 @@ async def run_backup(context: Context, request: BackupRequest) -> RecoveryPoint:
     """Add a recovery point at the primary site now, and wait for it. The transfer holds no lock."""
     job = _find_job(context, request.name)
     link = context.array.peer
+    if context.is_dry_run and job.status.is_active:  # the transfer would fail without the vault
+        with VaultClient(VaultToken.decode(job.schedule.token), job.schedule.vault) as vault:
+            await vault.call(LIST, ListRequest(job.name))
     if job.status.is_active or link is None or link.rpc is None:
         await context.present(await context.run(_plan_run, request))
         return await _wait_for_point(context, job)
@@ -345,6 +348,8 @@ def _find_job(context: Context, name: str) -> BackupJob:
 async def _plan_run(context: Context, request: BackupRequest) -> Plan:
     if not (job := _find_job(context, request.name)).status.is_active:
         raise UserError(f"no reachable site is the primary site of {job.name}", fix="see pairvol health")
+    for volume in list_members(context.array, job.name):
+        describe_source(volume)  # for its refusal
     return Plan((f"send the changes of {job.name} from {context.site} to {job.schedule.vault}",))
 
 

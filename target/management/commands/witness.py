@@ -16,7 +16,7 @@ from target.configuration.derivation import derive_witness
 from target.configuration.witness import parse_witness
 from target.management.commands.catalog_change import changing_catalog
 from target.management.commands.link import require_link, wait_until
-from target.management.execution.context import Context, PeerUnavailable, handles, step
+from target.management.execution.context import Context, PeerUnavailable, Site, handles, require_trusted_link, step
 from target.management.reconcile.shared_catalog import WITNESS
 from target.model.management.command import Request
 from target.model.management.plan import Loss, LossKind, Plan
@@ -33,6 +33,7 @@ class _TestRequest(Request, frozen=True):
     settings: WitnessSettings
     write: str
     expect: str | None = None
+    is_dry_run: bool = False
 
 
 @handles(WITNESS_SET)
@@ -52,24 +53,15 @@ async def set_witness(context: Context, request: WitnessSettings) -> WitnessResu
         request = replace(request, endpoints=tuple(urls))
         for site in change.sites:
             await site.run(check_not_hand_written, Request())
-        action = f"test {', '.join(urls)} from both sites, and make it their witness"
+        await _test_from_both_sites(context, session, request)
+
+        action = f"make {', '.join(urls)} the witness of both sites"
         pause = "suspend automatic failover until both sites use it"
         old = change.catalog.witness
         is_same = old is not None and replace(old, keep_credentials=request.keep_credentials) == request
         await context.present(
             Plan() if is_same else Plan((action, pause) if context.array.config.witness else (action,))
         )
-        nonce = secrets.token_hex(16)
-        try:
-            failed = await context.run(test, _TestRequest(request, nonce))
-            failed += await session.run(test, _TestRequest(request, secrets.token_hex(16), expect=nonce))
-        except PeerUnavailable:
-            raise
-        except UserError as error:
-            raise error.followed_by("nothing was changed") from None
-        for line in failed:
-            context.note(f"warning: {line}")
-        context.progress("both sites reach the same witness")
         await change.commit(lambda catalog: replace(catalog, witness=request), WITNESS)
 
     def is_settled() -> bool:
@@ -82,6 +74,22 @@ async def set_witness(context: Context, request: WitnessSettings) -> WitnessResu
             "both sites have the new witness, but the pairs are not protected yet", fix="see pairvol health"
         )
     return _observe(context)
+
+
+async def _test_from_both_sites(context: Context, peer: Site, settings: WitnessSettings) -> None:
+    """Raise UserError unless the peer reads the value that this site writes to a test key."""
+    first = _TestRequest(settings, secrets.token_hex(16), is_dry_run=context.is_dry_run)
+    try:
+        failed = await context.run(test, first)
+        failed += await peer.run(test, replace(first, write=secrets.token_hex(16), expect=first.write))
+    except PeerUnavailable:
+        raise
+    except UserError as error:
+        raise error.followed_by("nothing was changed") from None
+
+    for line in failed:
+        context.note(f"warning: {line}")
+    context.progress("both sites reach the same witness")
 
 
 @handles(WITNESS_REMOVE)
@@ -122,12 +130,13 @@ async def check_not_hand_written(context: Context, request: Request) -> None:
         raise UserError(problem, fix="change or remove it there, and run pairvol config reload")
 
 
-@step("witness.test")
+@step("witness.test", is_read_only=True)
 async def test(context: Context, request: _TestRequest) -> list[str]:
     """Read and write a test key at the witness. Return a line for each endpoint that fails.
 
     Raises UserError if no endpoint works, if the key has another value, or if the endpoints are not one cluster.
     """
+    require_trusted_link(context.array)  # the request makes the array connect to any address
     config = context.array.config
     peer, link = require_link(context)
     if (witness := derive_witness(request.settings)) is None:
@@ -148,7 +157,8 @@ async def test(context: Context, request: _TestRequest) -> list[str]:
                 raise UserError(
                     f"{url} belongs to another etcd cluster than the rest", fix="list the members of only one"
                 )
-        peer.witness.clear_report()
+        if not request.is_dry_run:
+            peer.witness.clear_report()
         return [
             f"{config.site_name} cannot use {url}: {error}" for url, error in client.endpoint_errors.items() if error
         ]

@@ -27,6 +27,7 @@ from target.configuration.volumes import (
     parse_volume_size,
 )
 from target.management.commands.catalog_change import CatalogChange, Unfinished, changing_catalog
+from target.management.commands.listener_probe import probe_nbd_server
 from target.management.commands.volume.facts import (
     InspectedSite,
     VolumeRequest,
@@ -314,6 +315,11 @@ async def _choose_own_store(
         store = await volume.choose_store(settings)
         return _NewStore(store.location, Content.EMPTY, allocated_bytes=0), store
     store = Store(**{key: getattr(request, key) for key in _STORE_KEYS})
+    for other in context.reloader.config.volumes:
+        if (other.remote_url, other.ceph_conf) == (store.location, store.ceph_conf):
+            raise UserError(f"{store.location} is the store of volume {other.name}", fix="choose another one")
+    if store.nbd is not None and context.is_dry_run:
+        await probe_nbd_server(store.nbd)
     # A server's store is assumed to have data, so that no initial copy overwrites it.
     return _NewStore(store.location, Content.DATA, allocated_bytes=0), store
 

@@ -73,13 +73,17 @@ async def grow_volume(context: Context, request: VolumeGrowRequest) -> VolumeGro
                 await volume.grow(size_bytes)
     else:
         async with changing_catalog(context, needs_peer=False) as change:
+            if (entry := change.catalog.volumes.get(volume.name)) is None or entry.removal is not None:
+                raise UserError(
+                    f"an earlier command for volume {volume.name} has not completed", fix="see pairvol health"
+                )
             absent_site = change.absent_site
             if absent_site:
                 _check_serves_alone(context, volume)
             before, size_bytes = await _present_plan(
                 context, change.sites, _SizeRequest(volume.name), wanted, absent_site
             )
-            await _commit_size(change, volume.name, size_bytes)
+            await _commit_size(change, volume.name, entry.settings.size_bytes, size_bytes)
             if absent_site and (control := volume.control) is not None:
                 with context.job.protected():
                     await control.growth.grow_alone(size_bytes)
@@ -119,16 +123,14 @@ async def _present_plan(
     return facts, size_bytes
 
 
-async def _commit_size(change: CatalogChange, name: str, size_bytes: int) -> None:
+async def _commit_size(change: CatalogChange, name: str, old_bytes: int, size_bytes: int) -> None:
     """Raise the size in the catalog. If a site fails to grow, stop its retries; a store that has grown stays larger."""
-    if (entry := change.catalog.volumes.get(name)) is None or entry.removal is not None:
-        raise UserError(f"an earlier command for volume {name} has not completed", fix="see pairvol health")
     try:
         await change.commit(lambda catalog: catalog.with_size(name, size_bytes), name_volume(name))
     except Unfinished:
         raise
     except UserError:
-        await change.commit(lambda catalog: catalog.with_size(name, entry.settings.size_bytes))
+        await change.commit(lambda catalog: catalog.with_size(name, old_bytes))
         raise
 
 

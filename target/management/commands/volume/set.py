@@ -75,7 +75,8 @@ async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResul
             await change.wait_for_removal(name)
         before = await inspect_sites(change.sites, name)
         replicas = list_replicas(before)
-        if not (replicas if request.mode is not Mode.LOCAL else before[0].facts.volume):
+        modes = [request.mode or each.settings.mode for _, each in replicas]
+        if not replicas or (modes[0] is Mode.LOCAL and before[0].facts.volume is None):
             raise UnknownName(
                 f"there is no volume {name} at {context.site}{suggest_name(name, context.array.volumes)}", name
             )
