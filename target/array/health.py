@@ -483,7 +483,13 @@ class HealthMonitor:
             group=group,
             can_arbitrate_alone=control is not None and control.replica.can_arbitrate_alone,
             has_lost_tiebreak=tiebreak is not None and tiebreak.has_lost,
+            wwid=unit.identity.linux_wwid if offline is None and self._needs_unique_wwid(config) else "",
         )
+
+    def _needs_unique_wwid(self, volume: VolumeConfig) -> bool:
+        """Return False for a hidden volume, a store that several arrays may serve, and an emulated disk."""
+        is_shared = volume.write_protected or self._volumes.config.is_shared_image(volume)
+        return volume.pending is None and not is_shared and volume.emulate is None
 
     def _assess_disk(self, name: str, volume: ServedVolume | None) -> DiskState:
         store, control = (None, None) if volume is None else (volume.store, volume.control)

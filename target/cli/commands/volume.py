@@ -111,15 +111,16 @@ def _add_replication_arguments(parser: argparse.ArgumentParser, group_default: s
 
 
 def _build_set_request(args: argparse.Namespace) -> VolumeSetRequest:
-    if (args.mode, args.group, args.fence, args.reads) == (None, None, None, None):
+    if (args.mode, args.group, args.fence, args.reads) == (None, None, None, None) and not args.new_wwid:
         fix = "add --active-active, --active-passive, --local, --group, --auto-failover, --fence or --reads"
         raise UserError(f"volume set {args.name}: no setting is given", fix=fix)
-    return VolumeSetRequest(args.name, args.mode, args.group, args.fence, args.reads)
+    return VolumeSetRequest(args.name, args.mode, args.group, args.fence, args.reads, args.new_wwid)
 
 
 def _add_set_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", metavar="NAME", help="name of the volume or group")
     _add_replication_arguments(parser, "the current one, or NAME")
+    parser.add_argument("--new-wwid", action="store_true", help="give a local volume another WWID, and keep its data")
 
 
 def _add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -191,6 +192,7 @@ def _format_volume(result: VolumeResult, changed: str, unchanged: str) -> str:
     else:
         lines = [f"volume {result.name} {outcome}: {format_bytes(result.size_bytes)}, {kind}", *_list_details(result)]
 
+    lines += result.wwid_changes.list_steps()
     lines += [f"warning: {warning}" for warning in result.image_warnings]
     if result.state == ARMED:
         lines.append(f"{result.state}: the next RESERVE through a shim wins the quorum disk")

@@ -169,6 +169,8 @@ class VolumeFacts(Message, frozen=True):
     """True if this array decides the claims of the quorum disk without the peer's vote."""
     has_lost_tiebreak: bool = False
     """True if the witness has named the peer as the survivor of the current link loss."""
+    wwid: str = ""
+    """The WWID that hosts see, or "" if they see none or another array may rightly show it too."""
 
 
 class AccessFacts(Message, frozen=True):
@@ -346,6 +348,7 @@ class InstallationRule(StrEnum):
 
     NAME = "name"
     LUN = "lun"
+    WWID = "wwid"
     GROUP_MODE = "group_mode"
     PARTLY_REPLICATED = "partly_replicated"
     SCHEDULE_OVERLAP = "schedule_overlap"

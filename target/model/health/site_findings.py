@@ -17,6 +17,7 @@ from target.model.health.facts import (
 )
 from target.model.health.report import Finding, Fix, Kind, Level, list_names
 from target.model.health.snapshot_findings import suggest_freeing_space
+from target.model.management.rules import find_shared_wwids
 
 LOW_SPACE_RATIO = 0.05
 STATE_DIRECTORY_RESERVE_BYTES = 256 << 20
@@ -65,7 +66,8 @@ def check_conflicts(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
     local, *others = sites
     # The peer's report may predate a command that has just resolved a conflict of both sites.
     remote = [each for site in others for each in site.conflicts if each.rule in _RULES_OF_ONE_SITE]
-    for conflict in dict.fromkeys((*local.conflicts, *remote)):
+    shared = [each for site in others for each in find_shared_wwids(local, site)]
+    for conflict in dict.fromkeys((*local.conflicts, *remote, *shared)):
         fixes = tuple(Fix(*choice) for choice in conflict.choices)
         effect = "no snapshot or recovery point of it expires meanwhile" if conflict.held else ""
         if conflict.rule is InstallationRule.OVERRIDDEN:

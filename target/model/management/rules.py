@@ -16,7 +16,7 @@ from storage_model.formats import Message, Unsigned
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.agreement import MAX_GROUP_PAIRS
 from storage_model.pair.record import MAX_PAIRED_BYTES
-from target.model.health.facts import Conflict, InstallationRule
+from target.model.health.facts import Conflict, InstallationRule, SiteFacts
 from target.model.health.report import list_names
 from target.model.management.catalog import BACKUP, SCHEDULE, Catalog, Mode, Schedule, name_entry
 from target.model.management.groups import Group, Groups, Member
@@ -76,6 +76,35 @@ def check_change(before: Catalog, site_before: SiteInventory, after: Catalog, si
         key = conflict.rule, conflict.subject
         if conflict.rule not in _TRANSITIONAL and (key not in known or conflict.excess > known[key]):
             raise UserError(conflict.text, fix=conflict.alternative)
+
+
+def find_shared_wwids(one: SiteFacts, other: SiteFacts) -> Iterator[Conflict]:
+    """Yield a conflict for each WWID under which two sites show unrelated volumes.
+
+    Neither site gives up the WWID by itself, because multipath would then move its hosts to the other site's data.
+    """
+    by_wwid = {each.wwid: each for each in other.volumes if each.wwid}
+    for own in one.volumes:
+        if (twin := by_wwid.get(own.wwid)) is None:
+            continue
+        # While a pair is created or deleted, only one of its volumes may have it.
+        if (own.pair or twin.pair) and (own.pair or own.name) == (twin.pair or twin.name):
+            continue
+
+        text = (
+            f"{own.name} at {one.name} and {twin.name} at {other.name} are separate volumes with one WWID, so a host"
+            " with paths to both mixes their data"
+        )
+        choices = tuple(
+            (
+                f"If hosts are to continue on the data of {keeper.name}, stop those that use {site.name}, and run at"
+                f" {site.name}",
+                f"pairvol volume set {volume.name} --new-wwid",
+            )
+            for site, volume, keeper in ((other, twin, one), (one, own, other))
+            if not volume.pair
+        )
+        yield Conflict(InstallationRule.WWID, own.name, text, "", choices)
 
 
 def list_held(conflicts: Iterable[Conflict]) -> set[str]:

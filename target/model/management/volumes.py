@@ -5,6 +5,7 @@ from typing import Literal, TypeAlias
 from storage_model.formats import Message
 from target.model.management.catalog import Mode, Reads
 from target.model.management.command import CommandSpec, Request
+from target.model.management.hosts import WwidChanges
 
 Fence: TypeAlias = Literal["never", "data", "status", "auto"]
 """The fence level of an active/passive group, or "auto" for automatic failover."""
@@ -50,6 +51,8 @@ class VolumeSetRequest(Request, frozen=True):
     group: str | None = None
     fence: Fence | None = None
     reads: Reads | None = None
+    new_wwid: bool = False
+    """True to give a local volume another WWID. It excludes the other settings."""
 
 
 class VolumeSummary(Message, frozen=True, kw_only=True):
@@ -92,6 +95,7 @@ class VolumeResult(VolumeSummary, frozen=True, kw_only=True):
     """The problems of that image which ``force`` has accepted."""
     group_volumes: tuple[str, ...] = ()
     """All volumes of the group, if the command applied to them all. The other fields then describe one of them."""
+    wwid_changes: WwidChanges = WwidChanges()
 
 
 class VolumeGrowRequest(Request, frozen=True):

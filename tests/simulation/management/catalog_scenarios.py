@@ -338,6 +338,43 @@ async def first_advice_for_a_namesake_keeps_both_volumes(world: World) -> None:
     assert await _count_snapshots(world, "new", "paris") == 1
 
 
+@scenario
+async def replicas_that_both_sites_made_local_are_a_conflict_until_one_has_a_new_wwid(world: World) -> None:
+    writer = await _write(world)
+    wwid = (await _describe(world, "berlin", "wwid"))["log"]
+    await world.must("snapshot create log first --site paris")
+    async with _partitioned(world):
+        await world.must("pair takeover log --force", "paris")
+        for site in world.sites:
+            await world.must("volume set log --local --force", site)
+    data = (world.sites["paris"].disk.root / "log.img").read_bytes()
+
+    await _expect_finding(world, "conflict", "log at paris and log at berlin are separate volumes", "paris")
+    command, _ = await _expect_finding(world, "conflict", "with one WWID")
+    await _follow(world, command, "paris")
+    await _kill(world, "paris")
+    await _start(world, "paris")
+
+    await _expect_healthy(world)
+    assert [(await _describe(world, site, "wwid"))["log"] == wwid for site in world.sites] == [True, False]
+    assert await _count_snapshots(world, "log", "paris") == 1
+    assert (world.sites["paris"].disk.root / "log.img").read_bytes() == data
+    assert await writer.check("log") == "complete"
+
+
+@scenario
+async def wwid_that_both_sites_imported_is_a_conflict(world: World) -> None:
+    async with _partitioned(world):
+        for name, site in world.sites.items():
+            file = site.disk.root / "imported.img"
+            await world.must(f"volume add at-{name} 1M --local --file {file} --wwid 36{'1' * 31}", name)
+    await _expect_refusal(world, "volume set at-berlin --active-passive", "at-paris at paris has the WWID of")
+    await _expect_refusal(world, "volume set db --new-wwid", "shares its WWID")
+    _, command = await _expect_finding(world, "conflict", "with one WWID")
+    await _follow(world, command)
+    await _expect_healthy(world)
+
+
 # Groups
 
 

@@ -285,6 +285,14 @@ def _check_wwid_unused(site: InspectedSite, request: VolumeAddRequest) -> None:
         raise UserError(f"--wwid {request.wwid} belongs to volume {owner} at {site.facts.name}", fix="omit the option")
 
 
+def _check_has_no_twin(sites: Sequence[InspectedSite], source: InspectedSite, name: str) -> None:
+    """Raise UserError if the new replica would get the WWID of another volume at its site."""
+    wwid = "" if source.facts.volume is None else source.facts.volume.wwid
+    for site in sites:
+        if (twin := site.facts.volumes_by_wwid.get(wwid, name)) != name:
+            raise UserError(f"volume {twin} at {site.facts.name} has the WWID of {name}", fix="see pairvol health")
+
+
 async def _import_wwid(context: Context, name: str, wwid: str | None) -> None:
     """Give a volume that is still pending and unpaired the WWID of ``--wwid``, if any."""
     served = context.array.volumes.get(name)
@@ -480,6 +488,7 @@ async def plan_addition(
     if wwid is not None and sites[0] not in with_data:  # the source gives the pair its WWID
         with_data.append(sites[0])
     source = _choose_source(context, sites, with_data, name, settings)
+    _check_has_no_twin(sites, source, name)
     imported = stores.get(source.facts.serial)
     data_bytes = imported.allocated_bytes if imported else await source.site.run(measure_data, VolumeRequest(name))
     for site in sites:

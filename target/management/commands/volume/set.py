@@ -52,18 +52,22 @@ from target.model.management.catalog import (
     VolumeSettings,
     describe_fence,
 )
+from target.model.management.hosts import WwidChanges
 from target.model.management.plan import Loss, LossKind, Plan
 from target.model.management.volumes import (
     VOLUME_SET,
     VolumeResult,
     VolumeSetRequest,
 )
+from target.volumes.volume_identity import generate_volume_id
 
 
 @handles(VOLUME_SET)
 async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResult:
     """Start or stop replicating a volume, or change its mode, group, failover setting or read mode."""
     name = check_name(request.name, "volume name")
+    if request.new_wwid:
+        return await _renew_wwid(context, request)
     if _select_group(context, request):
         return await _set_group(context, request)
 
@@ -104,6 +108,31 @@ async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResul
     if settings.mode is Mode.LOCAL:
         return result
     return await add.wait_until_protected(context, warn_of_manual_failover(result, request.fence))
+
+
+async def _renew_wwid(context: Context, request: VolumeSetRequest) -> VolumeResult:
+    """Give a local volume a random WWID. Its hosts are rejected until they have detached the old disk."""
+    name = request.name
+    if request != VolumeSetRequest(name, new_wwid=True):
+        raise UserError("--new-wwid cannot be combined with another setting", fix="run two commands")
+
+    async with context.this_site():
+        hosts = open_volume(context, name).list_users()
+        served = context.array.volumes.require(name)
+        if served.control is not None or context.array.config.is_shared_image(served.config):
+            raise UserError(f"volume {name} shares its WWID with another array", fix="use --new-wwid on a local volume")
+        await served.check_responds()
+        texts = (f"{host} loses volume {name} at {context.site} until it is reattached" for host in hosts)
+        losses = tuple(Loss(LossKind.HOST_DISK, name, text) for text in texts)
+        await context.present(Plan((f"give volume {name} at {context.site} a new WWID",), losses))
+
+        old_wwid = served.unit.identity.linux_wwid
+        with context.job.protected():
+            await served.set_wwid(generate_volume_id())
+        context.array.publish_health()
+        result = add.describe_result(name, [], await inspect_sites([context], name))
+    stale_hosts = tuple(context.array.server.attachments.list_stale_hosts(served.unit))
+    return replace(result, wwid_changes=WwidChanges({name: old_wwid}, {name: result.wwid}, stale_hosts))
 
 
 def _select_group(context: Context, request: VolumeSetRequest) -> list[str]:
