@@ -256,7 +256,7 @@ async def test_existing_cluster_gets_automatic_failover_only_by_command_after_bo
 
     await upgrade(second)
     assert await list_fences() == ["never", "data", "data", "data"]
-    assert "protected:" in (await sites.run(first, "volume set shop --auto-failover")).output
+    assert "protected:" in (await sites.run(first, "volume set shop --auto-failover --accept redundancy:shop")).output
     assert await list_fences() == ["auto"] * 4
     await sites.run(first, "volume set q2 --group other")
 

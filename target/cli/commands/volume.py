@@ -192,6 +192,8 @@ def _format_volume(result: VolumeResult, changed: str, unchanged: str) -> str:
     else:
         lines = [f"volume {result.name} {outcome}: {format_bytes(result.size_bytes)}, {kind}", *_list_details(result)]
 
+    if result.has_new_group:
+        lines.append(f"created the new group {result.group}, which has only this volume")
     lines += result.wwid_changes.list_steps()
     lines += [f"warning: {warning}" for warning in result.image_warnings]
     if result.state == ARMED:

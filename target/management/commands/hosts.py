@@ -171,7 +171,7 @@ async def _plan_host(change: CatalogChange, sites: Sequence[_SiteFacts], name: s
         plan += Plan((f"{action} at {site.site}",))
         plan += await site.run(list_losses, _HostRequest(name, public, volumes, has_new_account))
     if host is not None:
-        plan += Plan(tuple(_describe_access(name, old, host)))
+        plan += Plan(tuple(_describe_access(name, old, host)), tuple(_list_chap_losses(name, old, host)))
     if (absent := change.absent_site) and before is not None and before.loses_access(host):
         text = f"{name} may be using {absent}, which is not connected, and applies the change when it learns of it"
         plan += Plan(losses=(Loss(LossKind.HOST_DISK, name, text),))
@@ -187,9 +187,18 @@ def _describe_access(name: str, old: Host, new: Host) -> Iterator[str]:
         yield f"make all volumes of {name} {'read-only' if new.is_read_only else 'writable'} for that host"
     if new.addresses:
         yield f"admit {name} only from {', '.join(new.addresses)}"
+    if dropped := [each for each in old.addresses if each not in new.addresses]:
+        yield f"remove {', '.join(dropped)} from the addresses of {name}"
     if new.chap or old.chap:
         method = "mutual CHAP" if new.mutual else "one-way CHAP" if new.chap else "no CHAP"
         yield f"require {method} from {name}"
+
+
+def _list_chap_losses(name: str, old: Host, new: Host) -> Iterator[Loss]:
+    if old.chap and not new.chap:
+        yield Loss(LossKind.SECURITY, name, f"any initiator can log in as {name} without a CHAP secret")
+    elif old.chap and old.mutual and not new.mutual:
+        yield Loss(LossKind.SECURITY, name, f"{name} can no longer authenticate the arrays with mutual CHAP")
 
 
 def _check_name(text: str) -> str:

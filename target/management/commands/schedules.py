@@ -25,7 +25,7 @@ from target.management.commands.recovery_points import list_named
 from target.management.commands.snapshots import list_snapshots, report_while
 from target.management.commands.volume.facts import open_volume
 from target.management.execution.context import Context, handles, step
-from target.model.backup.periods import DAY_SECONDS, format_timing, parse_interval, parse_time_of_day
+from target.model.backup.periods import DAY_SECONDS, format_interval, format_timing, parse_interval, parse_time_of_day
 from target.model.backup.protocol import LIST, ListRequest, RecoveryPoint, VaultAccess
 from target.model.backup.retention import parse_retention
 from target.model.health.report import list_names
@@ -81,7 +81,10 @@ async def schedule_snapshots(context: Context, request: ScheduleRequest) -> Sche
             old = change.catalog.schedules.get(name)
             schedule = _keep_site(context, name, _parse_schedule(context, request, old), old)
             _check_can_schedule(context, name, change.catalog.schedules, change.catalog.with_schedule(name, schedule))
-            await context.present(await _plan_schedule(context, name, schedule, old))
+            plan = await _plan_schedule(context, name, schedule, old)
+            if old is not None and request.keep is not None:
+                plan += Plan(losses=_list_interval_losses(LossKind.SNAPSHOTS, SCHEDULE, name, old, schedule))
+            await context.present(plan)
         await change.commit(lambda catalog: catalog.with_schedule(name, schedule), entry)
     return _describe(change, ScheduleKind.SNAPSHOT, name)
 
@@ -90,6 +93,15 @@ def _keep_site(context: Context, name: str, new: _ScheduleT, old: _ScheduleT | N
     """Return ``old`` if ``new`` only repeats it at the other site. The site matters only for a local volume."""
     is_replicated = any(each.pair for each in context.array.volumes.groups.select(name))
     return old if old is not None and is_replicated and replace(new, site=old.site) == old else new
+
+
+def _list_interval_losses(kind: LossKind, noun: str, name: str, old: Schedule, new: Schedule) -> tuple[Loss, ...]:
+    """Return the loss by a longer interval, for a command line that may be meant to add a second schedule.
+
+    ``--every`` alone can only mean a change, and so needs no confirmation.
+    """
+    text = f"{name} can have only one {noun}, so the one every {format_interval(old.every_seconds)} ends"
+    return (Loss(kind, name, text),) if new.every_seconds > old.every_seconds else ()
 
 
 def _plan_schedule_end(context: Context, name: str, catalog: Catalog) -> Plan:
@@ -214,6 +226,8 @@ async def add_backup(context: Context, request: BackupAddRequest) -> ScheduleRes
             losses.append(Loss(LossKind.SNAPSHOTS, name, text))
         action = f"back up {volumes} to {backup.vault} {format_timing(backup.every_seconds, backup.at_seconds)}"
         old = change.catalog.backups.get(name)
+        if old is not None and request.token is not None:
+            losses += _list_replaced_backup(name, old, backup)
         backup = _keep_site(context, name, backup, old)
         is_unchanged = backup == old and entry not in change.catalog.overridden
         await context.present(Plan() if is_unchanged else Plan((action,), tuple(losses)))
@@ -223,6 +237,17 @@ async def add_backup(context: Context, request: BackupAddRequest) -> ScheduleRes
         note = f"{backup.vault} warns after the shorter interval, until pairvol backup expect is run there"
         result = replace(result, notes=(*result.notes, note))
     return replace(result, notes=(*result.notes, *_describe_omitted(context, name)))
+
+
+def _list_replaced_backup(name: str, old: BackupSchedule, new: BackupSchedule) -> tuple[Loss, ...]:
+    """Return the protection that ends with the backup ``old``."""
+    before = VaultToken.decode(old.token)
+    after = VaultToken.decode(new.token)
+    # A vault that has moved keeps its fingerprint, and one that was set up again has taken the old one's address.
+    if before.fingerprint == after.fingerprint or before.address == after.address:
+        return _list_interval_losses(LossKind.REDUNDANCY, BACKUP, name, old, new)
+    text = f"{name} has only one vault, so its backups to {old.vault} end (a restore from there needs --vault TOKEN)"
+    return (Loss(LossKind.REDUNDANCY, name, text),)
 
 
 def _describe_omitted(context: Context, name: str) -> Iterator[str]:

@@ -45,6 +45,8 @@ async def change_vault(context: Context, request: VaultRequest) -> VaultResult:
         old = service.settings
         rules = _parse_rules(request, old.rules)
         source, plan = _change_source(request, old)
+        if name in old.sources and source.quota_bytes not in (0, old.sources[name].quota_bytes):
+            plan += _plan_quota(name, old.sources[name], source, await service.sources[name].measure())
         await context.present(_plan_rules(service.vault, rules) + plan)
         if (new := replace(old, rules=rules, sources=old.sources | {name: source})) != old:
             await service.change(new)
@@ -114,6 +116,14 @@ def _change_source(request: VaultRequest, settings: VaultSettings) -> tuple[Sour
             plan += Plan((f"set the quota of source {name} to {limit}",))
         source = replace(source, quota_bytes=quota_bytes)
     return source, plan
+
+
+def _plan_quota(name: str, old: Source, new: Source, used_bytes: int) -> Plan:
+    """Return the loss if only the ``new`` quota of the source ``name`` leaves no room for a transfer."""
+    if used_bytes < new.quota_bytes or 0 < old.quota_bytes <= used_bytes:
+        return Plan()
+    text = f"each backup of source {name} stops, because the source already uses {format_bytes(used_bytes)}"
+    return Plan(losses=(Loss(LossKind.REDUNDANCY, name, text),))
 
 
 def _plan_record(vault: Vault, name: str) -> Plan:

@@ -59,9 +59,8 @@ async def set_witness(context: Context, request: WitnessSettings) -> WitnessResu
         pause = "suspend automatic failover until both sites use it"
         old = change.catalog.witness
         is_same = old is not None and replace(old, keep_credentials=request.keep_credentials) == request
-        await context.present(
-            Plan() if is_same else Plan((action, pause) if context.array.config.witness else (action,))
-        )
+        actions = (action, pause) if context.array.config.witness else (action,)
+        await context.present(Plan() if is_same else Plan(actions, _list_losses(old, request)))
         await change.commit(lambda catalog: replace(catalog, witness=request), WITNESS)
 
     def is_settled() -> bool:
@@ -74,6 +73,14 @@ async def set_witness(context: Context, request: WitnessSettings) -> WitnessResu
             "both sites have the new witness, but the pairs are not protected yet", fix="see pairvol health"
         )
     return _observe(context)
+
+
+def _list_losses(old: WitnessSettings | None, new: WitnessSettings) -> tuple[Loss, ...]:
+    def has_tls(settings: WitnessSettings) -> bool:
+        return all(url.startswith("https:") for url in settings.endpoints)
+
+    loss = Loss(LossKind.SECURITY, "witness", "the connections to the witness no longer use TLS")
+    return (loss,) if old is not None and old.endpoints and has_tls(old) and not has_tls(new) else ()
 
 
 async def _test_from_both_sites(context: Context, peer: Site, settings: WitnessSettings) -> None:

@@ -17,6 +17,7 @@ class LossKind(Enum):
     SNAPSHOTS = "snapshots"
     REDUNDANCY = "redundancy"
     HOST_DISK = "host_disk"
+    SECURITY = "security"
 
 
 class Loss(Message, frozen=True):

@@ -95,6 +95,8 @@ class VolumeResult(VolumeSummary, frozen=True, kw_only=True):
     """The problems of that image which ``force`` has accepted."""
     group_volumes: tuple[str, ...] = ()
     """All volumes of the group, if the command applied to them all. The other fields then describe one of them."""
+    has_new_group: bool = False
+    """True if the command has created ``group``, other than the default one with the volume's name."""
     wwid_changes: WwidChanges = WwidChanges()
 
 

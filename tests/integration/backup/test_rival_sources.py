@@ -174,6 +174,22 @@ async def test_second_source_has_its_own_backups_and_can_be_revoked(installation
     await installation.sites.berlin.manage("backup run", name="shop")
 
 
+async def test_second_vault_replaces_the_first_only_with_a_confirmation(
+    installation: Installation, tmp_path: Path
+) -> None:
+    berlin = installation.sites.berlin
+    rome = ManagedSite(tmp_path, "rome")
+    add_at_rome = partial(berlin.manage, "backup add", name="shop", token=rome.init_vault("400s"))
+    await installation.add_backup()
+    async with running(rome):
+        with pytest.raises(UserError, match="its backups to oslo end"):
+            await add_at_rome()
+        await add_at_rome(accept=["redundancy:shop"])
+        assert not (await add_at_rome())["is_changed"]
+    with pytest.raises(UserError, match="rome"):
+        await berlin.manage("backup run", name="shop", dry_run=True)
+
+
 async def test_restore_of_a_removed_volume_continues_its_backups_without_an_operator(
     installation: Installation,
 ) -> None:

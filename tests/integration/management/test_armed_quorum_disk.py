@@ -52,7 +52,7 @@ async def until_armed(sites: ManagedSites, after: str) -> None:
                 "pair swap cluster --to berlin",
                 "snapshot create cluster one",
                 "snapshot restore cluster one --force",
-                "volume set quorum --fence never",
+                "volume set quorum --fence never --force",
             ),
             marks=pytest.mark.slow,
         ),
@@ -83,7 +83,7 @@ async def test_commands_treat_an_armed_disk_as_mirrored_until_it_is_split(tmp_pa
         await add_group(sites.berlin)
         await run(sites.paris, "cci paircurchk cluster")
         assert "only one replica" in await refuse(sites.berlin, "volume move quorum --site paris")
-        await run(sites.berlin, "volume set cluster --fence data")  # at which a reconnection fails writes
+        await run(sites.berlin, "volume set cluster --fence data --force")  # at which a reconnection fails writes
         assert "pairvol pair split " in await refuse(sites.berlin, "site reconnect")
 
         await run(sites.paris, "pair split cluster")

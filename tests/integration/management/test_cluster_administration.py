@@ -92,10 +92,14 @@ async def test_one_command_changes_the_whole_group_under_its_owner(cluster: Clus
 
     assert "shop would no longer fail over" in await cluster.run("witness remove", status=2)
 
-    assert "group shop changed: active/passive, fence level data" in await cluster.run("volume set data --fence data")
+    assert "group shop changed: active/passive, fence level data" in await cluster.run(
+        "volume set data --fence data --accept redundancy:shop"
+    )
     assert await collect_settings() == {("DATA", "NONE")}
 
-    assert "protected: if either site is lost" in await cluster.run("volume set shop --auto-failover")
+    assert "protected: if either site is lost" in await cluster.run(
+        "volume set shop --auto-failover --accept redundancy:shop"
+    )
     assert "group shop is unchanged" in await cluster.run("volume set shop --auto-failover")
     assert await collect_settings() == {("NEVER", "WITNESS")}
 
@@ -115,8 +119,8 @@ SLOW_COMMANDS = {
         "snapshot restore log one --force",
         "volume move log --site berlin --force",
         "volume add files 1M --active-passive --fence data",
-        "volume set log --group files",
-        "volume set log --group shop --auto-failover",
+        "volume set log --group files --accept redundancy:log",
+        "volume set log --group shop --accept redundancy:log",
         "volume set log --local --force",
         "volume set log --active-passive --group shop",
         "volume remove log --force",

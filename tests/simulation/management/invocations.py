@@ -95,7 +95,7 @@ INVOCATIONS = (
     Invocation("set-reads", "volume set db --reads lease --force"),
     Invocation("set-fence", "volume set log --fence data", prepare=("pair swap log --to paris",)),
     Invocation("set-auto-failover", "volume set log --auto-failover", prepare=(_ADD_QUORUM,)),
-    Invocation("set-manual-failover", "volume set log --fence data", prepare=_CLUSTER),
+    Invocation("set-manual-failover", "volume set log --fence data --force", prepare=_CLUSTER),
     Invocation("move-cluster", "volume move log --site berlin --force", prepare=_CLUSTER),
     Invocation("move", "volume move db --site berlin --force"),
     Invocation("move-secondary", "volume move log --site paris --force"),

@@ -51,7 +51,7 @@ class Sites:
     async def run_io(self, site: str, lun: int, operation: str, account: str = "") -> None:
         """Run a command of qemu-io as node1, which logs in without CHAP unless ``account`` has QEMU's options."""
         if not account:
-            await self.machines[site].run(f"pairvol host set {_NODE1} --no-chap")
+            await self.machines[site].run(f"pairvol host set {_NODE1} --no-chap --accept security:{_NODE1}")
         row = (await self.run(Command(site, "pairvol site list"))).splitlines()[1]
         *_, portal, _store, target = re.split(r"  +", row.strip())
         disk = f"driver=iscsi,transport=tcp,portal={portal},target={target},lun={lun},initiator-name={_NODE1}"

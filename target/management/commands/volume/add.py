@@ -43,10 +43,10 @@ from target.management.commands.volume.facts import (
     summarize_volume,
 )
 from target.management.commands.volume.grouping import (
-    check_rules,
     choose_fence,
     choose_reads,
-    list_schedule_losses,
+    is_new_group,
+    plan_membership,
     warn_of_manual_failover,
 )
 from target.management.execution.context import Context, Wait, require_trusted_link, step
@@ -401,16 +401,11 @@ async def _add_local(
                 settings,
                 lun=_choose_lun(change, [here, *others] if request.lun is None else [here], volume.name, request.lun),
             )
-            check_rules(context, [here], volume.name, settings)
+            membership = plan_membership(context, [here], volume.name, settings)
             new, store = await _choose_own_store(context, request, settings)
             exposure = plan_inherited_hosts(change, volume.name, [here], here)
             space = await _plan_filling(here, new.path, settings, 0)
-            await context.present(
-                _plan_store(here, new, settings)
-                + space
-                + exposure
-                + plan_inherited_backups(context, volume.name, [here], settings.group)
-            )
+            await context.present(_plan_store(here, new, settings) + space + exposure + membership)
             with context.job.protected():
                 await volume.create(
                     settings, store, is_hidden=request.wwid is not None, is_read_only=request.write_protected
@@ -459,8 +454,7 @@ async def plan_addition(
     settings = replace(
         settings, lun=_choose_lun(change, sites, name, None if request is None else request.lun), physical=physical
     )
-    check_rules(context, sites, name, settings)
-    plan = Plan()
+    plan = plan_membership(context, sites, name, settings)
     stores: dict[str, _NewStore] = {}
     with_data: list[InspectedSite] = []
     unchecked: list[InspectedSite] = []
@@ -478,7 +472,6 @@ async def plan_addition(
             content = store.content
         else:
             plan += _plan_adoption(site, volume, name, settings)
-            plan += Plan(losses=tuple(list_schedule_losses(context, name, volume.settings.group, settings.group)))
             content = Content.EMPTY if site is replaced else await site.site.run(probe_data, VolumeRequest(name))
         if content is Content.DATA:
             with_data.append(site)
@@ -508,7 +501,6 @@ async def plan_addition(
     plan += Plan((action,), list_read_losses(name, settings))
     if name not in change.catalog.volumes:
         plan += plan_inherited_hosts(change, name, sites, source)
-        plan += plan_inherited_backups(context, name, sites, settings.group)
     return Addition(entry, plan, own_store, wwid, dead_hosts)
 
 
@@ -531,20 +523,6 @@ def plan_inherited_hosts(
     own = change.catalog.list_volume_hosts(name, [source.facts.serial] if source.facts.volume else [])
     text = f"gets access to the data of {name}, because it was given another volume with that name"
     return Plan(losses=tuple(Loss(LossKind.DATA, host, f"{host} {text}") for host in hosts if host not in own))
-
-
-def plan_inherited_backups(context: Context, name: str, sites: Sequence[InspectedSite], group: str = "") -> Plan:
-    """Return the loss if the volume ``name``, or its ``group``, is new and continues the backup of a removed one."""
-    config = context.reloader.config
-    backups = context.catalog.version.catalog.backups
-    existing = {each.group for site in sites for each in site.facts.inventory.members}
-    existing |= {name} if list_replicas(sites) else set()
-    losses = (
-        Loss(LossKind.SNAPSHOTS, each, f"the recovery points of an earlier {each} expire, because its backup continues")
-        for each in sorted({name, group} - existing)
-        if each in backups and (group or backups[each].site == config.serial)
-    )
-    return Plan(losses=tuple(losses))
 
 
 def _find_replaced(replicas: Sequence[tuple[InspectedSite, VolumeSurvey]]) -> InspectedSite | None:
@@ -695,7 +673,10 @@ def describe_result(name: str, before: Sequence[InspectedSite], after: Sequence[
         raise UserError(f"volume {name} has been removed by a reload", fix="see pairvol events")
     sites = (VolumeAtSite(site.facts.name, each.settings.lun, each.location, each.urls) for site, each in replicas)
     summary = asdict(summarize_volume(name, replicas[0][1]))
-    return VolumeResult(**summary, is_changed=extract(before) != extract(after), sites=tuple(sites))
+    has_new_group = bool(before) and is_new_group(before, name, replicas[0][1].settings.group)
+    return VolumeResult(
+        **summary, is_changed=extract(before) != extract(after), sites=tuple(sites), has_new_group=has_new_group
+    )
 
 
 async def wait_until_protected(context: Context, result: VolumeResult) -> VolumeResult:

@@ -1,13 +1,14 @@
 """The settings, the checks and the losses of a volume that joins or leaves a group, or changes its mode. [IO]"""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
 from storage_model.errors import UserError
 from target.array.peer_release import check_supports_auto_failover
 from target.configuration.pairs import name_fence
-from target.management.commands.volume.facts import InspectedSite
+from target.management.commands.volume.facts import InspectedSite, list_replicas
 from target.management.execution.context import Context
+from target.model.health.report import list_names
 from target.model.management.catalog import (
     AUTO_FAILOVER,
     Creation,
@@ -19,12 +20,33 @@ from target.model.management.catalog import (
     format_fence_option,
 )
 from target.model.management.groups import Groups, Member
-from target.model.management.plan import Loss, LossKind
+from target.model.management.plan import Loss, LossKind, Plan
 from target.model.management.rules import check_change
 from target.model.management.volumes import VolumeResult
 
 
-def check_rules(context: Context, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings) -> None:
+def plan_membership(context: Context, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings) -> Plan:
+    """Plan to give the volume ``name``, which may be new, the group and failover of ``settings``. Raises UserError."""
+    _check_rules(context, sites, name, settings)
+    plan = plan_new_group(sites, name, settings.group)
+    for _, volume in list_replicas(sites):
+        plan += _plan_leaving(context, name, volume.settings.group, settings.group)
+        plan += Plan(losses=tuple(_list_failover_losses(name, volume.settings, settings)))
+    return plan + plan_inherited_backups(context, name, sites, settings.group)
+
+
+def is_new_group(sites: Sequence[InspectedSite], name: str, group: str) -> bool:
+    """Return True if no site has ``group``, and it is not the default for the volume ``name``."""
+    existing = {each.group for site in sites for each in site.facts.inventory.members}
+    return group not in ("", name, *existing)
+
+
+def plan_new_group(sites: Sequence[InspectedSite], name: str, group: str) -> Plan:
+    """Return the creation of ``group`` as an action of its own, so that a misspelt name is noticed."""
+    return Plan((f"create the new group {group}",) if is_new_group(sites, name, group) else ())
+
+
+def _check_rules(context: Context, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings) -> None:
     """Raise UserError unless the volume ``name`` can have ``settings``, including their LUN, at all ``sites``."""
     if settings.fence == AUTO_FAILOVER and (peer := context.array.peer) is not None:
         alternative = "use --fence data until then"
@@ -86,12 +108,6 @@ def choose_fence(context: Context, name: str, settings: VolumeSettings, requeste
             f"{option} contradicts group {group}, which has {describe_fence(inherited)}",
             fix=f"omit the option, or first change the whole group with pairvol volume set {group} {option}",
         )
-    if requested is None and kept in ("data", "status") and find_group_fence((kept, inherited)) != inherited:
-        raise UserError(
-            f"volume {name} has fence level {kept}, but group {group} has {describe_fence(inherited)}, which accepts"
-            " writes that only one site has",
-            fix=f"add {format_fence_option(inherited)} to accept that, or choose another --group",
-        )
     return requested or inherited
 
 
@@ -148,12 +164,46 @@ def choose_local_group(groups: Groups, name: str, settings: VolumeSettings) -> s
     return "" if any(each.pair for each in others) else settings.group
 
 
-def list_schedule_losses(context: Context, name: str, old_group: str, new_group: str) -> list[Loss]:
-    """Return the schedules that a volume leaves. It keeps those of its own name, unless a group keeps that name."""
+def _plan_leaving(context: Context, name: str, old_group: str, new_group: str) -> Plan:
+    """Plan to take a volume out of its group. It keeps the schedules of its own name, unless a group keeps that."""
+    others = [each.volume for each in context.array.volumes.groups.list_others(old_group, name)]
+    if old_group == new_group or (old_group == name and not others):
+        return Plan()
+
     catalog = context.catalog.version.catalog
-    remains = bool(context.array.volumes.groups.list_others(old_group, name))
-    return [
+    losses = tuple(
         Loss(LossKind.REDUNDANCY, name, f"the {noun} of {old_group} no longer include volume {name}")
         for noun, table in (("scheduled snapshots", catalog.schedules), ("backups", catalog.backups))
-        if old_group in table and old_group != new_group and (remains or old_group != name)
-    ]
+        if old_group in table
+    )
+    actions = (f"stop keeping volume {name} consistent with {list_names(others)}",) if others else ()
+    return Plan(actions, losses)
+
+
+def _list_failover_losses(name: str, old: VolumeSettings, new: VolumeSettings) -> Iterator[Loss]:
+    """Yield the guarantee of the failover setting ``old`` that ``new`` lacks, if the volume stays replicated."""
+    if new.mode is Mode.LOCAL:
+        return
+    subject = new.group if (old.group, old.mode) == (new.group, new.mode) else name
+    if old.needs_arbiter and not new.needs_arbiter:
+        yield Loss(LossKind.REDUNDANCY, subject, f"{subject} no longer fails over automatically")
+    elif old.fence == "data" and new.fence != "data":
+        text = f"{subject} gives up fence level data, and can acknowledge writes that only one site has"
+        yield Loss(LossKind.REDUNDANCY, subject, text)
+    elif old.fence == "status" and new.fence == "never" and not new.needs_arbiter:
+        text = f"{subject} gives up fence level status, so its secondary can be stale without a record of that"
+        yield Loss(LossKind.REDUNDANCY, subject, text)
+
+
+def plan_inherited_backups(context: Context, name: str, sites: Sequence[InspectedSite], group: str = "") -> Plan:
+    """Return the loss if the volume ``name``, or its ``group``, is new and continues the backup of a removed one."""
+    config = context.reloader.config
+    backups = context.catalog.version.catalog.backups
+    existing = {each.group for site in sites for each in site.facts.inventory.members}
+    existing |= {name} if list_replicas(sites) else set()
+    losses = (
+        Loss(LossKind.SNAPSHOTS, each, f"the recovery points of an earlier {each} expire, because its backup continues")
+        for each in sorted({name, group} - existing)
+        if each in backups and (group or backups[each].site == config.serial)
+    )
+    return Plan(losses=tuple(losses))

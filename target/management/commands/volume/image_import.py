@@ -13,6 +13,7 @@ from storage_model.options.sizes import format_bytes, format_exact_size
 from target.management.commands.snapshots import report_while
 from target.management.commands.volume import add
 from target.management.commands.volume.facts import inspect_sites, open_volume
+from target.management.commands.volume.grouping import plan_new_group
 from target.management.execution.context import Context, handles
 from target.model.management.catalog import Mode, VolumeSettings
 from target.model.management.command import DRY_RUN
@@ -146,7 +147,7 @@ async def _plan(context: Context, request: VolumeAddRequest, settings: VolumeSet
     dry_run = await add_or_import_volume.execute(context, request.as_json() | {DRY_RUN: True})
     action = f"add volume {name}: {format_bytes(settings.size_bytes)}, {settings.mode}"
     sites = await inspect_sites([context] if settings.mode is Mode.LOCAL else [context, context.peer], name)
-    plan = Plan((action,), Plan.from_json(dry_run).losses)
+    plan = Plan((action,), Plan.from_json(dry_run).losses) + plan_new_group(sites, name, settings.group)
     for site, file in zip(sites, (request.file, None), strict=False):
         if site.facts.volume is not None:
             raise _explain_existing(name, site.facts.name)

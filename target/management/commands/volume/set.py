@@ -26,11 +26,10 @@ from target.management.commands.volume.facts import (
     open_volume,
 )
 from target.management.commands.volume.grouping import (
-    check_rules,
     choose_fence,
     choose_local_group,
     choose_reads,
-    list_schedule_losses,
+    plan_membership,
     warn_of_manual_failover,
 )
 from target.management.commands.volume.remove import (
@@ -227,10 +226,8 @@ async def _regroup_local(
     context = change.context
     site, volume = replica
     check_is_managed(site, volume, name, "set its key group there, and run pairvol config reload")
-    check_rules(context, [site], name, settings)
-    losses = list_schedule_losses(context, name, volume.settings.group, settings.group)
-    plan = Plan((f"put volume {name} into group {settings.group}",), tuple(losses))
-    await context.present(plan + add.plan_inherited_backups(context, name, [site], settings.group))
+    plan = plan_membership(context, [site], name, settings)
+    await context.present(plan + Plan((f"put volume {name} into group {settings.group}",)))
     with context.job.protected():
         await open_volume(context, name).set_group(settings.group)
 
@@ -262,7 +259,7 @@ async def _stop_replicating(
     replicas = [(site, volume) for site, volume in list_replicas(sites) if volume.has_pair]
     (here, own), *others = replicas
     _check_source(here, own, name)
-    check_rules(change.context, [here], name, settings)
+    membership = plan_membership(change.context, [here], name, settings)
     if (earlier := find_imposed_removal(change.context, name)) is not None and earlier.is_kept_alone:
         raise UserError(f"the other site has kept volume {name} and its WWID", fix="see pairvol health")
     control = open_volume(change.context, name).control
@@ -275,11 +272,9 @@ async def _stop_replicating(
     dead_hosts = list_dead_hosts(sites, name, replicas)
     losses = (
         Loss(LossKind.REDUNDANCY, name, f"volume {name} exists only at {here.facts.name}"),
-        *list_schedule_losses(change.context, name, own.settings.group, settings.group),
-        *add.plan_inherited_backups(change.context, name, [here], settings.group).losses,
         *(describe_lost_registration(name, host) for host in dead_hosts),
     )
-    plan = Plan((f"make volume {name} a local volume at {here.facts.name}",), losses)
+    plan = Plan((f"make volume {name} a local volume at {here.facts.name}",), losses) + membership
     for site, volume in others:
         check_is_removable(site, volume, name)
         plan += await plan_removal(site, volume, name)
@@ -312,26 +307,22 @@ def _list_paired(sites: Sequence[InspectedSite], name: str) -> list[tuple[Inspec
     return replicas
 
 
-def _plan_group(
-    change: CatalogChange, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings
-) -> tuple[Loss, ...]:
-    """Return what a replicated volume loses in the group of ``settings``. Raises UserError if it cannot be there."""
+def _plan_group(change: CatalogChange, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings) -> Plan:
+    """Like ``plan_membership``, for a volume that stays replicated."""
     context = change.context
     replicas = _list_paired(sites, name)
     source, p_vol = replicas[0]
-    check_rules(context, sites, name, settings)
+    plan = plan_membership(context, sites, name, settings)
     if settings.group == p_vol.settings.group and settings.mode is p_vol.settings.mode:
-        return ()
+        return plan
+
     add.check_group_site(add.find_group_site(context, sites, name, settings.group), source, name, settings)
-    return (
-        *list_schedule_losses(context, name, p_vol.settings.group, settings.group),
-        *add.plan_inherited_backups(context, name, sites, settings.group).losses,
-        *(
-            Loss(LossKind.SNAPSHOTS, name, f"snapshot {each} at {site.facts.name} cannot be restored across two groups")
-            for site, volume in replicas
-            for each in (volume.group_snapshots if settings.group != volume.settings.group else ())
-        ),
+    losses = tuple(
+        Loss(LossKind.SNAPSHOTS, name, f"snapshot {each} at {site.facts.name} cannot be restored across two groups")
+        for site, volume in replicas
+        for each in (volume.group_snapshots if settings.group != volume.settings.group else ())
     )
+    return plan + Plan(losses=losses)
 
 
 async def _plan_settings(
@@ -356,8 +347,8 @@ async def _plan_settings(
         )
     await check_disks(replicas, name)
     action = f"give volume {name} group {settings.group}, {describe_fence(settings.fence)} and {settings.reads} reads"
-    losses = _plan_group(change, sites, name, settings) + add.list_read_losses(name, settings, in_force.reads)
-    return Plan((action,), losses)
+    losses = add.list_read_losses(name, settings, in_force.reads)
+    return _plan_group(change, sites, name, settings) + Plan((action,), losses)
 
 
 async def _commit_settings(change: CatalogChange, settings: Mapping[str, VolumeSettings]) -> None:
@@ -383,18 +374,17 @@ async def _replicate_again(
     (source, p_vol), (target, s_vol) = replicas
     _check_source(source, p_vol, name)
     await check_disks(replicas, name)
-    group_losses = _plan_group(change, sites, name, settings)
+    membership = _plan_group(change, sites, name, settings)
     dead_hosts = list_dead_hosts(sites, name, replicas)
     copy = f"the replica of {name} at {target.facts.name}"
     duration = "for a moment" if settings.mode is Mode.ACTIVE_ACTIVE else "as long as that is the passive one"
     losses = (
         Loss(LossKind.REDUNDANCY, name, f"{copy} is overwritten, and is unusable until the copy has completed"),
-        *group_losses,
         *add.list_read_losses(name, settings),
         *(Loss(LossKind.HOST_DISK, name, f"{host} loses its paths to {copy} {duration}") for host in s_vol.used_by),
         *(describe_lost_registration(name, host) for host in dead_hosts),
     )
-    plan = Plan((f"make volume {name} {settings.mode}, in group {settings.group}",), losses)
+    plan = Plan((f"make volume {name} {settings.mode}, in group {settings.group}",), losses) + membership
     await context.present(plan + await target.site.run(plan_overwriting, VolumeRequest(name)))
     kept_at = source.facts.serial, target.facts.serial
     order = Reconfiguration(
