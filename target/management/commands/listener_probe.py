@@ -52,8 +52,10 @@ async def probe_nbd_server(uri: str) -> None:
         async with asyncio.timeout(_CONNECT_TIMEOUT_SECONDS):
             if paths := parse_qs(parts.query).get("socket"):
                 _, writer = await asyncio.open_unix_connection(paths[0])
-            else:
+            elif parts.scheme in ("nbd", "nbds"):
                 _, writer = await asyncio.open_connection(parts.hostname or "localhost", parts.port or _NBD_PORT)
+            else:
+                return  # asyncio has no vsock client
         writer.close()
     except (OSError, ValueError):
         raise UserError(f"{uri}: cannot connect", fix="check the URI, and that the NBD server is running") from None

@@ -50,6 +50,26 @@ async def test_reload_prints_changes_or_refusal_and_config_show_follows(array: A
     assert [(volume["name"], volume["size"]) for volume in shown["volumes"]] == [("db", "3MiB"), ("log", "2MiB")]
 
 
+async def test_dry_run_has_the_refusals_that_concern_a_store(array: ArrayProgram, tmp_path: Path) -> None:
+    state = tmp_path / "state"
+    for text, problem in (
+        (CONFIG.replace("1MiB", "512KiB"), "volume db cannot shrink"),
+        (f'{CONFIG}{SECOND_VOLUME}file = "missing/log.img"', "missing"),
+    ):
+        (tmp_path / "site.toml").write_text(text)
+        for is_dry_run in (True, False):
+            with pytest.raises(UserError, match=problem):
+                await manage(state, "config reload", dry_run=is_dry_run)
+
+    (tmp_path / "site.toml").write_text(CONFIG + SECOND_VOLUME)
+    assert (await manage(state, "config reload", dry_run=True))["is_changed"] and not (state / "log.img").exists()
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        uri = f"nbd://127.0.0.1:{server.getsockname()[1]}/log"
+        await manage(state, "volume add", name="log", nbd=uri, dry_run=True)
+    with pytest.raises(UserError, match="that the NBD server is running"):
+        await manage(state, "volume add", name="log", nbd=uri, dry_run=True)
+
+
 async def test_commands_extend_the_file_and_the_socket_ignores_access_rules(
     array: ArrayProgram, tmp_path: Path
 ) -> None:

@@ -194,6 +194,7 @@ async def test_sites_follow_a_rotation_and_a_lost_state_directory_and_then_fail_
         new = token_in((await pairvol(f"{command} --rotate --force")).output)
         await until_protected(paris, False)
         assert "the token was rotated" in await refusal(f"witness set {old}")
+        assert "the token was rotated" in await refusal(f"witness set {old} --dry-run")
         assert "protected: db" in (await pairvol(f"witness set {new}")).output
 
         await witness.kill()
