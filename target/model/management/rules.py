@@ -20,6 +20,7 @@ from target.model.health.facts import Conflict, InstallationRule, SiteFacts
 from target.model.health.report import list_names
 from target.model.management.catalog import BACKUP, SCHEDULE, Catalog, Mode, Schedule, name_entry
 from target.model.management.groups import Group, Groups, Member
+from target.model.management.plan import LossKind, format_accept
 
 MAX_VOLUMES = 4096
 MAX_ACCESS_RULES = 1024
@@ -99,7 +100,7 @@ def find_shared_wwids(one: SiteFacts, other: SiteFacts) -> Iterator[Conflict]:
             (
                 f"If hosts are to continue on the data of {keeper.name}, stop those that use {site.name}, and run at"
                 f" {site.name}",
-                f"pairvol volume set {volume.name} --new-wwid",
+                f"pairvol volume set {volume.name} --new-wwid {format_accept(LossKind.HOST_DISK, volume.name)}",
             )
             for site, volume, keeper in ((other, twin, one), (one, own, other))
             if not volume.pair

@@ -20,7 +20,7 @@ REFUSED = (
     ("berlin", "volume grow db 13T", "the limit for a paired volume"),
     ("berlin", "volume add new 1M --local --lun 3", "an exported snapshot"),
     ("paris", "volume add new 1M --active-passive --lun 3", "an exported snapshot"),
-    ("paris", "volume set solo --group shop", "there is no volume solo at paris"),
+    ("paris", "volume set solo --group shop", "volume solo exists only at berlin"),
 )
 
 

@@ -116,14 +116,14 @@ async def _renew_wwid(context: Context, request: VolumeSetRequest) -> VolumeResu
         raise UserError("--new-wwid cannot be combined with another setting", fix="run two commands")
 
     async with context.this_site():
-        hosts = open_volume(context, name).list_users()
+        open_volume(context, name).require()
         served = context.array.volumes.require(name)
         if served.control is not None or context.array.config.is_shared_image(served.config):
             raise UserError(f"volume {name} shares its WWID with another array", fix="use --new-wwid on a local volume")
         await served.check_responds()
-        texts = (f"{host} loses volume {name} at {context.site} until it is reattached" for host in hosts)
-        losses = tuple(Loss(LossKind.HOST_DISK, name, text) for text in texts)
-        await context.present(Plan((f"give volume {name} at {context.site} a new WWID",), losses))
+        # Also without a session, because a disconnected host may still have the disk mounted.
+        loss = Loss(LossKind.HOST_DISK, name, f"any host of {name} at {context.site} loses it until it is reattached")
+        await context.present(Plan((f"give volume {name} at {context.site} a new WWID",), (loss,)))
 
         old_wwid = served.unit.identity.linux_wwid
         with context.job.protected():
