@@ -143,7 +143,7 @@ async def test_set_prints_only_the_commands_for_its_change_and_is_logged_as_itse
     assert f"multipath -a {host['sites'][0]['volumes'][0]['wwid']}" in wwids and rescan.endswith("--rescan")
     await list_commands("--mutual")
     settings = "username_in -v ''", "password_in -v ''", "authmethod -v None"
-    assert await list_commands("--no-chap") == 2 * [update + each for each in settings]
+    assert await list_commands("--no-chap", "--accept", f"security:{NODE}") == 2 * [update + each for each in settings]
     assert f"host set {NODE} (new_secret) by" in (await local_cli(sites.a.state, "events")).output
 
 
