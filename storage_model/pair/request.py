@@ -389,7 +389,7 @@ def _check_resync_source(record: PairRecord, request: PairRequest, good: Side, p
     unfinished = not record.was_in_sync and (record.state is PairState.PSUE or p_vol_written)
     if unfinished and good is not committed.source:
         # The target of the interrupted copy still has old regions, so using it as the source requires force.
-        raise PairRefused(Refusal.INCONSISTENT, f"only the {committed.source.label} is complete; --force discards it")
+        raise PairRefused(Refusal.INCONSISTENT, f"only the {committed.source.label} is complete")
     failed = {Side.P_VOL if serial == committed.p_serial else Side.S_VOL for serial in record.disk_failed}
     # In PSUS, only its own hosts were affected, and they got the error.
     if good in failed and record.state is PairState.PSUE:

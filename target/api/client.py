@@ -65,7 +65,7 @@ class ApiClient:
         return ApiClient(str(address), connect, timeout_seconds, {"Authorization": f"Bearer {token}"})
 
     async def call(self, spec: CommandSpec[RequestT, ResultT], request: RequestT) -> ResultT:
-        """Like :meth:`run`, with the types of ``spec``, and without --force."""
+        """Like :meth:`run`, with the types of ``spec``, and without confirmations."""
         return decode_result(spec.result, await self.run(spec.name, request.as_json()))
 
     async def run(self, command: str, arguments: JsonObject, on_progress: OnProgress = lambda _: None) -> JsonObject:

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from storage_model.nexus import normalise_name
+from storage_model.pair.record import Restart
 from storage_model.pair.replica_state import DataState
 from storage_model.pair.states import PairRole, PairState
 from storage_model.process.version import VERSION
@@ -484,6 +485,8 @@ class HealthMonitor:
             can_arbitrate_alone=control is not None and control.replica.can_arbitrate_alone,
             has_lost_tiebreak=tiebreak is not None and tiebreak.has_lost,
             wwid=unit.identity.linux_wwid if offline is None and self._needs_unique_wwid(config) else "",
+            epoch=control.replica.record.committed.epoch if control else stored.epoch if stored else 0,
+            has_lost_power=control is not None and control.replica.record.restart is Restart.LOST_POWER,
         )
 
     def _needs_unique_wwid(self, volume: VolumeConfig) -> bool:

@@ -9,12 +9,12 @@ from contextlib import AbstractAsyncContextManager, closing, nullcontext
 from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from storage_model.errors import UserError
+from storage_model.errors import ErrorCode, UserError
 from storage_model.process.locations import SYSTEM_STATE_DIR
 from target.api.client import ApiClient, CannotConnect, decode_result
 from target.cli.arguments import UsageError
 from target.cli.command import AddArguments, Command, print_error
-from target.cli.confirmation import add_confirmations, read_consent
+from target.cli.confirmation import add_advice, add_confirmations, read_consent
 from target.cli.connection import (
     SiteRule,
     add_connection_arguments,
@@ -25,9 +25,18 @@ from target.cli.connection import (
 )
 from target.cli.progress_view import ProgressView
 from target.model.api import JsonObject
-from target.model.management.command import ACCEPT, DRY_RUN, FORCE, IS_CHANGED, CommandSpec, RequestT, ResultT
-from target.model.management.plan import Plan
+from target.model.management.command import (
+    ACCEPT,
+    COMMON_ARGUMENTS,
+    DRY_RUN,
+    IS_CHANGED,
+    CommandSpec,
+    RequestT,
+    ResultT,
+)
+from target.model.management.plan import Consent, Plan
 from target.pair_control.exit_codes import OK
+from target.runtime.prompt import can_ask, confirm_plan
 
 if TYPE_CHECKING:
     from initiator_shim.initiator.transport import IscsiSession
@@ -150,13 +159,12 @@ class Call(Generic[RequestT, ResultT]):
         args.request = request.as_json()
         if not spec.is_read_only:
             read_consent(args)
-            args.request |= {name: value for name in (DRY_RUN, ACCEPT, FORCE) if (value := getattr(args, name))}
+            args.request |= {name: value for name in COMMON_ARGUMENTS if (value := getattr(args, name))}
 
     async def run(self, api: ApiClient, args: argparse.Namespace) -> int:
-        try:  # progress goes to standard error, so that standard output has only the result
+        try:
             async with self._grant_paths(api, args.request):
-                with closing(ProgressView()) as view:
-                    reply = await api.run(self.spec.name, args.request, view.show)
+                reply = await self._send_confirmed(api, args)
         except asyncio.CancelledError:  # Ctrl-C
             if not self.spec.is_read_only:
                 print_error(f"interrupted; {args.verb} continues in the array, and pairvol events shows its outcome")
@@ -169,6 +177,31 @@ class Call(Generic[RequestT, ResultT]):
         if self.follow is not None:
             await self.follow(api, args, result)
         return self.exit_status(result)
+
+    async def _send_confirmed(self, api: ApiClient, args: argparse.Namespace) -> JsonObject:
+        """Send the request. On a terminal, show the losses that refuse it, and repeat it with exactly those accepted.
+
+        The array holds no lock while the operator reads, so a further loss can arise. That leads to another question.
+        """
+        request = args.request
+        while True:
+            try:
+                return await self._send(api, request)
+            except UserError as error:
+                if error.code is not ErrorCode.NEEDS_FORCE or args.json or not can_ask():
+                    raise
+                accepted = request.get(ACCEPT, [])
+                consent = Consent.parse(accepted)
+                plan = decode_result(Plan, await self._send(api, request | {DRY_RUN: True}))
+                if not (losses := plan.list_unaccepted(consent)):
+                    raise
+
+            confirm_plan(plan, consent)
+            request = request | {ACCEPT: [*accepted, *(loss.confirmation for loss in losses)]}
+
+    async def _send(self, api: ApiClient, request: JsonObject) -> JsonObject:
+        with closing(ProgressView()) as view:  # on standard error, so that standard output has only the result
+            return await api.run(self.spec.name, request, view.show)
 
     def _grant_paths(self, api: ApiClient, request: JsonObject) -> AbstractAsyncContextManager[None]:
         """Return the context in which the array's service can reach the paths that ``request`` names."""
@@ -198,6 +231,7 @@ def choosing_command(
         if not is_read_only:
             add_dry_run(parser)
             add_confirmations(parser)
+            add_advice(parser)
         parser.add_argument("--json", action="store_true", help="print the result as a JSON object")
 
     def run(api: ApiClient, args: argparse.Namespace) -> Awaitable[int]:

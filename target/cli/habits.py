@@ -247,6 +247,6 @@ TOPICS = (
     Topic(r"^(faulty|failed|unhealthy|degraded)$", "", note="pairvol health reports only the problems"),
     Topic(r"discard-my-data", "--from", note="--from names the site whose data is kept"),
     Topic(r"^(follow|watch|tail)$", "--follow --watch", letters="fw"),
-    Topic(r"^(yes|assume-?yes|confirm)$", "--force", letters="fy", note="no confirmation is prompted for"),
+    Topic(r"^(yes|assume-?yes|confirm)$", "--accept", letters="fy", note="--dry-run lists the confirmations"),
     Topic(r"^(output|(report-?)?format|yaml|csv|machine-readable|parse?able)$", "--json", letters="oH"),
 )

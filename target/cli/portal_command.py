@@ -10,15 +10,19 @@ from target.cli.client import Runner, print_plan, print_result
 from target.cli.confirmation import read_consent
 from target.cli.progress_view import ProgressView
 from target.cli.scsi_pairs import ScsiPairs
-from target.model.management.command import ACCEPT, DRY_RUN, FORCE, IS_CHANGED, CommandSpec, RequestT, ResultT
-from target.model.management.plan import Plan
+from target.model.health.binding import check_advice
+from target.model.management.command import (
+    COMMON_ARGUMENTS,
+    IS_CHANGED,
+    CommandSpec,
+    RequestT,
+    ResultT,
+)
+from target.model.management.plan import DryRunEnded, Plan
 from target.pair_control.access import PairAccess
 from target.pair_control.commands import Operator
 from target.pair_control.exit_codes import OK
-
-
-class _DryRunEnded(Exception):
-    """The end of a dry run, at the presentation of its plan."""
+from target.runtime.prompt import confirm_plan
 
 
 def run_with_cdbs(
@@ -29,23 +33,25 @@ def run_with_cdbs(
     """Return the ``run_at_portal`` of an ``array_command`` whose handler calls ``function``."""
 
     async def run(session: IscsiSession, args: argparse.Namespace) -> int:
-        arguments = {name: value for name, value in args.request.items() if name not in (DRY_RUN, ACCEPT, FORCE)}
+        arguments = {name: value for name, value in args.request.items() if name not in COMMON_ARGUMENTS}
         consent = read_consent(args)
+        pairs = ScsiPairs(session, args.timeout_seconds)
         plan = Plan()
 
         async def present(presented: Plan) -> None:
             nonlocal plan
             plan = presented
+            if args.advice:
+                check_advice((await pairs.report_array()).health, args.advice)
             if args.dry_run:
-                raise _DryRunEnded
-            plan.require_confirmation(consent)
+                raise DryRunEnded(plan)
+            confirm_plan(plan, consent, may_ask=not args.json)
 
         with closing(ProgressView()) as view:
-            operator = Operator(spec.name.split()[-1], view.show, present, consent, args.dry_run)
+            operator = Operator(spec.name.split()[-1], view.show, present)
             try:
-                pairs = ScsiPairs(session, args.timeout_seconds)
                 result = await function(pairs, operator, spec.request.from_json(arguments))
-            except _DryRunEnded:
+            except DryRunEnded:
                 return print_plan(args, plan, plan.format_missing(consent))
         print_result(args, to_json_value(result) | {IS_CHANGED: not plan.is_empty}, format_result(result))
         return OK

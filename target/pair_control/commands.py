@@ -8,7 +8,7 @@ command therefore needs neither the command lock nor an intent, and nothing retr
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import NoReturn, Protocol
 
 from storage_model.errors import UserError
@@ -36,7 +36,7 @@ from target.model.management.pair import (
     WaitRequest,
     WaitState,
 )
-from target.model.management.plan import Consent, Loss, LossKind, Plan
+from target.model.management.plan import Loss, LossKind, Plan
 from target.model.management.progress import Progress
 from target.pair_control.access import PairAccess, Reporter, refresh_status
 from target.pair_control.display import PairUnit, format_protection, is_in_target_state
@@ -96,8 +96,6 @@ class Operator(Reporter):
     """The operator of one command. ``present`` is as ``Context.present``, and a failure raises UserError."""
 
     present: Callable[[Plan], Awaitable[None]]
-    consent: Consent = field(default_factory=Consent)
-    is_dry_run: bool = False
 
     def fail(self, name: str, exit_code: int, text: str) -> NoReturn:
         raise _Refused(f"{self.verb} {name}: {text}", fix="")  # the text ends with the hint
@@ -165,7 +163,7 @@ async def _change(
 ) -> None:
     """Split or resync the pairs, with ``plan`` in addition to the command's own effects."""
     async with _explaining(pairs, units, operator):
-        if not is_rebuild and (operator.is_dry_run or operator.consent == Consent()):
+        if not is_rebuild:
             check_change(select_changed(units, command), command, operator)
         plan += await plan_changes(pairs, units, command)
         await operator.present(_name_losses(plan, name, units))

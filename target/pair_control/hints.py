@@ -34,8 +34,8 @@ _HINTS_BY_VERB = {
     ),
     ("verify", Refusal.IS_S_VOL): "; run this at {peer}",
     ("takeover", Refusal.STALE): "; use --incomplete to promote it anyway",
-    ("takeover", Refusal.PEER_REACHABLE): "; omit --force",
-    ("takeover", Refusal.PEER_UNREACHABLE): "; if it is lost, run pairvol pair takeover {group} --force",
+    ("takeover", Refusal.PEER_REACHABLE): "; run pairvol pair swap {name} instead",
+    ("takeover", Refusal.PEER_UNREACHABLE): "; if it is lost, run pairvol pair takeover {group}",
 }
 _DEFAULT_HINTS = {
     Refusal.NOT_PAIRED: "; create the pair with pairvol cci paircreate {cci_name}",
@@ -52,7 +52,7 @@ _DEFAULT_HINTS = {
     Refusal.VOLUMES_DIFFER: "; see the array logs for the difference, and make both configurations match",
     Refusal.RECORD_LOST: "; only the surviving replica can be the source; see pairvol status at its site",
     Refusal.OFFLINE: "; see pairvol health for the cause and the commands that repair it",
-    Refusal.STALE: "; to use it anyway, run pairvol pair resync {group} --from SITE --incomplete --force",
+    Refusal.STALE: "; to use it anyway, run pairvol pair resync {group} --from SITE --incomplete",
     Refusal.RESERVED: "; release them from the hosts first (PERSISTENT RESERVE OUT, CLEAR)",
     Refusal.PEER_UNREACHABLE: "; check the replication link, then retry",
     Refusal.IN_DOUBT: "; it is resolved when the link is back up, so check the link, then retry",

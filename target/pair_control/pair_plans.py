@@ -98,7 +98,9 @@ def plan_promotion(method: TakeoverMethod, status: PairStatus, usage: PairUsage,
     if method is not TakeoverMethod.FORCE:
         return _plan_swap(status, local, peer)
     loss = f"any writes to {name} that only {peer.site} has are missing at {local.site}"
-    if status.role is PairRole.S_VOL and not status.flags & (StatusFlag.STALE | StatusFlag.SUPERSEDED):
+    if local.usage.has_lost_power:
+        loss += f", including the acknowledged writes that were unflushed when {local.site} lost power"
+    elif status.role is PairRole.S_VOL and not status.flags & (StatusFlag.STALE | StatusFlag.SUPERSEDED):
         loss += "; none is on record, but not even a witness can prove that this replica is current"
     losses = [Loss(LossKind.DATA, name, loss), *_list_suspicions(status, local)]
     actions = [f"serve {name} at {local.site} without {peer.site}"]

@@ -1,8 +1,9 @@
-"""The commands ``health`` and ``status``. They also run in the client, for an array that has only iSCSI portals. [C]"""
+"""The commands ``health`` and ``status``. They also run in the client, for an array with only iSCSI portals. [IO]"""
 
 from target.model.health.report import Health
 from target.model.management.status import HealthRequest, Status, StatusRequest
 from target.pair_control.access import PairAccess
+from target.pair_control.advice import confirm_advice
 from target.pair_control.display import format_owners
 from target.pair_control.progress import format_copy_details, list_progress
 from target.pair_control.selection import Selection, select_health
@@ -11,13 +12,15 @@ from target.pair_control.selection import Selection, select_health
 async def report_health(pairs: PairAccess, request: HealthRequest) -> Health:
     """Return the health of both sites, limited to the volume or group that the request names."""
     report = await pairs.report_array()
-    return await select_health(pairs, report.health, Selection(request.name, request.single))
+    health = await confirm_advice(pairs, report.health)
+    return await select_health(pairs, health, Selection(request.name, request.single))
 
 
 async def report_status(pairs: PairAccess, request: StatusRequest) -> Status:
     """Return the health, and the details that the request asks for."""
     report = await pairs.report_array()
-    health = await select_health(pairs, report.health, Selection(request.name, request.single))
+    health = await confirm_advice(pairs, report.health)
+    health = await select_health(pairs, health, Selection(request.name, request.single))
     names = {volume.pair for volume in health.volumes if volume.pair}
     found = await pairs.find(names) if names and (request.verbose or request.progress) else []
     units = [unit for unit in found if unit.status.pair_name in names]

@@ -1,6 +1,7 @@
 """An operator who confirms warnings, and runs the commands that ``pairvol health`` advises as they are printed."""
 
 import asyncio
+import json
 import re
 import time
 from collections import Counter
@@ -99,8 +100,27 @@ def _list_advice(installation: Installation, site: str, finding: dict[str, Any],
             yield _Advice(where, condition, command)
 
 
+async def _check_confirmations(installation: Installation, advice: _Advice) -> None:
+    """Raise Violation if the advice accepts a loss that its plan lacks, or could discard data at a later time."""
+    line = advice.command.partition(" && ")[0].removeprefix("pairvol ")  # the later commands have no plan yet
+    if "--force" in line and not line.startswith("cci"):
+        raise Violation(Property.RECOVERS, f"`{line}` accepts every loss")
+    if "--accept data:" in advice.command and "--advice" not in line:
+        raise Violation(Property.RECOVERS, f"`{line}` is not bound to an epoch")
+    if not (accepted := set(re.findall(r"--accept (\S+)", line))):
+        return
+
+    done = await installation.cli(installation.get_site(advice.site), f"{line} --dry-run --json")
+    if done.status == 0 and (plan := json.loads(done.output))["is_changed"]:
+        planned = {f"{loss['kind']}:{loss['object']}" for loss in plan["losses"]}
+        if not accepted <= planned:
+            raise Violation(Property.RECOVERS, f"`{line}` accepts more than its losses, {sorted(planned)}")
+
+
 async def _follow(installation: Installation, advice: _Advice) -> str:
     """Run the advised commands. Return "", or the refusal."""
+    if advice.condition:  # and not the operator's own, interrupted command
+        await _check_confirmations(installation, advice)
     for command in advice.command.split(" && "):
         line = command.removeprefix("pairvol ")
         done = await run_confirmed(installation, installation.get_site(advice.site), line, advice.condition)

@@ -38,9 +38,9 @@ _WITH_CDBS = {
 _UNREACHABLE = 242
 _TAKEOVER_SUCCEEDED = (0, 1, 2, 4)
 _PROTECTED = "failover-ready: after a link loss, the array that wins the tiebreak at the witness continues"
-_ADVISED_OPTION = re.compile(r"\b(?:use|take over with|pair takeover \S+) (--force|--incomplete)\b")
+_ADVISED_OPTION = re.compile(r"\b(?:use|take over with) (--force|--incomplete)\b|run pairvol pair takeover ")
 _ADVISED_RESYNC = re.compile(
-    r"^(?!If it stays suspended).*pairvol pair resync \S+ (--from [^&\n]* --force)$", re.MULTILINE
+    r"^(?!If it stays suspended).*pairvol pair resync \S+ (--from \S+(?: --incomplete)?)$", re.MULTILINE
 )
 
 
@@ -120,9 +120,9 @@ class CliOperator:
             if reply.status in (_TAKEOVER_SUCCEEDED if verb == TAKEOVER else (0,)):
                 return True
             advice = _ADVISED_OPTION.search(reply.text)
-            if advice is None or advice[1] in options:
+            if advice is None or (option := advice[1] or "--force") in options:
                 return False
-            options.append(advice[1])
+            options.append(option)
 
     async def _accept_risk_of_takeover(self, array: SimulatedArray, name: str) -> None:
         """Excuse lost writes if a replica only may be stale. One that is known to be stale must get a new WWID."""
@@ -134,12 +134,12 @@ class CliOperator:
         for name in self.names:
             text = (await self.run(array, f"cci pairdisplay {name}")).text
             if rebuild := re.search(r"^To rebuild .*: pairvol (pair resync .*)", text, re.MULTILINE):
-                await self.run(array, rebuild[1])
-            elif "--force && pairvol cci paircreate" in text:
+                await self.run(array, f"{rebuild[1]} --force")
+            elif "&& pairvol cci paircreate" in text:
                 self._oracle.excuse("pairvol has announced that the new pair discards data")
                 await self.insist(array, DELETE, name)
             elif advice := _ADVISED_RESYNC.search(text):
-                await self._resync(array, name, advice[1], text)
+                await self._resync(array, name, f"{advice[1]} --force", text)
             elif re.search(r"\(L\).*SMPL", text):
                 await self._for_each_pair(array, CREATE, name, "--overwrite")
             elif re.search(r"\(L\).*P-VOL PSUS", text):

@@ -40,11 +40,13 @@ async def rebuild_machine(array: SimulatedArray) -> None:
 
 
 def resync(name: str, source: SimulatedArray, *options: str) -> str:
-    return " ".join(("pair resync", name, "--from", source.serial, *options, "--force"))
+    return " ".join(("pair resync", name, "--from", source.serial, *options, f"--accept data:{name}"))
 
 
 async def advised_commands(cluster: ActiveActiveCluster, array: SimulatedArray) -> list[str]:
-    return re.findall(r"pairvol (pair resync \S+ --from .*--force)", (await cluster.operator.run(array, "status")).text)
+    return re.findall(
+        r"pairvol (pair resync \S+ --from .*) --advice", (await cluster.operator.run(array, "status")).text
+    )
 
 
 @pytest.mark.parametrize("lost_role", [PairRole.P_VOL, pytest.param(PairRole.S_VOL, marks=pytest.mark.slow)])

@@ -1,8 +1,11 @@
 """A sample pair status and the health report for a single pair, for tests that have no array."""
 
+import re
+
 from storage_model.pair.states import FenceLevel, PairRole, PairState
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
 from target.cli.health_view import format_health
+from target.model.health.binding import list_commands
 from target.model.health.evaluate import evaluate_health
 from target.model.health.facts import LinkFacts, Service, SiteFacts, VolumeFacts
 from target.model.health.report import Health
@@ -37,4 +40,9 @@ def health_text(status: PairStatus) -> str:
 
 def suggested_commands(status: PairStatus) -> list[str]:
     """Return the distinct commands that :func:`health_of` suggests, in order."""
-    return list(dict.fromkeys(fix.command for finding in health_of(status).findings for fix in finding.fixes))
+    return list(map(mask_advice_id, list_commands(health_of(status))))
+
+
+def mask_advice_id(text: str) -> str:
+    """Return ``text`` with ID in place of each digest, which depends on the epochs."""
+    return re.sub(r"--advice \w+", "--advice ID", text)

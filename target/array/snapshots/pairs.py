@@ -236,7 +236,7 @@ def _check_usable(replica: Replica, *, can_swap: bool) -> None:
     if replica.role is PairRole.S_VOL and not is_swappable:
         raise UserError(
             f"pair {name} is suspended, and this site has its secondary",
-            fix=f"first resync it (see pairvol health) or, if {peer} is lost, run pairvol pair takeover {name} --force",
+            fix=f"first resync it (see pairvol health) or, if {peer} is lost, run pairvol pair takeover {name}",
         )
     if replica.role is PairRole.S_VOL:
         if not can_swap:
@@ -251,7 +251,7 @@ def _check_usable(replica: Replica, *, can_swap: bool) -> None:
     elif case is AccessCase.P_VOL_FENCE_LEVEL:
         raise UserError(
             f"pair {name} is suspended, and its fence level blocks writes",
-            fix=f"first resync it or, if {peer} is lost, run pairvol pair takeover {name} --force",
+            fix=f"first resync it or, if {peer} is lost, run pairvol pair takeover {name}",
         )
     elif case not in (AccessCase.P_VOL, AccessCase.SMPL) or replica.current.data is not DataState.UP_TO_DATE:
         raise UserError(

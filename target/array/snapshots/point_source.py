@@ -147,7 +147,7 @@ class PointSource(UnfinishedPoint, RestoreSource):
         except UnexpectedData:
             raise UserError(
                 "a volume was replaced or written since the restore was interrupted",
-                fix=f"to overwrite it, run pairvol {self.command} --force",
+                fix=f"to overwrite it, run pairvol {self.command}",
             ) from None
         await self._flush()
         for target in targets.values():

@@ -115,12 +115,12 @@ class SnapshotSource(RestoreSource):
         names = f"{first.scope} {first.name}"
         if first.kind.is_temporary:
             raise UserError(
-                f"{first.name} is a resync image, which only pairvol pair takeover --force restores",
+                f"{first.name} is a resync image, which only pairvol pair takeover restores",
                 fix="choose another snapshot from pairvol snapshot list",
             )
         for record in self.records:
             if record.state is SnapshotState.INVALID:
-                release = f"to release the half-restored volumes, run pairvol snapshot delete {names} --force"
+                release = f"to release the half-restored volumes, run pairvol snapshot delete {names}"
                 raise UserError(
                     f"snapshot {record.name} of volume {record.volume} is invalid: {record.problem}",
                     fix=release if record.is_restore_failed else f"to remove it, run pairvol snapshot delete {names}",
@@ -186,7 +186,7 @@ class UnfinishedPoint(RestoreSubject):
         """The intent of the command retries the restore, and logs each new cause."""
         return UserError(
             f"{self.label}: the restore is interrupted, and is retried: {cause.problem}; the volumes stay not ready",
-            fix=cause.fix or f"if a disk has failed, run pairvol {self.command} --force [--directory DIR]",
+            fix=cause.fix or f"if a disk has failed, run pairvol {self.command} [--directory DIR]",
         )
 
     def list_wwids(self) -> Mapping[str, str]:

@@ -58,7 +58,7 @@ verified the point. An interrupted restore continues by itself.
 
 examples:
   pairvol backup restore shop 2026-12-26T03:00 --as shop-before
-  pairvol backup restore shop latest --force
+  pairvol backup restore shop latest
   pairvol backup restore shop latest --vault TOKEN"""
 
 _PROMOTE_EPILOG = """\

@@ -32,14 +32,14 @@ from target.pair_control.exit_codes import NOT_REACHED, OK
 from target.pair_control.steps import parse_owner
 
 _SPLIT_EPILOG = """\
-The secondary replica keeps its data, so the split itself needs no --force. New writes have only one copy until you
+The secondary replica keeps its data, so the split itself needs no confirmation. New writes have only one copy until you
 resume replication with pairvol pair resync NAME."""
 _RESYNC_EPILOG = """\
 A split volume resyncs from its primary site. After a failure, the arrays resync by themselves if that loses no
 acknowledged write. Otherwise pairvol health names the valid sources: choose one with --from.
 
 example:
-  pairvol pair resync db --from berlin --force"""
+  pairvol pair resync db --from berlin"""
 _SWAP_EPILOG = """\
 Both sites must be connected, and no data is lost. Hosts of an active/passive volume must then use the new primary site.
 A group that has an active/passive quorum disk moves as a whole, unless you add --single.
@@ -55,7 +55,7 @@ A group that has an active/passive quorum disk moves as a whole. An owner at thi
 hosts of this site race for it, unless you name the winner with --owner.
 
 example:
-  pairvol pair takeover cluster --force"""
+  pairvol pair takeover cluster"""
 _THROTTLE_EPILOG = """\
 Each volume of a group gets this limit, in place of the copy_rate of the configuration. The lowest limit is 64K.
 
@@ -237,7 +237,7 @@ COMMANDS = [
         _build_takeover_request,
         epilog=_TAKEOVER_EPILOG,
         sites=SiteRule.CHOSEN,
-        replaced_options={**_CCI_OPTIONS, **_SITE_ADVICE, "--yes-i-know": "--force alone"},
+        replaced_options={**_CCI_OPTIONS, **_SITE_ADVICE, "--yes-i-know": "--accept"},
     ),
     array_command(
         PAIR_THROTTLE,

@@ -64,7 +64,9 @@ def _add_grant_arguments(parser: argparse.ArgumentParser) -> None:
 
 def _add_revoke_arguments(parser: argparse.ArgumentParser) -> None:
     _add_path(parser)
-    parser.add_argument("--forget", "--force", action="store_true", help="forget the grant even if its file system is absent")
+    parser.add_argument(
+        "--forget", "--force", action="store_true", help="forget the grant even if its file system is absent"
+    )
 
 
 def _print_change(args: argparse.Namespace, path: str, outcome: str, *, is_changed: bool) -> None:

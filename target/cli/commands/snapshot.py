@@ -44,7 +44,7 @@ reattach for each host. Pairs are resynced from the restored replica. The reserv
 crash, the array continues the restore by itself.
 
 example:
-  pairvol snapshot restore shop before-upgrade --force"""
+  pairvol snapshot restore shop before-upgrade"""
 
 
 def _add_names(parser: argparse.ArgumentParser) -> None:

@@ -75,7 +75,7 @@ replica keeps serving hosts. The other options copy nothing, and keep all reserv
 examples:
   pairvol volume set db --group shop
   pairvol volume set shop --auto-failover
-  pairvol volume set db --active-active --force"""
+  pairvol volume set db --active-active"""
 
 _GROW_EPILOG = """\
 Enlarge a block device or an NBD export first, at both sites; SIZE is then optional.
@@ -86,10 +86,10 @@ example:
 
 _MOVE_EPILOG = """\
 The replica gets a new backing store, and is copied from the other site. The WWID and the reservations stay, and the old
-file is left as it is. Moving an intact replica needs --force, because the volume has one copy meanwhile.
+file is left as it is. Moving an intact replica needs a confirmation, as the volume has one copy meanwhile.
 
 example:
-  pairvol volume move db --site paris --force"""
+  pairvol volume move db --site paris"""
 
 
 def _add_replication_arguments(parser: argparse.ArgumentParser, group_default: str) -> None:
@@ -209,9 +209,7 @@ def _format_volume(result: VolumeResult, changed: str, unchanged: str) -> str:
 
 def _add_remove_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", metavar="NAME", help="name of the volume")
-    parser.add_argument(
-        "--erase", action="store_true", help="also delete the volume's files; any other loss still needs --force"
-    )
+    parser.add_argument("--erase", action="store_true", help="also delete the volume's files")
 
 
 def _format_removed(result: VolumeRemoveResult) -> str:

@@ -21,6 +21,7 @@ from target.cli.systemd import WITNESS_SERVICE
 from target.management.setup.options import WITNESS_PORT
 from target.model.management.plan import Loss, LossKind, Plan
 from target.model.management.witness import WITNESS_REMOVE, WITNESS_SET, WitnessResult, WitnessSettings
+from target.runtime.prompt import confirm_plan
 
 _MAX_FILE_BYTES = 16 << 10
 _ETCD_OPTIONS = ("ca", "certificate", "private_key", "user", "password_file", "keep_credentials")
@@ -100,7 +101,8 @@ def _print_token(args: argparse.Namespace) -> int:
     token = directory.read_token()
     if args.rotate:
         text = "the sites have no automatic failover until you run pairvol witness set with the new token"
-        Plan(losses=(Loss(LossKind.REDUNDANCY, "witness", text),)).require_confirmation(read_consent(args))
+        plan = Plan(("replace the token",), (Loss(LossKind.REDUNDANCY, "witness", text),))
+        confirm_plan(plan, read_consent(args))
         token = directory.rotate()
     news = "rejects the old token. There is no automatic failover until the sites have the new one"
     print(f"The witness at {token.address} {news}." if args.rotate else f"The witness is at {token.address}.")

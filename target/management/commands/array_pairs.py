@@ -11,7 +11,7 @@ from dataclasses import replace
 from storage_model.errors import CheckCondition, UserError
 from storage_model.formats import Message
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from storage_model.pair.record import PairRefused
+from storage_model.pair.record import PairRefused, Restart
 from storage_model.pair.states import PairRole, Refusal, Side
 from storage_model.protocol.pair_cdb import (
     PairControlOut,
@@ -230,6 +230,7 @@ async def read_usage(context: Context, request: UsageRequest) -> dict[str, Repli
                 out_of_sync_bytes=len(control.replica.dirty) * REGION_BYTES,
                 image_room_bytes=rooms.get(name),
                 is_suspect=control.replica.record.is_suspect,
+                has_lost_power=control.replica.record.restart is Restart.LOST_POWER,
                 has_taken_over=StatusFlag.PEER_SUPERSEDED in status.flags,
                 wwid=volume.unit.identity.linux_wwid,
                 stale_hosts=tuple(context.array.server.attachments.list_stale_hosts(volume.unit)),

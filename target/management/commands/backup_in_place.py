@@ -128,7 +128,7 @@ async def restore_in_place(
         plan = Plan((f"continue the restore of {describe_point(point)}",))
     else:
         order, plan = await _plan(context, vault, point, volumes, request)
-    await context.present(plan)
+    await context.present(plan.for_group(request.name, names))
     if not request.keep_wwid:
         await _presume_forgotten_hosts(context, vault, point, names)
     outcome = RestoreOutcome(context, names, plan)
@@ -169,7 +169,8 @@ async def abort_in_place(context: Context, request: BackupRestoreRequest) -> Bac
     if subject is None:
         raise UserError(f"no recovery point of {request.name} is being restored", fix="see pairvol health")
     record = subject.record
-    await context.present(plan := plan_abort(context, subject, keeps_wwids=request.keep_wwid))
+    plan = plan_abort(context, subject, keeps_wwids=request.keep_wwid)
+    await context.present(plan.for_group(request.name, subject.volumes))
     outcome = RestoreOutcome(context, subject.volumes, plan, is_aborted=True)
     async with returning_pairs(context, array.restores.find_pairs(subject.volumes), outcome.notes):
         await run_abort(context, subject)

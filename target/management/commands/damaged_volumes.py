@@ -2,7 +2,7 @@
 
 The restore is stored before the first of them, so no host and no backup sees an empty store or stale data.
 
-``--force`` accepts the loss of the writes since the point, and not a split brain. The takeover therefore also needs
+A script accepts the loss of the writes since the point, and not a split brain. The takeover therefore also needs
 evidence that the peer serves no host: from the peer itself, from the witness, or else from ``--takeover``.
 """
 

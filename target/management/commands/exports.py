@@ -84,7 +84,7 @@ async def _export(context: Context, request: ExportRequest) -> ExportResult:
     if first.export is None:
         known = array.server.attachments.list_known_luns(host)
         if reused := ", ".join(str(each.lun) for each in exports.values() if each.lun in known):
-            fix = f"detach it, and run pairvol host reattach {host} --force"
+            fix = f"detach it, and run pairvol host reattach {host}"
             warnings.append(f"{host} may still have an earlier disk at LUN {reused}; {fix}")
         try:
             await array.volumes.exports.export(first, exports)

@@ -43,7 +43,7 @@ from target.pair_control.selection import Selection, find_selected
 
 
 def _make_operator(context: Context, verb: str, present: Callable[[Plan], Awaitable[None]] | None = None) -> Operator:
-    return Operator(verb, context.progress, present or context.present, context.consent, context.is_dry_run)
+    return Operator(verb, context.progress, present or context.present)
 
 
 @handles(PAIR_SPLIT)

@@ -100,7 +100,7 @@ async def restore_snapshot(context: Context, request: RestoreRequest) -> Restore
         plan = plan_abort(context, source, keeps_wwids=request.keep_wwid)
     else:
         plan = await _plan_restore(context, source, keeps_wwids=request.keep_wwid)
-    await context.present(plan)
+    await context.present(plan.for_group(request.name, source.volumes))
     outcome = RestoreOutcome(context, source.volumes, plan, is_aborted=request.abort)
     async with returning_pairs(context, array.restores.find_pairs(source.volumes), outcome.notes):
         if request.abort:
@@ -205,12 +205,12 @@ async def plan_rollback(
     peer = await _query_peer(context, pairs, sizes)
     array = context.array
     names = ", ".join(sizes)
-    scope = _name_scope(array.volumes.groups, sizes)
+    first = min(sizes)  # the caller names the losses after the group
     rescan = "" if keeps_wwids else ", and the WWIDs change, so hosts must add the disks again"
     actions = [f"restore {names} to {label}", f"{'keep the' if keeps_wwids else 'assign new'} WWIDs"]
     if pairs.controls:
         actions.append(f"split and resync {', '.join(each.replica.identity.name for each in pairs.controls)}")
-    losses = [Loss(LossKind.DATA, scope, f"all writes to {names} since {label} are lost{amount}{rescan}")]
+    losses = [Loss(LossKind.DATA, first, f"all writes to {names} since {label} are lost{amount}{rescan}")]
     losses += _list_torn_groups(array.volumes.groups, sizes)
     logged_in = hosts.logged_in + (peer.hosts.logged_in if peer else ())
     if keeps_wwids:
@@ -220,7 +220,7 @@ async def plan_rollback(
         users.insert(0, f"any at {array.config.peer_site_name}, which is not reachable")
     if users:
         effect = f"corrupt {names} if still attached" if keeps_wwids else f"lose {names} until you reattach them"
-        losses.append(Loss(LossKind.HOST_DISK, scope, f"these hosts {effect}: {_format_hosts(users)}"))
+        losses.append(Loss(LossKind.HOST_DISK, first, f"these hosts {effect}: {_format_hosts(users)}"))
     host_steps = () if keeps_wwids else _list_host_steps(array, sizes)
     return Plan(tuple(actions), tuple(losses), peer.space if peer else (), host_steps)
 
@@ -230,13 +230,6 @@ def _list_host_steps(array: Array, volumes: Iterable[str]) -> tuple[str, ...]:
     units = _find_units(array, volumes)
     hosts = {host for unit in units.values() for host in array.server.attachments.list_hosts(unit.lun)}
     return tuple(list_replacement_steps(_read_wwids(units), sorted(hosts))) if hosts else ()
-
-
-def _name_scope(groups: Groups, restored: Collection[str]) -> str:
-    """Return the name of the only restored volume, or else that of their group."""
-    first = min(restored)
-    names = (group.name for group in groups.by_name.values() if len(restored) > 1 and first in group.volumes)
-    return next(names, first)
 
 
 def _list_torn_groups(groups: Groups, restored: Collection[str]) -> Iterator[Loss]:

@@ -107,12 +107,11 @@ async def remove_site(context: Context, request: SiteRequest) -> SiteRemoveResul
         serial = config.remote_copy.peer_serial
         require_setup(context, "remove the pairs there and run pairvol config reload, and then do the same with it")
         if volumes := [pair.volume for pair in config.pairs]:
-            fix = f"for each, at the site of its primary, first run pairvol volume set {volumes[0]} --local --force"
+            fix = f"for each, at the site of its primary, first run pairvol volume set {volumes[0]} --local"
             raise UserError(f"volumes are still replicated to {name}: {list_names(volumes)}", fix=fix)
-        loss = Loss(
-            LossKind.REDUNDANCY, name, f"no volume could be replicated until an empty site joins in place of {name}"
-        )
-        await context.present(Plan((f"lock {name} out, and remove the link",), (loss,)))
+        text = f"no volume could be replicated until an empty site joins in place of {name}"
+        losses = () if peer.replacement.retirement else (Loss(LossKind.REDUNDANCY, name, text),)
+        await context.present(Plan((f"lock {name} out, and remove the link",), losses))
         vaults = _list_vaults(context)
         with context.job.protected():
             await asyncio.to_thread(SiteDirectory(context.reloader.files.state_dir).save_joins, Joins())  # voids tokens
@@ -164,7 +163,7 @@ async def check_can_rebuild(context: Context) -> dict[str, str]:
     for name, control in peer.controls.items():
         replica = control.replica
         record = control.replica.record
-        takeover = f"if {lost} is lost for good, run pairvol pair takeover {control.group.name or name} --force first"
+        takeover = f"if {lost} is lost for good, run pairvol pair takeover {control.group.name or name} first"
         if replica.is_rolled_back:
             unusable[name] = "is empty or was rolled back"
         elif replica.role is PairRole.SMPL:

@@ -245,7 +245,8 @@ async def _plan_deletion(context: Context, request: SnapshotRequest) -> Plan:
         raise UserError(error.problem, fix=error.fix + (f" --site {request.site}" if request.site else "")) from None
     losses: tuple[Loss, ...] = ()
     if any(each.is_restore_failed for each in records):
-        losses = list_abort_losses(array, [each.volume for each in records])
+        volumes = [each.volume for each in records]
+        losses = Plan(losses=list_abort_losses(array, volumes)).for_group(request.name, volumes).losses
     elif all(each.state is SnapshotState.VALID for each in records):
         losses = (Loss(LossKind.SNAPSHOTS, request.name, f"{label} is lost"),)
     await check_disks_respond(array, (each.volume for each in records))

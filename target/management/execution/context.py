@@ -19,8 +19,19 @@ from target.management.execution.space import SpaceLedger
 from target.management.reconcile.intents import Intents, RunningIntent, StoredIntent
 from target.management.reconcile.shared_catalog import SharedCatalog
 from target.model.api import JsonObject
-from target.model.management.command import ACCEPT, DRY_RUN, FORCE, IS_CHANGED, CommandSpec, Request, RequestT, ResultT
-from target.model.management.plan import Consent, Plan, SpaceNeed
+from target.model.health.binding import check_advice
+from target.model.management.command import (
+    ACCEPT,
+    ADVICE,
+    DRY_RUN,
+    FORCE,
+    IS_CHANGED,
+    CommandSpec,
+    Request,
+    RequestT,
+    ResultT,
+)
+from target.model.management.plan import Consent, DryRunEnded, Plan, SpaceNeed
 from target.model.management.progress import Progress
 from target.replication.link.interface import LinkDown
 from target.replication.link.rpc import RpcConnection
@@ -122,16 +133,10 @@ class _Approval:
 
     is_dry_run: bool = False
     consent: Consent = field(default_factory=Consent)
+    advice_id: str = ""
     is_granted: bool = False
     has_changes: bool = False
     reservations: ExitStack = field(default_factory=ExitStack)
-
-
-class _DryRunEnded(BaseException):
-    """The end of a dry run. Like a cancellation, it passes the ``except`` clauses of a handler."""
-
-    def __init__(self, plan: Plan) -> None:
-        self.plan = plan
 
 
 @dataclass(frozen=True, slots=True)
@@ -199,7 +204,7 @@ class Context:
         """Return if the command may execute ``plan``, and reserve its space at this site until the command ends.
 
         Ends the command if it is a dry run. Raises UserError if a site lacks the space, if the plan has a loss that
-        is not accepted, or if its token was revoked before its first plan, as during the wait for the lock.
+        is not accepted, or if its token or its advice has expired before its first plan, as while it waits for a lock.
         """
         approval = self._approval
         assert approval is not None, "only a command that changes something has a plan"
@@ -208,8 +213,10 @@ class Context:
             await self.peer.run(check_space, _SpaceRequest(needs_at_peer))
         if not approval.is_granted:
             self.check_caller()
+            if approval.advice_id:
+                check_advice(self.array.health(), approval.advice_id)
         if approval.is_dry_run:
-            raise _DryRunEnded(plan)
+            raise DryRunEnded(plan)
         plan.require_confirmation(approval.consent)
         approval.is_granted = True
         approval.has_changes |= not plan.is_empty
@@ -220,7 +227,7 @@ class Context:
         try:
             with approval.reservations:
                 await part(replace(self, _approval=approval))
-        except _DryRunEnded as ended:
+        except DryRunEnded as ended:
             return replace(ended.plan, space=())
         raise AssertionError("the part has presented no plan")
 
@@ -461,12 +468,13 @@ class CommandHandler(Generic[RequestT, ResultT]):
             is_forced = _decode(f"{self.name}: {FORCE}", bool, arguments.pop(FORCE, False))
             accepted = _decode(f"{self.name}: {ACCEPT}", list[str], arguments.pop(ACCEPT, []))
             approval.consent = Consent.parse(accepted, is_forced=is_forced)
+            approval.advice_id = _decode(f"{self.name}: {ADVICE}", str, arguments.pop(ADVICE, ""))
         request = _decode(self.name, self.spec.request, arguments)
         context = replace(context, _approval=approval)
         try:
             with approval.reservations:
                 result = await self.function(context, request)
-        except _DryRunEnded as ended:
+        except DryRunEnded as ended:
             return ended.plan.as_json() | {IS_CHANGED: not ended.plan.is_empty}
         document: JsonObject = result.as_json() if isinstance(result, Message) else to_json_value(result)
         if self.is_read_only:

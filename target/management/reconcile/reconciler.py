@@ -46,6 +46,8 @@ from target.model.api import Failure
 from target.model.health.facts import CatalogProblem, name_volume
 from target.model.management.catalog import Catalog, Creation, Reconfiguration, Removal, VolumeEntry
 from target.model.management.catalog_version import CatalogVersion, Change
+from target.model.management.plan import LossKind, format_accept
+from target.model.management.rules import format_make_local
 from target.replication.control.control import PairControl
 from target.replication.control.pair import is_suspect
 from target.replication.link.interface import LinkDown
@@ -352,12 +354,13 @@ class Reconciler:
         name = volume.name
         site = self._array.config.site_name
         peer = self._array.config.peer_site_name
-        losses = ["any writes that only this replica has"] if volume.has_served_alone else []
-        losses += ["its snapshots"] if volume.has_snapshots else []
-        condition = f"To remove it and give up {' and '.join(losses)} (its file stays), run at {site}"
-        choices = [(condition, f"pairvol volume remove {name} --force")]
+        losses = {LossKind.DATA: "any writes that only this replica has"} if volume.has_served_alone else {}
+        losses |= {LossKind.SNAPSHOTS: "its snapshots"} if volume.has_snapshots else {}
+        accepts = " ".join(format_accept(kind, name) for kind in losses)
+        condition = f"To remove it and give up {' and '.join(losses.values())} (its file stays), run at {site}"
+        choices = [(condition, f"pairvol volume remove {name} {accepts}")]
         if not removal.is_kept_alone and volume.control is not None and _is_current_p_vol(volume.control):
-            keep = f"If {site} is to keep it as a local volume, run there", f"pairvol volume set {name} --local --force"
+            keep = f"If {site} is to keep it as a local volume, run there", format_make_local(name)
             choices.insert(0, keep)
         self._choices[name_volume(name)] = tuple(choices)
         change = "made it a local volume" if removal.is_kept_alone else "removed it"
@@ -393,8 +396,8 @@ class Reconciler:
         successor = catalog.volumes.get(volume.name)
         if successor is not None and successor.removal is None:  # deleting the pair here could delete the successor's
             await volume.set_pending(Pending.REMOVE)
-            commands = f"pairvol volume set {volume.name} --local", successor.settings.format_set_command(volume.name)
-            self._peer_commands[name_volume(volume.name)] = " --force && ".join(commands)
+            commands = format_make_local(volume.name), successor.settings.format_set_command(volume.name)
+            self._peer_commands[name_volume(volume.name)] = " && ".join(commands)
             raise UserError(
                 "its pair was replaced after this site's backup was taken, so it needs a new replica", fix=""
             )

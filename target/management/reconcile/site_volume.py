@@ -264,7 +264,7 @@ class SiteVolume:
                 raise UserError(
                     f"volume {self.name} has snapshots at {config.site_name}",
                     fix=f"delete them first, starting with: pairvol snapshot {verb} {each.scope} {each.name}"
-                    f"{' --force' if each.export is None else ''} --site {config.site or config.serial}",
+                    f" --site {config.site or config.serial}",
                 )
 
     def check_unreserved(self, dead_hosts: Collection[str]) -> None:

@@ -36,6 +36,7 @@ from target.model.management.backup import FIRST_SOURCE
 from target.model.management.plan import Consent, Loss, Plan
 from target.model.management.witness import WitnessSettings
 from target.replication.link.tls import generate_certificate
+from target.runtime.prompt import confirm_plan
 
 ARRAY_JOIN_TIMEOUT_SECONDS = 60.0
 _POLL_SECONDS = 0.1
@@ -296,7 +297,7 @@ async def _confirm_overwriting(site: _Site, files: dict[str, str], consent: Cons
     losses: tuple[Loss, ...] = ()
     for path in unconfirmed:
         losses += list_overwrite_losses(await probe_file_data(Path(path), 512), path)
-    Plan(losses=losses).require_confirmation(consent)
+    confirm_plan(Plan(losses=losses), consent)
 
 
 async def _redeem_with_stored_key(site: _Site, token: JoinToken) -> JoinReply:

@@ -171,6 +171,9 @@ class VolumeFacts(Message, frozen=True):
     """True if the witness has named the peer as the survivor of the current link loss."""
     wwid: str = ""
     """The WWID that hosts see, or "" if they see none or another array may rightly show it too."""
+    epoch: int = 0
+    has_lost_power: bool = False
+    """True if a power loss may have removed unflushed writes from the replica, and no resync has followed."""
 
 
 class AccessFacts(Message, frozen=True):

@@ -21,6 +21,7 @@ from target.model.health.snapshot_findings import check_resync_image
 from target.model.health.verification import Outcome
 from target.model.health.volume_view import VolumeView
 from target.model.management.catalog import Mode
+from target.model.management.plan import LossKind, format_accept
 
 _MAX_SHOWN_EXTENTS = 8
 _IF_SUSPENDED = "If it stays suspended (the resync normally starts by itself)"
@@ -169,7 +170,7 @@ def _check_suspects(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
         if volume is None or not volume.is_suspect:
             continue
         text = f"suspect: the store at {site} was missing"
-        accept = f"pairvol volume accept {volume.name} --force"
+        accept = f"pairvol volume accept {volume.name} {format_accept(LossKind.DATA, volume.name)}"
         fixes: tuple[Fix, ...] = (Fix(f"If you are sure that the store has the right data, at {site}", accept),)
         if volume.differing_offset is not None:
             text += f", and now differs from {other} at offset {volume.differing_offset}"
@@ -245,7 +246,7 @@ def _check_suspension(view: VolumeView, status: PairStatus) -> Iterator[Finding]
     if status.state is PairState.PSUS and (is_connected or not is_stale_here):
         if not view.is_armed:
             loss = f" and discard all writes at {status.site_of('s')}" if view.has(StatusFlag.S_VOL_WRITABLE) else ""
-            command = f"pairvol pair resync {_name_split(view, status)}{loss and ' --force'}"
+            command = f"pairvol pair resync {_name_split(view, status)}"
             fixes = () if is_waiting else (Fix(f"To resume{loss}", command),)
             yield view.report(Kind.SPLIT, "split: writes are not replicated", "", *fixes)
     elif inconsistent:

@@ -193,6 +193,8 @@ class VolumeHealth(Message, frozen=True):
     owner_site: str = ""
     last_verify: VerifyResult | None = None
     """The end of the pair's last verify or full copy."""
+    epoch: int = 0
+    """The latest epoch of the pair that either site has reported."""
 
 
 class NodeHealth(Message, frozen=True):

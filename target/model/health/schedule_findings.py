@@ -11,6 +11,7 @@ from target.model.backup.periods import format_age, format_interval
 from target.model.health.facts import AbandonedRestore, DamagedBackup, SiteFacts
 from target.model.health.report import Finding, Fix, Kind, ScheduleSummary, list_names
 from target.model.management.backup import ScheduleKind, ScheduleStatus
+from target.model.management.plan import LossKind, format_accept
 
 GRACE_SECONDS = 30.0
 """The delay that a restart or a failover may cause before a schedule is overdue."""
@@ -77,7 +78,8 @@ def check_schedules(sites: Sequence[SiteFacts], now: float) -> Iterator[Finding]
 
 def _report_abandoned(vault: str, restore: AbandonedRestore) -> Finding:
     text = f"{vault} holds recovery point {restore.point} for a restore at {restore.site}, which has not continued"
-    command = f"pairvol backup release {restore.name} {restore.point} --force"
+    accepts = " ".join(format_accept(kind, restore.name) for kind in (LossKind.SNAPSHOTS, LossKind.DATA))
+    command = f"pairvol backup release {restore.name} {restore.point} {accepts}"
     fix = Fix(f"If that restore has ended or was given up, run at {vault}", command)
     return Finding(Kind.RESTORE_UNFINISHED, restore.name, text, site=vault, since=restore.since, fixes=(fix,))
 
@@ -126,7 +128,7 @@ def check_unfinished_points(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
             if unfinished.is_hidden:
                 kind = Kind.RESTORE_UNFINISHED
                 text = f"hidden from hosts until the restore of {unfinished.point} can continue"
-                fix = Fix(f"To give it up, run at {site.name}", f"pairvol volume remove {name} --erase --force")
+                fix = Fix(f"To give it up, run at {site.name}", f"pairvol volume remove {name} --erase")
             else:
                 kind = Kind.NOT_FLATTENED
                 text = f"still depends on {unfinished.point}"
@@ -163,13 +165,15 @@ def _report_failure(site: str, status: ScheduleStatus) -> Finding:
 def _report_newer(site: str, status: ScheduleStatus) -> Finding:
     newer = status.newer
     assert newer is not None
-    release = f"pairvol backup release {newer.name_at_vault} {newer.point} --force"
+    release = f"pairvol backup release {newer.name_at_vault} {newer.point}"
+    release += f" {format_accept(LossKind.SNAPSHOTS, newer.name_at_vault)}"
     if status.kind is ScheduleKind.VAULT:
         text = f"the points after {newer.point} do not continue its history"
         detail = f"{site} holds that point; see pairvol health at its source"
         fixes = [Fix(f"If the later data is the one to keep, run at {site}", release)]
         return Finding(Kind.BACKUP_NEWER, status.name, text, detail, site=site, fixes=tuple(fixes))
-    fixes = [Fix(f"If {site} lacks data that the point has, run at {site}", f"{newer.restore_command} --force")]
+    restore = f"{newer.restore_command} {format_accept(LossKind.DATA, newer.name)}"
+    fixes = [Fix(f"If {site} lacks data that the point has, run at {site}", restore)]
     keep = f"If the data at {site} is the one to keep"
     if newer.is_held:
         fixes.append(Fix(f"{keep}, run at {newer.vault}", release))
@@ -186,7 +190,7 @@ def _report_promotion(site: str, status: ScheduleStatus) -> Finding:
     vault = promotion.vault
     text = f"its backup was promoted, and vault {vault} serves {list_names(promotion.volumes)} too"
     condition = f"If the data at {vault} is the one to keep, stop the hosts of {site}, and run at {site}"
-    fix = Fix(condition, f"pairvol backup remove {name} --force")
+    fix = Fix(condition, f"pairvol backup remove {name} {format_accept(LossKind.REDUNDANCY, name)}")
     if status.kind is ScheduleKind.VAULT:
         text = f"its backup was promoted at {vault}, but {promotion.site or 'its source'} has sent a point since"
         condition = f"If the data at {vault} is the one to keep, and the old sites are off, run at {vault}"
@@ -198,7 +202,7 @@ def _report_promotion(site: str, status: ScheduleStatus) -> Finding:
 def _report_eviction(site: str, status: ScheduleStatus) -> Finding:
     text = f"{site} has deleted scheduled snapshots early, because space ran out"
     detail = f"the last was {status.evicted}; add space to keep {status.keep}"
-    command = f"pairvol snapshot schedule {status.name} --keep {max(1, status.count - 1)} --force"
+    command = f"pairvol snapshot schedule {status.name} --keep {max(1, status.count - 1)}"
     fix = Fix("To keep only as many as fit", command)
     return Finding(Kind.SNAPSHOT_EVICTED, status.name, text, detail, site=site, fixes=(fix,))
 
@@ -210,7 +214,8 @@ def _report_overdue(site: str, status: ScheduleStatus, now: float) -> Finding:
         detail += "; see pairvol health at its source"
         if status.announced_seconds > status.every_seconds:
             interval = format_interval(status.announced_seconds)
-            command = f"pairvol backup expect {status.name} --every {interval} --force"
+            accept = format_accept(LossKind.REDUNDANCY, status.name)
+            command = f"pairvol backup expect {status.name} --every {interval} {accept}"
             fixes.append(Fix(f"If you have raised its interval to {interval}, run at {site}", command))
         command = f"pairvol backup remove {status.name} --received"
         fixes.append(Fix(f"If the backups from its source have ended, run at {site}", command))

@@ -13,6 +13,7 @@ from target.model.health.report import MAX_LISTED_NAMES, Finding, Fix, Kind, Lev
 from target.model.health.volume_view import VolumeView
 from target.model.management.backup import ScheduleKind
 from target.model.management.hosts import format_reattach
+from target.model.management.plan import Consent, Loss, LossKind, Plan, format_accept
 
 _REFUSALS = {
     Service.READ_ONLY: "hosts can only read",
@@ -66,12 +67,14 @@ def _report_refusal(view: VolumeView, site: str, volume: VolumeFacts, level: Lev
     if volume.service is Service.OFFLINE:
         kind = Kind.OFFLINE
         fixes = (Fix(f"After fixing the cause, at {site}", "pairvol config reload"),)
-        accept = f"pairvol volume accept {volume.name} --force"
+        accept = f"pairvol volume accept {volume.name}"
+        accept += f" {format_accept(LossKind.SNAPSHOTS, volume.name)}" if volume.has_snapshots else ""
         if volume.cause_kind is CauseKind.SIDE_FILES:
             fixes += (Fix(f"If the side files are lost, and with them the snapshots, at {site}", accept),)
         elif volume.pair and volume.cause_kind is not CauseKind.GROUP:
             fixes += suggest_replacement(view, site)
         elif volume.cause_kind is CauseKind.FOREIGN_STORE:
+            accept += f" {format_accept(LossKind.HOST_DISK, volume.name)}"
             fixes += (Fix(f"To serve that disk's data instead, with a new WWID and no snapshots, at {site}", accept),)
         fixes += tuple(_suggest_restore(view, site, volume))
     elif volume.cause_kind is CauseKind.RESTORE:
@@ -90,7 +93,8 @@ def _suggest_restore(view: VolumeView, site: str, volume: VolumeFacts) -> Iterat
     is_lost = volume.cause_kind in (CauseKind.OTHER, CauseKind.FOREIGN_STORE)
     if is_lost and not has_replica and backups & {volume.name, volume.pair, volume.group}:
         lost = "both replicas are" if volume.pair else "the disk is"
-        command = f"pairvol backup restore {volume.pair or volume.name} latest --force"
+        name = volume.pair or volume.name
+        command = f"pairvol backup restore {name} latest {format_accept(LossKind.DATA, name)}"
         yield Fix(f"If {lost} lost, to restore the newest recovery point to a new store, at {site}", command)
 
 
@@ -102,7 +106,8 @@ def _suggest_end_of_restore(view: VolumeView, site: str, volume: VolumeFacts) ->
         yield Fix(f"To wait for it or, after fixing an error, to continue it, at {site}", command)
     if volume.disk is not DiskState.STALLED:  # an abort waits for the disk
         connected = f", once {view.peer} is connected" if volume.pair and not view.link.is_up else ""
-        yield Fix(f"If it cannot finish, to abort it{connected}, at {site}", f"{command} --abort --force")
+        accept = format_accept(LossKind.DATA, command.split()[3])  # the volume or group
+        yield Fix(f"If it cannot finish, to abort it{connected}, at {site}", f"{command} --abort {accept}")
 
 
 def _is_known_bad(status: PairStatus) -> bool:
@@ -156,7 +161,7 @@ def _find_takeover(view: VolumeView) -> Fix | None:
         return None
     if view.link.rebuild_commands or view.link.retirement or view.link.greeting or status.is_isolated:
         return None  # a takeover is not needed, or would be wrong
-    command = f"pairvol pair takeover {status.group_name or status.pair_name} --force"
+    command = f"pairvol pair takeover {status.group_name or status.pair_name}"
     condition = f"If the volume at {view.peer} is lost" if view.link.is_up else f"If {view.peer} is certainly off"
     members = [each for each in view.group if each.role is not PairRole.SMPL]
     images = {each.pair_name: each.image.state for each in members if each.image is not None}
@@ -169,7 +174,9 @@ def _find_takeover(view: VolumeView) -> Fix | None:
     if view.has_passive_failover and view.volume.has_lost_tiebreak:
         return Fix(f"{condition}, and you accept the loss of any newer data", command)
     if status.role is PairRole.P_VOL and status.host_service is HostService.NONE:  # for example, after a restart
-        return Fix(f"{condition}, and has not taken over", command)
+        condition += ", and has not taken over"
+    if view.volume.has_lost_power:
+        condition += ", and you accept the loss of unflushed writes"
     return Fix(condition, command)
 
 
@@ -184,18 +191,24 @@ def suggest_replacement(view: VolumeView, site: str) -> tuple[Fix, ...]:
         volume = view.volume
         other = view.peer
         is_other_stale = view.has(StatusFlag.PEER_STALE | StatusFlag.PEER_SUPERSEDED)
-    losses = ["the snapshots there"] if volume is not None and volume.has_snapshots else []
-    losses += [f"the writes that {other} lacks"] if is_other_stale else []
+
+    losses = []
+    if volume is not None and volume.has_snapshots:
+        losses.append(Loss(LossKind.SNAPSHOTS, volume.name, "the snapshots there"))
+    if is_other_stale:
+        losses.append(Loss(LossKind.DATA, view.volume.pair, f"the writes that {other} lacks"))
     if (
         view.status is not None
         and find_resync_tear([view.status], view.group, other)
         and not view.status.is_active_active
     ):
-        losses.append(f"the consistency of group {view.status.group_name}")
+        group = view.status.group_name
+        losses.append(Loss(LossKind.DATA, group, f"the consistency of group {group}"))
+
     condition = f"If the disk at {site} is lost"
     if losses:
-        condition = f"{condition}, and with it {' and '.join(losses)}"
-        command = f"{command} --force"
+        condition = f"{condition}, and with it {' and '.join(loss.text for loss in losses)}"
+        command = f"{command} {Plan(losses=tuple(losses)).format_missing(Consent())}"
     if volume is not None and not volume.is_managed and volume.service is not Service.OFFLINE:
         condition += ", after naming a new one in its configuration file and restarting that array"
     return (Fix(condition if view.link.is_up else f"{condition}, once {view.peer} is connected", command),)
@@ -221,7 +234,8 @@ def check_disks(view: VolumeView) -> Iterator[Finding]:
             yield view.report(Kind.DISK_STALLED, f"disk I/O is stalled at {site}", "", *fixes, site=site, since=since)
         elif volume.disk is DiskState.FAILED and not is_paired:
             detail = "fix the disk, then rewrite the lost blocks from a host or a backup"
-            fix = Fix(f"If you have checked the data, at {site}", f"pairvol volume accept {volume.name} --force")
+            accept = f"pairvol volume accept {volume.name} {format_accept(LossKind.DATA, volume.name)}"
+            fix = Fix(f"If you have checked the data, at {site}", accept)
             text = f"disk failed: {site} has lost writes"
             yield view.report(Kind.DISK_FAILED, text, detail, fix, site=site, since=since)
         if volume.stale_hosts:

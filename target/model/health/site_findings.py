@@ -26,7 +26,9 @@ CERTIFICATE_WARNING_DAYS = 30
 _SECONDS_PER_DAY = 86400
 _SERVING = (Service.READ_WRITE, Service.READ_ONLY)
 _REKEY = Fix("If pairvol has generated the certificate", "pairvol site rekey link")
-_ROTATE_WITNESS = Fix("For the built-in witness, on its machine", "pairvol witness token --rotate --force")
+_ROTATE_WITNESS = Fix(
+    "For the built-in witness, on its machine", "pairvol witness token --rotate --accept redundancy:witness"
+)
 _RELOAD_CERTIFICATE = Fix("After installing a new certificate file", "pairvol config reload")
 _RULES_OF_ONE_SITE = (
     InstallationRule.NAME,

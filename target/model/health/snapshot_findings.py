@@ -9,6 +9,7 @@ from storage_model.protocol.pair_status import ImageState, StatusFlag
 from target.model.health.facts import FileSystemFacts, SiteFacts, SnapshotFacts
 from target.model.health.report import Finding, Fix, Kind, Level
 from target.model.health.volume_view import VolumeView
+from target.model.management.plan import LossKind, format_accept
 
 
 def check_snapshots(site: SiteFacts) -> Iterator[Finding]:
@@ -40,15 +41,18 @@ def suggest_freeing_space(site: SiteFacts, file_system: FileSystemFacts) -> tupl
 
 
 def _suggest_deletion(site: SiteFacts, snapshot: SnapshotFacts, purpose: str) -> Fix:
-    has_loss = snapshot.is_restore_failed or not snapshot.problem
-    command = _format_command("delete", site, snapshot) + (" --force" if has_loss else "")
+    command = _format_command("delete", site, snapshot)
+    if snapshot.is_restore_failed or not snapshot.problem:
+        kind = LossKind.DATA if snapshot.is_restore_failed else LossKind.SNAPSHOTS
+        command += f" {format_accept(kind, snapshot.scope)}"
     if snapshot.exported_to:
         command = f"{_format_unexport(site, snapshot)} && {command}"
     return Fix(purpose, command)
 
 
 def _format_unexport(site: SiteFacts, snapshot: SnapshotFacts) -> str:
-    return _format_command("unexport", site, snapshot) + (" --force" if snapshot.has_export_writes else "")
+    accept = format_accept(LossKind.DATA, f"{snapshot.scope}/{snapshot.name}")
+    return _format_command("unexport", site, snapshot) + (f" {accept}" if snapshot.has_export_writes else "")
 
 
 def _format_command(verb: str, site: SiteFacts, snapshot: SnapshotFacts) -> str:
@@ -81,7 +85,7 @@ def check_resync_image(view: VolumeView) -> Iterator[Finding]:
                 )
             )
         elif image.state is ImageState.RESTORE_FAILED:
-            fixes.append(Fix("After fixing the cause", f"pairvol pair takeover {name} --force"))
+            fixes.append(Fix("After fixing the cause", f"pairvol pair takeover {name}"))
         text = f"{site} cannot restore its resync image"
         yield view.report(Kind.IMAGE_RESTORE_FAILED, text, image.problem, *fixes, site=site, level=Level.NO_SERVICE)
 

@@ -7,7 +7,9 @@ from storage_model.formats import Message
 
 DRY_RUN = "dry_run"
 ACCEPT = "accept"
+ADVICE = "advice"
 FORCE = "force"
+COMMON_ARGUMENTS = (DRY_RUN, ACCEPT, ADVICE, FORCE)
 """The arguments that each command accepts besides its request, unless it is read-only."""
 IS_CHANGED = "is_changed"
 """The key that the array adds to the result of such a command. It is False if the plan was empty."""

@@ -10,6 +10,7 @@ from storage_model.formats import Message
 from storage_model.nexus import normalise_name
 from target.model.management.catalog import Account
 from target.model.management.command import CommandSpec, Request
+from target.model.management.plan import LossKind, format_accept
 
 
 def expand_short_name(text: str, known: Collection[str]) -> str | None:
@@ -139,7 +140,8 @@ class HostReattachResult(Message, frozen=True):
 
 def format_reattach(host: str, volumes: Iterable[str]) -> str:
     """Return the command line with which an operator confirms that ``host`` has detached the old disks."""
-    return f"pairvol host reattach {shlex.quote(host)} --volume {','.join(volumes)} --force"
+    accept = format_accept(LossKind.HOST_DISK, host)
+    return f"pairvol host reattach {shlex.quote(host)} --volume {','.join(volumes)} {accept}"
 
 
 def list_replacement_steps(old_wwids: Mapping[str, str], hosts: Iterable[str]) -> Iterator[str]:

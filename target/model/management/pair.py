@@ -37,6 +37,7 @@ class ReplicaUsage(Message, frozen=True):
     """The bytes that a resync can overwrite before the replica loses its resync image, if there is a limit."""
     is_suspect: bool = False
     has_taken_over: bool = False
+    has_lost_power: bool = False
     wwid: str = ""
     stale_hosts: tuple[str, ...] = ()
     """The hosts that are rejected until ``host reattach``."""

@@ -133,3 +133,10 @@ class Plan(Message, frozen=True):
     def format(self, options: str = "") -> str:
         """Return the output of ``--dry-run``. ``options`` are the confirmations that the command line lacks."""
         return f"{self.describe()}\ndry run: nothing was changed" + (options and f"; the command needs {options}")
+
+
+class DryRunEnded(BaseException):
+    """The end of a dry run. Like a cancellation, it passes the ``except`` clauses of a handler."""
+
+    def __init__(self, plan: Plan) -> None:
+        self.plan = plan

@@ -161,14 +161,19 @@ def _hold_both(name: str) -> tuple[str, ...]:
     return name_entry(SCHEDULE, name), name_entry(BACKUP, name)
 
 
+def format_make_local(name: str) -> str:
+    """Return the advice that ends the replication of a volume."""
+    return f"pairvol volume set {name} --local {format_accept(LossKind.REDUNDANCY, name)}"
+
+
 def _suggest_removal(site: SiteInventory, member: Member) -> _Choice:
     """Return the way to free the name and the LUN of a volume at ``site``, without deleting its data."""
     name = member.volume
     if member.mode is not Mode.LOCAL:
         condition = f"To stop replicating {name}, run at {site.peer_name}"
-        return condition, f"pairvol volume set {name} --local --force"
+        return condition, format_make_local(name)
     condition = f"To remove the local {name} and its snapshots, and keep its file for volume add, run at {site.name}"
-    return condition, f"pairvol volume remove {name} --force"
+    return condition, f"pairvol volume remove {name}"
 
 
 def _report_namesake(site: SiteInventory, replicated: Member) -> Conflict:
@@ -261,7 +266,7 @@ class _Kind:
 def _list_kinds(catalog: Catalog) -> tuple[_Kind, _Kind]:
     return (
         _Kind(SCHEDULE, catalog.schedules, "snapshot schedule {} --off"),
-        _Kind(BACKUP, catalog.backups, "backup remove {} --force"),
+        _Kind(BACKUP, catalog.backups, "backup remove {0} --accept redundancy:{0}"),
     )
 
 
@@ -297,11 +302,11 @@ def _check_hosts(catalog: Catalog) -> Iterator[Conflict]:
     for name, host in catalog.hosts.items():
         if host.chap and host.chap.secret in mutual_secrets:
             text = f"the CHAP secret of {name} cannot also be a mutual CHAP secret"  # RFC 7143 §9.2.1
-            choice = "To replace it, and then configure the host", f"pairvol host set {name} --new-secret --force"
+            choice = "To replace it, and then configure the host", f"pairvol host set {name} --new-secret"
             yield Conflict(InstallationRule.CHAP, name, text, "give the host another one", (choice,))
         if host.mutual and not host.chap:
             choices = (
-                ("To require CHAP, and then configure the host", f"pairvol host set {name} --chap --force"),
+                ("To require CHAP, and then configure the host", f"pairvol host set {name} --chap"),
                 ("If the host needs no CHAP", f"pairvol host set {name} --no-mutual"),
             )
             yield Conflict(

@@ -234,13 +234,11 @@ class Replacement:
             name = self._sites.peer_site or self._sites.peer_serial
             return (
                 f"{self._sites.peer} has removed or replaced this site; to use it alone, run pairvol site remove {name}"
-                " --force"
             )
         return (
             f"{self._sites.of(self._serials[1])} has replaced this array with a new one, so the replicas here are stale"
             " and reject host I/O; stop this array. To read its data under new WWIDs first, run"
-            " pairvol cci pairsplit -S NAME"
-            " --force"
+            " pairvol cci pairsplit -S NAME --force"
         )
 
 

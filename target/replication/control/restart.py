@@ -45,7 +45,7 @@ async def fence_after_restart(replicas: ReplicaGroup, *, has_lost_power: bool) -
     if fenced:
         log.warning(
             "pair %s: fenced: %s, which may have newer data; if that site is certainly off, run"
-            " pairvol pair takeover %s --force",
+            " pairvol pair takeover %s",
             ", ".join(replica.identity.name for replica in fenced),
             describe_restart_fence(fenced[0]),
             replicas.name,

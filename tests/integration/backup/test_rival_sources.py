@@ -101,7 +101,7 @@ async def test_point_of_a_superseded_primary_is_not_latest_until_the_vault_relea
     with pytest.raises(UserError, match=f"latest is ambiguous.*{good['point']} from paris or .* from berlin"):
         await oslo.manage("backup promote", name="ap", new_name="drill")
     restore, release = await list_newer(berlin)
-    assert restore == f"pairvol backup restore ap {good['point']} --force"
+    assert restore.startswith(f"pairvol backup restore ap {good['point']} --accept data:ap --advice ")
     assert await wait_until(partial(list_newer, oslo), within=SECONDS, what="the vault's finding") == [release]
     assert (await oslo.cli(*release.split()[1:])).status == 0
     assert (await oslo.manage("backup promote", name="ap", new_name="drill"))["point"]["site"] == "berlin"
@@ -122,7 +122,7 @@ async def test_stale_takeover_names_the_newer_point_and_its_restore_ends_the_bre
     assert restore in (await paris.cli("pair", "takeover", "ap", "--incomplete", "--dry-run")).output
     assert (await paris.cli("pair", "takeover", "ap", "--incomplete", "--force")).status == 0
     await paris.manage("backup run", name="ap")
-    assert (await list_newer(paris))[0] == f"{restore} --force"
+    assert (await list_newer(paris))[0].startswith(f"{restore} --accept data:ap --advice ")
 
     await paris.manage("backup restore", name="ap", point=good["point"], force=True)
     assert await read_all(paris, "ap") == data

@@ -223,8 +223,7 @@ async def test_takeover_swaps_when_connected_and_needs_force_when_partitioned(tm
         await wait_until(superseded, what="array B to be superseded")
         _, output, _ = await cli(b, "cci", "pairdisplay", "data0")
         assert (
-            "SPLIT BRAIN" in output
-            and "keep the data of array 30095: pairvol pair resync data0 --from 30095 --force" in output
+            "SPLIT BRAIN" in output and "keep the data of array 30095: pairvol pair resync data0 --from 30095" in output
         )
         status, _, error = await cli(b, "cci", "horctakeover", "data0")
         assert (status, "a resync needs a source" in error) == (225, True)
@@ -324,8 +323,8 @@ async def test_errors_and_link_loss_are_explained(tmp_path: Path) -> None:
         assert (status, output, error.partition("pairvol: array 30096: no answer")[0]) == (
             228, "",
             "pairvol: resync data0: 228 invalid state: the pair is suspended by an error, so a resync needs a source;"
-            " run pairvol pair resync data0 --from 30095 --force (keep the data of array 30095)"
-            " or pairvol pair resync data0 --from 30096 --force"
+            " run pairvol pair resync data0 --from 30095 (keep the data of array 30095)"
+            " or pairvol pair resync data0 --from 30096"
             " (keep the data of array 30096), once array 30096 is reachable: the link to it is down\n",
         )  # fmt: skip
         unreachable = f"iscsi://127.0.0.1:{free_port()}"

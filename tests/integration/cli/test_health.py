@@ -53,7 +53,7 @@ async def test_health_follows_the_loss_of_the_witness_and_of_a_site(tmp_path: Pa
             await witness.kill()
             await until_health(paris.port, 1, "^AT RISK", r"witness +127.0.0.1:\d+ .* since ", "seen from berlin")
             await berlin.kill()
-            takeover = "If berlin is certainly off: pairvol pair takeover shop --force\n"
+            takeover = "If berlin is certainly off: pairvol pair takeover shop --accept data:shop --advice "
             headline = "^NO SERVICE at paris since .*: berlin: no answer; not served: db\n"
             await until_health(paris.port, 2, headline, "berlin +no answer since", takeover)
             assert (await cli(paris.port, "status"))[0] == 0

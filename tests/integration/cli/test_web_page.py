@@ -107,7 +107,7 @@ async def test_page_follows_the_loss_of_the_witness_and_of_a_site(tmp_path: Path
 
             berlin.process.send_signal(signal.SIGKILL)  # at once, or the arrays might choose another arbiter
             await witness.kill()
-            await check_page(browser, "no-service", "bad", "NO SERVICE at paris", "pairvol pair takeover shop --force")
+            await check_page(browser, "no-service", "bad", "NO SERVICE at paris", "pairvol pair takeover shop")
 
             await paris.kill()
             await check_page(browser, "no-connection", "bad", "NO CONNECTION to paris", "out of date")

@@ -311,8 +311,8 @@ async def test_removal_that_one_site_has_completed_cannot_be_cancelled(sites: Ma
     async def find_commands() -> list[str] | None:
         return (await list_fixes(paris)).get("not_applied")
 
-    assert await wait_until(find_commands, within=TIMEOUT_SECONDS) == ["pairvol volume remove db --force"]
-    await paris.manage("volume remove", name="db", force=True)
+    assert await wait_until(find_commands, within=TIMEOUT_SECONDS) == ["pairvol volume remove db --accept snapshots:db"]
+    await paris.manage("volume remove", name="db", accept=["snapshots:db"])
     assert not await describe(paris) and await describe(berlin, "mode") == {"db": ("local",)}
 
 

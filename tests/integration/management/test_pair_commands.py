@@ -167,7 +167,7 @@ async def test_resync_after_a_split_brain_keeps_exactly_the_data_of_the_source(
     sites: Sites, site: str, source: str, loser: str
 ) -> None:
     await sites.split_brain()
-    assert f"pairvol pair resync db --from {source} --force" in await sites.refuse(site, "resync db --force")
+    assert f"pairvol pair resync db --from {source}" in await sites.refuse(site, "resync db --force")
     assert "--from rome: no such site" in await sites.refuse(site, "resync db --from rome --force")
     loss = f"the writes to db that only {loser} has are discarded"
     assert loss in await sites.refuse(site, f"resync db --from {source}")
@@ -284,14 +284,14 @@ async def test_resync_rebuilds_a_peer_that_has_lost_its_state(sites: Sites, surv
     await sites.at(lost).kill()
     shutil.rmtree(sites.at(lost).state)
     await sites.at(lost).start()
-    line = f"resync db --from {survivor} --force"
+    line = f"resync db --from {survivor} --accept data:db"
 
     async def is_advised() -> bool:
         return f"pairvol pair {line}" in str(await manage(sites.at(survivor).state, "health"))
 
     await wait_until(is_advised, what="the advice to rebuild")
     await sites.refuse(survivor, f"resync db --from {lost} --force")
-    assert (await sites.refuse(survivor, line.removesuffix(" --force"))).count(NEEDS_CONFIRMATION) == 1
+    assert (await sites.refuse(survivor, line.removesuffix(" --accept data:db"))).count(NEEDS_CONFIRMATION) == 1
     assert f"would resync db from {survivor} to {lost}" in await sites.plan(survivor, line)
     await sites.succeed(survivor, f"{line} --wait")
     assert sites.list_writers() == 2 * [["berlin"]] and await sites.states(survivor) == 2 * [PairState.PAIR]

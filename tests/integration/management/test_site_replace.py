@@ -124,7 +124,7 @@ async def test_empty_machine_takes_the_place_of_the_lost_site(sites: ManagedSite
             await survivor.manage("site replace", name=name)
     await old.kill()
     await until_state(survivor, DB, PairState.PSUE)
-    with pytest.raises(UserError, match="run pairvol pair takeover archive --force first"):
+    with pytest.raises(UserError, match="run pairvol pair takeover archive first"):
         await survivor.manage("site replace", name=lost)
     await survivor.cli("pair", "takeover", "archive", "--force")
     printed = (await survivor.cli("site", "replace", lost)).output.split()
@@ -289,7 +289,7 @@ async def test_removed_site_is_locked_out_and_another_can_join(
     if is_lost:
         await old.kill()
         await until_state(survivor, DB, PairState.PSUE)
-    with pytest.raises(UserError, match=r"first run pairvol volume set db --local --force$"):
+    with pytest.raises(UserError, match=r"first run pairvol volume set db --local$"):
         await survivor.manage("site remove", name=removed, force=True)
     await survivor.manage("volume set", name="db", mode="local", force=True)
     await survivor.manage("site remove", name=removed, force=True)

@@ -171,7 +171,7 @@ async def test_overlooked_host_is_rejected_at_both_sites_until_the_printed_comma
     await berlin.manage("snapshot create", name="shop", snapshot="one")
     at_paris = await paris.connect(HOST)
     assert await write(at_paris, 0, 0, b"b") is None
-    command = f"pairvol host reattach {HOST} --volume db,logs --force"
+    command = f"pairvol host reattach {HOST} --volume db,logs --accept host_disk:{HOST}"
     assert command in (await berlin.cli("snapshot", "restore", "shop", "one", "--dry-run")).output
     assert command in (await berlin.cli("snapshot", "restore", "shop", "one", "--force")).output
     await at_paris.logout()
@@ -180,8 +180,8 @@ async def test_overlooked_host_is_rejected_at_both_sites_until_the_printed_comma
     for session in sessions:
         await identity(session, 0)
         assert await write(session, 0, 0, b"c") == (5, 0x2500)
-    assert f"pairvol host reattach {HOST} --volume db --force" in (await berlin.cli("health")).output
-    refused = await berlin.cli(*command.split()[1:-1])
+    assert f"pairvol host reattach {HOST} --volume db --accept host_disk:{HOST}" in (await berlin.cli("health")).output
+    refused = await berlin.cli(*command.split()[1:-2])
     assert f"{HOST} corrupts db at berlin, db at paris if it has not detached" in refused.error
     assert contents(berlin, "db") == contents(paris, "db") == b"aaa"
 
@@ -228,7 +228,7 @@ async def test_restore_at_the_s_vol_keeps_the_roles_and_a_lost_snapshot_is_never
     assert await try_write(berlin) == NOT_READY
     with pytest.raises(UserError, match=r"invalid: .*damaged.*half-restored volumes, run pairvol snapshot delete shop"):
         await restore(berlin, "two")
-    with pytest.raises(UserError, match="the data of db is replaced with that of paris.*data of logs is"):
+    with pytest.raises(UserError, match=r"the data of db is replaced with that of paris.*data of logs is"):
         await berlin.manage("snapshot delete", name="shop", snapshot="two")
     await berlin.manage("snapshot delete", name="shop", snapshot="two", force=True)
     assert (await berlin.cli("pair", "wait", "shop")).status == 0

@@ -40,6 +40,7 @@ from target.snapshots.rollback import SnapshotRollback
 from target.testing.site import Site
 from target.testing.sites import ActiveActivePair, ArrayPair
 from target.volumes.store_access import StoreUnresponsive
+from tests.support.health import mask_advice_id
 from tests.support.snapshot_array import FILE, NEW, OLD, OTHER, make_config, running, snapshot_and_overwrite
 
 LBAS = (0, 4096)
@@ -351,7 +352,10 @@ def test_health_suggests_no_resync_during_a_restore(array_pair: ArrayPair, pause
     assert pause.reached.wait(30)
     findings = a.thread.call(a.array.health).findings
     command = "pairvol snapshot restore data one"
-    assert [fix.command for each in findings for fix in each.fixes] == [command, f"{command} --abort --force"]
+    assert [mask_advice_id(fix.command) for each in findings for fix in each.fixes] == [
+        command,
+        f"{command} --abort --accept data:data --advice ID",
+    ]
 
 
 def test_refused_restore_resyncs_only_the_pairs_that_it_has_split(array_pair: ArrayPair) -> None:

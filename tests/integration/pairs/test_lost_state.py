@@ -51,7 +51,7 @@ async def test_array_without_its_state_directory_is_rejected_until_the_pair_is_d
 async def test_resync_rebuilds_a_lost_site_and_keeps_the_reservation(tmp_path: Path, lost_site: str) -> None:
     async with pair_of_arrays(tmp_path, DATA) as arrays:
         lost, survivor, source = (arrays.a, arrays.b, "30096") if lost_site == "a" else (arrays.b, arrays.a, "30095")
-        resync = "pair", "resync", "data", "--from", source, "--force"
+        resync = "pair", "resync", "data", "--from", source, "--accept", "data:data"
         await arrays.create()
         await arrays.a.write(0, 7, RECORD)
         await register_and_reserve(survivor)
@@ -88,13 +88,14 @@ async def test_superseded_survivor_needs_incomplete_and_does_not_retire_the_peer
             return text in (await cli(a.port, "status"))[1]
 
         await wait_until(
-            lambda: has_status("pairvol pair resync data --from 30096 --force\n"), what="the advice after the handshake"
+            lambda: has_status("pairvol pair resync data --from 30096 --accept data:data"),
+            what="the advice after the handshake",
         )
         await b.stop()
         unmounted = b.state.rename(tmp_path / "unmounted")
         await b.start()
         await wait_until(
-            lambda: has_status("pairvol pair resync data --from 30095 --incomplete --force"),
+            lambda: has_status("pairvol pair resync data --from 30095 --incomplete --accept data:data"),
             what="the advice to rebuild",
         )
         status, _, error = await cli(a.port, "pair", "resync", "data", "--from", "30095", "--force")

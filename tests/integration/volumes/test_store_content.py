@@ -365,7 +365,7 @@ async def test_primary_that_was_missing_serves_without_its_peer_only_if_confirme
     if command == "volume accept db":  # it vouches for the store, but paris may still have taken over
         health = " ".join((await sites.berlin.cli("health")).output.split())
         assert "the primary has restarted, and is waiting for paris" in health
-        assert "pairvol pair takeover db --force" in health and "--incomplete" not in health
+        assert "pairvol pair takeover db --accept data:db" in health and "--incomplete" not in health
         assert (await sites.berlin.cli("pair", "takeover", "db", "--force")).status == 0
     assert (await sites.berlin.status(0)).host_service is HostService.READ_WRITE
     await sites.paris.start()

@@ -168,7 +168,7 @@ async def test_accept_lists_the_losses_and_serves_the_volume(tmp_path: Path, dou
     else:
         copy_without_attributes(state / "v.img", keeps_mtime=False)
     async with running_array(tmp_path, *arguments):
-        assert "pairvol volume accept v --force" in (await local_cli(state, "health")).output
+        assert "pairvol volume accept v --accept " in (await local_cli(state, "health")).output
         with pytest.raises(UserError, match=r"nothing was changed.*loses its snapshots at .*: s;"):
             await manage(state, "volume accept", name="v")
         result = await manage(state, "volume accept", name="v", same_data=doubt == "copy", force=doubt != "copy")

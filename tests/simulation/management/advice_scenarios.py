@@ -28,6 +28,7 @@ from tests.simulation.management.restore_scenarios import (
     _expect_loss,
     _expect_refusal,
     _fill,
+    _find_advice,
     _has,
     _kill,
     _list_advice,
@@ -101,7 +102,7 @@ async def empty_file_of_a_volume_with_snapshots_is_a_lost_disk(world: World) -> 
     (berlin.disk.root / "solo.img").touch()
     await world.pairvol("config reload")
     assert "solo.img is empty" in (await world.pairvol("health")).output
-    assert "pairvol backup restore solo latest --force" in await _list_advice(world)
+    await _find_advice(world, "backup restore solo latest --accept data:solo ")
     await _expect_loss(world, "volume accept solo", "get other data")
     await _expect_refusal(world, "volume accept solo --same-data --force", "is empty")
     await world.must("backup restore solo latest --force")
@@ -161,7 +162,7 @@ async def primary_stops_after_a_takeover_with_a_new_wwid_and_can_be_the_resync_s
     assert "if paris has taken over, you must choose the data to keep" in health and "paris resyncs" not in health
     world.set_connected("berlin", "paris", is_connected=True)
     await asyncio.sleep(_SETTLE_SECONDS)
-    assert "pairvol pair resync log --from berlin --force" in await _list_advice(world)
+    await _find_advice(world, "pair resync log --from berlin --accept data:log ")
     await world.must("pair resync log --from berlin --force --wait")
     assert await _has(world, "log", _NEW) and await _has(world, "log", _NEW, "paris")
 
@@ -171,7 +172,7 @@ async def primary_that_a_takeover_has_stopped_serves_its_wwid_again_after_its_ow
     wwid = _read_wwid(world, "log")
     await _take_over_from_running_berlin(world)
     await _kill(world, "paris")
-    assert "pairvol pair takeover log --force" in await _list_advice(world)
+    await _find_advice(world, "pair takeover log --accept data:log ")
     await world.must("pair takeover log --force")
     await asyncio.sleep(_SETTLE_SECONDS)  # the witness still has the takeover of paris
     assert await _has(world, "log", _NEW) and _read_wwid(world, "log") == wwid
@@ -197,8 +198,7 @@ async def site_that_a_second_takeover_has_stopped_can_be_the_source_of_the_new_p
     world.set_connected("berlin", "paris", is_connected=True)
     await asyncio.sleep(_SETTLE_SECONDS)
     assert await _has(world, "log", _NEW) and await _has(world, "log", None, "paris")
-    assert format_recreation("log") in await _list_advice(world, "paris")
-    for command in format_recreation("log").split(" && "):
+    for command in (await _find_advice(world, "cci pairsplit -S log --force --advice ", "paris")).split(" && "):
         await world.must(command.removeprefix("pairvol "), "paris")
     await asyncio.sleep(START_SECONDS)
     assert await _has(world, "log", _BAD) and await _has(world, "log", _BAD, "paris")
@@ -220,8 +220,7 @@ async def _resolve_two_takeovers(world: World, source: str, data: bytes) -> None
     await asyncio.sleep(_SETTLE_SECONDS)
     assert await _has(world, "log", _NEW) and await _has(world, "log", None, "paris")
 
-    assert format_recreation("log") in await _list_advice(world, source)
-    for command in format_recreation("log").split(" && "):
+    for command in (await _find_advice(world, "cci pairsplit -S log --force --advice ", source)).split(" && "):
         await world.must(command.removeprefix("pairvol "), source)
     await asyncio.sleep(START_SECONDS)
     assert await _has(world, "log", data) and await _has(world, "log", data, "paris")
@@ -254,7 +253,7 @@ async def former_primary_that_lacks_later_writes_takes_over_only_with_a_new_wwid
     await _fill(world, "log", _NEW, "paris")
     await asyncio.sleep(START_SECONDS)  # until the witness has shown berlin that it is stale
     assert (await world.pairvol("pair takeover log --force")).status != 0
-    assert "pairvol pair takeover log --force --incomplete" in await _list_advice(world)
+    await _find_advice(world, "pair takeover log --incomplete --accept data:log ")
     await world.must("pair takeover log --force --incomplete")
     assert _read_wwid(world, "log") != original
 
@@ -304,5 +303,96 @@ async def resync_after_two_takeovers_names_the_commands_that_work(world: World) 
     await world.must("pair takeover db --force --incomplete")
     await world.sites["paris"].start_and_wait()
     await asyncio.sleep(4 * START_SECONDS)
-    (command,) = (each for each in await _list_advice(world) if "paircreate" in each)
-    await _expect_refusal(world, "pair resync db --from paris --force", f"run at paris: {command}")
+    await _find_advice(world, "cci pairsplit -S db --force")
+    await _expect_refusal(world, "pair resync db --from paris --force", f"run at paris: {format_recreation('db')}")
+
+
+@scenario
+async def advised_takeover_is_refused_after_a_resync_and_in_the_next_outage(world: World) -> None:
+    await _kill(world, "berlin")
+    old = await _find_advice(world, "pair takeover log --accept data:log --advice ", "paris")
+    await world.sites["berlin"].start_and_wait()
+    await world.must("pair wait log in-sync -t 60")
+    await _expect_refusal(world, old, "this advice is out of date", "paris")
+
+    await _kill(world, "berlin")
+    await _expect_refusal(world, old, "this advice is out of date", "paris")
+
+    new = await _find_advice(world, "pair takeover log", "paris")
+    await world.sites["paris"].stop()
+    await world.sites["paris"].start_and_wait()
+    await world.must(new, "paris")
+    await _fill(world, "log", _NEW, "paris")
+
+
+@scenario
+async def advised_resync_outlasts_a_link_flap_but_not_the_other_choice(world: World) -> None:
+    await _take_over_from_running_berlin(world)
+    await _fill(world, "log", _BAD, "paris")
+    world.set_connected("berlin", "paris", is_connected=True)
+    await asyncio.sleep(START_SECONDS)
+    choices = {site: await _find_advice(world, f"pair resync log --from {site} --accept") for site in world.sites}
+
+    for is_connected in (False, True):
+        world.set_connected("berlin", "paris", is_connected=is_connected)
+        await asyncio.sleep(START_SECONDS)
+    await world.must(f"{choices['berlin']} --wait", "paris")
+
+    await world.must("pair split log")
+    await _expect_refusal(world, choices["paris"], "this advice is out of date")
+    assert await _has(world, "log", _NEW)
+
+
+@scenario
+async def advice_confirms_the_loss_of_writes_only_once_there_are_some(world: World) -> None:
+    await world.must("pair split log --writable")
+    early = await _find_advice(world, "pair resync log")
+    assert early == "pair resync log"
+
+    await _fill(world, "log", _NEW, "paris")
+    await _expect_loss(world, early, "that only paris has")
+    await world.must(await _find_advice(world, "pair resync log --accept data:log --advice "))
+
+
+@scenario
+async def advised_restore_of_a_local_volume_is_refused_once_its_store_is_back(world: World) -> None:
+    berlin = world.sites["berlin"]
+    store = berlin.disk.root / "solo.img"
+    await _back_up(world, "solo")
+    await _fill(world, "solo", _NEW)
+    await berlin.stop()
+    away = store.rename(store.with_suffix(".away"))
+    await berlin.start_and_wait()
+    restore = await _find_advice(world, "backup restore solo")
+
+    away.rename(store)
+    await world.must("config reload")
+    await _expect_refusal(world, restore, "this advice is out of date")
+    assert await _has(world, "solo", _NEW)
+
+
+@scenario
+async def takeover_after_a_power_loss_names_the_unflushed_writes(world: World) -> None:
+    await _fill(world, "log", _NEW)
+    for crash in [site.freeze(loses_power=True) for site in world.sites.values()]:
+        crash()
+    await asyncio.sleep(_SETTLE_SECONDS)
+    await world.sites["berlin"].start_and_wait()
+    await asyncio.sleep(START_SECONDS)
+
+    await _expect_loss(world, "pair takeover log", "writes that were unflushed when berlin lost power")
+    assert "you accept the loss of unflushed writes" in (await world.pairvol("health")).output
+    await world.must(await _find_advice(world, "pair takeover log --accept data:log"))
+
+
+@scenario
+async def accepted_loss_of_redundancy_does_not_overwrite_a_wrong_file(world: World) -> None:
+    wrong = world.sites["paris"].disk.root / "home.img"
+    wrong.write_bytes(_GOOD)
+    move = f"volume move log --site paris --file {wrong} --accept redundancy:log"
+
+    reply = await world.pairvol(f"{move} --accept data:log", "paris")
+    assert reply.error.endswith(f"to accept that, add --accept data:{wrong}\n"), reply
+    assert "only one replica" not in reply.error and wrong.read_bytes() == _GOOD
+
+    await world.must(f"{move} --accept data:{wrong}", "paris")

@@ -457,7 +457,9 @@ async def takeover_and_resync_of_a_part_of_a_group_list_the_tear_as_a_loss(world
         await world.must("pair takeover log --force --incomplete", "paris")
     await _expect_refusal(world, "pair resync wal --from berlin", "with the data of berlin in wal and that of paris")
     commands = await _expect_finding(world, "split_brain", "")
-    assert sorted(commands) == [f"pairvol pair resync log --from {site} --force" for site in world.sites]
+    assert sorted(each.partition(" --accept")[0] for each in commands) == [
+        f"pairvol pair resync log --from {site}" for site in world.sites
+    ]
 
 
 @scenario

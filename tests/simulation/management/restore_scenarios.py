@@ -131,6 +131,14 @@ async def _list_advice(world: World, site: str = "berlin") -> list[str]:
     return [fix["command"] for each in (await _query(world, "health", site))["findings"] for fix in each["fixes"]]
 
 
+async def _find_advice(world: World, start: str, site: str = "berlin") -> str:
+    """Return the only advised command that begins with ``start``, without the program's name."""
+    advice = await _list_advice(world, site)
+    found = {each for each in advice if each.startswith(f"pairvol {start}")}
+    assert len(found) == 1, advice
+    return found.pop().removeprefix("pairvol ")
+
+
 async def _expect_refusal(world: World, line: str, text: str, site: str = "berlin") -> None:
     for option in (" --dry-run", ""):
         reply = await world.pairvol(line + option, site)
@@ -217,7 +225,7 @@ async def restore_needs_no_space_and_gives_up_only_scheduled_snapshots(world: Wo
 async def offline_volume_gets_a_new_store_as_health_advises(world: World) -> None:
     await _back_up(world, "solo")
     await _lose_file(world, "berlin", "solo")
-    assert "pairvol backup restore solo latest --force" in await _list_advice(world)
+    await _find_advice(world, "backup restore solo latest --accept data:solo ")
     with _limit_space(_SIZE_BYTES // 2):
         await _expect_refusal(world, "backup restore solo latest --force", "not enough space")
     await world.must("backup restore solo latest --force")
@@ -444,7 +452,8 @@ async def vault_reports_a_restore_that_its_site_has_not_continued(world: World) 
     assert "restore_unfinished" not in await _list_kinds(world, VAULT)
     world.skip_time(31 * 24 * _HOUR_SECONDS)
     await asyncio.sleep(START_SECONDS)
-    assert await _list_advice(world, VAULT) == [f"pairvol backup release solo {point} --force"]
+    await _find_advice(world, f"backup release solo {point} --accept snapshots:solo --accept data:solo ", VAULT)
+    assert len(await _list_advice(world, VAULT)) == 1
     await world.must(f"backup release solo {point} --force", VAULT)
     assert not await _list_advice(world, VAULT)
 
@@ -608,7 +617,7 @@ async def _expect_one_break(world: World, good: str) -> None:
         await asyncio.sleep(START_SECONDS)
     points = await _list_points(world, "solo")
     assert points.get(good) == "held as the last point before a break" and len(points) == 2, points
-    assert f"pairvol backup restore solo {good} --force" in await _list_advice(world)
+    await _find_advice(world, f"backup restore solo {good} --accept data:solo ")
 
 
 @scenario

@@ -64,7 +64,7 @@ from target.cli.table import NOUNS, WORDS, load_commands
         ("status --follow", "--follow: use --watch"),
         ("pair resync db --good p", "--good: use --from SITE"),
         ("pair split db -rw", "-rw: use --writable"),
-        ("pair takeover db --force --yes-i-know db", ": use --force alone"),
+        ("pair takeover db --force --yes-i-know db", ": use --accept"),
         ("pair resync db --form berlin", "did you mean --from?"),
         ("pair resync db --incomplete", "--incomplete requires --from SITE; add --from"),
         ("volume set db", "no setting is given; add --active-active"),

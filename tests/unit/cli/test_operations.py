@@ -110,7 +110,7 @@ async def test_already_deleted_pair_is_ignored() -> None:
 @pytest.mark.parametrize(
     ("other_flag", "advice"),
     [
-        (StatusFlag.NONE, "only array 30096 is a valid source; run pairvol pair resync shop --from 30096 --force"),
+        (StatusFlag.NONE, "only array 30096 is a valid source; run pairvol pair resync shop --from 30096"),
         (StatusFlag.PEER_DISK_FAILED, "its pairs need different resync sources; see pairvol health"),
     ],
 )

@@ -440,12 +440,12 @@ def test_only_successful_takeovers_print_an_outcome() -> None:
 
 
 RESYNC = (
-    "pairvol pair resync qgrp --from 30095 --force (keep the data of array 30095) or"
-    " pairvol pair resync qgrp --from 30096 --force (keep the data of array 30096)"
+    "pairvol pair resync qgrp --from 30095 (keep the data of array 30095) or"
+    " pairvol pair resync qgrp --from 30096 (keep the data of array 30096)"
 )
-ONLY_S_VOL = "; only array 30096 is a valid source; run pairvol pair resync qgrp --from 30096 --force"
-EITHER = ["pairvol pair resync quorum0 --from 30095 --force", "pairvol pair resync quorum0 --from 30096 --force"]
-EITHER_INCOMPLETE = [command.replace("--force", "--incomplete --force") for command in EITHER]
+ONLY_S_VOL = "; only array 30096 is a valid source; run pairvol pair resync qgrp --from 30096"
+EITHER = ["pairvol pair resync quorum0 --from 30095", "pairvol pair resync quorum0 --from 30096"]
+EITHER_INCOMPLETE = [f"{command} --incomplete" for command in EITHER]
 
 
 def test_split_brain_is_reported_with_the_data_that_each_command_keeps() -> None:
@@ -453,8 +453,8 @@ def test_split_brain_is_reported_with_the_data_that_each_command_keeps() -> None
     assert health_text(superseded).splitlines()[1:] == [
         "  quorum    SPLIT BRAIN: each replica has data that the other lacks; stop the hosts, then choose the data to"
         " keep: the other site's writes are discarded (see recovery.md#split-brain)",
-        "  To keep the data of array 30095: pairvol pair resync quorum0 --from 30095 --force",
-        "  To keep the data of array 30096: pairvol pair resync quorum0 --from 30096 --force",
+        "  To keep the data of array 30095: pairvol pair resync quorum0 --from 30095",
+        "  To keep the data of array 30096: pairvol pair resync quorum0 --from 30096",
         "  Quorum disk quorum: split brain, no owner",
     ]
     assert as_json(PairUnit(1, superseded))["split_brain"] is True
@@ -493,7 +493,7 @@ def test_hint_names_a_valid_source_after_a_disk_failure() -> None:
     lost = replace(P_VOL, state=PairState.PSUE, flags=P_VOL.flags | StatusFlag.DISK_FAILED)
     assert refusal_hint("resync", Refusal.STALE, lost) == ONLY_S_VOL
     incomplete = replace(lost, flags=lost.flags | StatusFlag.S_VOL_INCONSISTENT)
-    command = "pairvol pair resync qgrp --from 30095 --incomplete --force"
+    command = "pairvol pair resync qgrp --from 30095 --incomplete"
     for refusal in (Refusal.STALE, Refusal.INCONSISTENT):
         assert refusal_hint("resync", refusal, incomplete).startswith(f"; run {command}")
 
@@ -502,7 +502,7 @@ def test_hint_after_two_forced_takeovers_is_to_recreate_the_pair() -> None:
     partitioned = replace(
         DISCONNECTED, flags=StatusFlag.CONFIGURED | StatusFlag.PEER_SUPERSEDED | StatusFlag.SPLIT_BRAIN
     )
-    recreate = "pairvol cci pairsplit -S qgrp --force && pairvol cci paircreate qgrp --overwrite"
+    recreate = "pairvol cci pairsplit -S qgrp --force --advice ID && pairvol cci paircreate qgrp --overwrite"
     assert suggested_commands(partitioned)[:3] == [*EITHER, recreate]
     assert "Once array 30096 is connected, to keep the data of array 30095" in health_text(partitioned)
     superseded = replace(S_VOL, flags=StatusFlag.CONFIGURED | StatusFlag.SUPERSEDED | StatusFlag.SPLIT_BRAIN)

@@ -62,7 +62,7 @@ def test_options_may_stand_between_arguments(line: str, expected: dict[str, obje
 @pytest.mark.parametrize(
     ("line", "advice"),
     [
-        ("volume remove db --yes", ": use --force"),
+        ("volume remove db --yes", ": use --accept"),
         ("volume remove db log", "any value besides NAME needs its option; pairvol volume remove has --erase, "),
         ("volume remove db --erase=false", "only if you want its effect"),
         ("volume remove db erase=no", "--erase is off unless it is given"),

@@ -10,6 +10,7 @@ from storage_model.pair.states import FenceLevel
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from target.cli.client import ScsiCommand, add_json, print_plan
 from target.cli.command import print_error
+from target.cli.confirmation import add_advice
 from target.cli.connection import SiteRule
 from target.cli.health_view import format_findings
 from target.cli.progress_view import ProgressView, format_progress
@@ -24,6 +25,7 @@ from target.cli.selection import (
     parse_selection,
     selected_name,
 )
+from target.model.health.binding import check_advice
 from target.model.management.plan import Consent, Loss, LossKind, Plan
 from target.pair_control.access import PairAccess, Reporter, refresh_status
 from target.pair_control.cci import format_cli_table
@@ -133,6 +135,7 @@ def _add_create_arguments(parser: argparse.ArgumentParser) -> None:
         "--overwrite", action="store_true", help="copy even if the future S-VOL has data, or hosts are using it"
     )
     parser.add_argument("--force", action="store_true", help="copy even from an array that has lost its pair record")
+    add_advice(parser)
     add_json(parser)
 
 
@@ -145,6 +148,7 @@ def _add_split_arguments(parser: argparse.ArgumentParser) -> None:
     parser.set_defaults(writable=False)
     text = f"with -rw or -S: discard a resync image; with -S: {_FORCE_DELETE_HELP}"
     parser.add_argument("--force", action="store_true", help=text)
+    add_advice(parser)
     add_json(parser)
 
 
@@ -241,6 +245,8 @@ async def _select(pairs: SessionPairs, args: argparse.Namespace) -> tuple[list[P
     """Return the selected pairs, and the command for them. Raises UserError."""
     units = await pairs.find_selected()
     command = build_pair_command(args)
+    if advice_id := getattr(args, "advice", None):
+        check_advice((await pairs.report_array()).health, advice_id)
     if PairOption.S_VOL_WRITABLE in command.options:
         check_can_become_writable(units, "-rw")
     return units, command

@@ -12,7 +12,7 @@ from storage_model.process.version import VERSION
 from target.management.commands.table import COMMANDS_BY_PATH
 from target.management.execution.context import CommandHandler
 from target.model.api import HTTP_STATUSES, JSON_TYPE, STREAM_TYPE, Failure, JsonObject, StreamLine
-from target.model.management.command import ACCEPT, DRY_RUN, FORCE, IS_CHANGED
+from target.model.management.command import ACCEPT, ADVICE, DRY_RUN, FORCE, IS_CHANGED
 from target.model.management.plan import Plan
 
 _SCHEMAS = "#/components/schemas/"
@@ -24,6 +24,7 @@ _OPTIONS = {
         "default": [],
         "description": "The losses to accept, each as the KIND:OBJECT of the plan. Any other loss refuses the command.",
     },
+    ADVICE: {"type": "string", "default": "", "description": "Refuse unless health still gives the advice of this ID."},
     FORCE: {"type": "boolean", "default": False, "description": "Accept every loss, even an unexpected one."},
 }
 _CHANGE_REPORT = {

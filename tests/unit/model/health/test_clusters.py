@@ -67,7 +67,7 @@ def test_rival_at_a_primary_that_had_no_arbiter_needs_a_takeover_that_names_it()
     health = evaluate(disconnect(DISK, HostService.READ_WRITE), disconnect(DATA, HostService.READ_WRITE))
     assert health.level is Level.AT_RISK
     assert list_reasons(health) == ["", "paris is not connected", "a new owner needs the vote of paris"]
-    assert health.findings[-1].fixes[0].command == "pairvol pair takeover qgrp --force --owner iqn.a:node3"
+    assert health.findings[-1].fixes[0].command == "pairvol pair takeover qgrp --owner iqn.a:node3"
 
 
 @pytest.mark.parametrize(

@@ -25,7 +25,7 @@ from target.model.health.facts import (
 from target.model.health.headline import select_volumes
 from target.model.health.report import Health, Kind, Level
 from target.model.health.site_findings import check_witness
-from tests.support.health import P_VOL
+from tests.support.health import P_VOL, mask_advice_id
 
 GIB = 1 << 30
 DAY = 86400
@@ -64,7 +64,7 @@ def kinds(health: Health) -> list[Kind]:
 
 
 def commands(health: Health) -> list[str]:
-    return [fix.command for finding in health.findings for fix in finding.fixes]
+    return [mask_advice_id(fix.command) for finding in health.findings for fix in finding.fixes]
 
 
 def test_status_of_a_protected_pair_names_the_sites_and_the_witness() -> None:
@@ -99,7 +99,7 @@ def test_loss_of_peer_and_witness_is_no_service_with_a_conditional_takeover() ->
         "  witness   192.0.2.9:2379 has refused connections since 01:40:00",
         "  db        hosts are refused at paris since 03:12:09;"
         " this replica may be stale, if berlin has continued alone",
-        "  If berlin is certainly off: pairvol pair takeover shop --force",
+        "  If berlin is certainly off: pairvol pair takeover shop",
     ]
     assert Health.from_json(health.as_json()) == health
 
@@ -175,7 +175,7 @@ def test_advice_to_resync_says_if_it_can_discard_newer_data() -> None:
     assert first_condition(PARIS, split) == "To resume"
     assert first_condition(PARIS, writable) == "To resume and discard all writes at berlin"
     survivor = replace(
-        PARIS, link=replace(LINK, is_up=False, rebuild_commands=("pairvol pair resync shop --from paris --force",))
+        PARIS, link=replace(LINK, is_up=False, rebuild_commands=("pairvol pair resync shop --from paris",))
     )
     fenced = with_volume(survivor, replace(DB, service=Service.REFUSED, is_current=False))
     assert first_condition(survivor, SUSPENDED) == "To rebuild it from paris"
@@ -211,11 +211,13 @@ def test_new_disk_is_suggested_only_for_the_time_when_the_peer_is_connected() ->
     assert "  If the disk at paris is lost, once berlin is connected: pairvol volume move db --site paris" in lines
 
 
-def test_new_disk_for_the_only_current_replica_names_the_loss_and_has_force() -> None:
+def test_new_disk_for_the_only_current_replica_names_the_loss_and_accepts_it() -> None:
     status = replace(SUSPENDED, flags=StatusFlag.CONFIGURED | StatusFlag.PEER_STALE)
     lines = format_health(evaluate(with_volume(PARIS, replace(DB, service=Service.OFFLINE)), status=status))
     assert any(
-        each.endswith("and with it the writes that berlin lacks: pairvol volume move db --site paris --force")
+        mask_advice_id(each).endswith(
+            "and with it the writes that berlin lacks: pairvol volume move db --site paris --accept data:db --advice ID"
+        )
         for each in lines
     )
 
@@ -232,7 +234,9 @@ def test_restore_of_an_invalid_snapshot_can_only_be_aborted() -> None:
         DB, service=Service.REFUSED, cause_kind=CauseKind.RESTORE, restore_command=command, can_continue_restore=False
     )
     status = replace(SUSPENDED, flags=MIRRORED.flags)
-    assert commands(evaluate(with_volume(PARIS, volume), status=status)) == [f"{command} --abort --force"]
+    assert commands(evaluate(with_volume(PARIS, volume), status=status)) == [
+        f"{command} --abort --accept data:db --advice ID"
+    ]
 
 
 def test_no_new_disk_is_suggested_for_a_volume_that_is_offline_because_of_its_group() -> None:
@@ -247,8 +251,8 @@ def test_split_brain_has_the_only_resync_commands_of_its_group() -> None:
     lines = format_health(evaluate_health(paris, BERLIN, {"db": db, "logs": logs}, 0.0))
     assert "use the data of paris, so choosing berlin also discards what they write now" in lines[1]
     assert [line for line in lines if "pairvol" in line] == [
-        "  To keep the data of paris: pairvol pair resync shop --from paris --force",
-        "  To keep the data of berlin: pairvol pair resync shop --from berlin --force",
+        "  To keep the data of paris: pairvol pair resync shop --from paris",
+        "  To keep the data of berlin: pairvol pair resync shop --from berlin",
     ]
 
 
@@ -276,7 +280,7 @@ def test_standby_replica_is_healthy_until_its_p_vol_is_unreachable() -> None:
     assert evaluate(with_volume(PARIS, standby), BERLIN, armed).level is Level.HEALTHY
     lost = replace(passive, state=PairState.PSUE, flags=StatusFlag.CONFIGURED, host_service=HostService.NONE)
     health = evaluate(with_volume(CUT_OFF, standby), None, lost)
-    assert (health.level, commands(health)) == (Level.NO_SERVICE, ["pairvol pair takeover shop --force"])
+    assert (health.level, commands(health)) == (Level.NO_SERVICE, ["pairvol pair takeover shop"])
 
 
 def test_interrupted_commands_are_reported() -> None:
@@ -378,7 +382,9 @@ def test_takeovers_at_both_sites_are_a_split_brain_without_a_resync_command(seen
     fenced = replace(SUSPENDED, flags=SUSPENDED.flags | StatusFlag.PEER_SUPERSEDED | StatusFlag.ROLLED_BACK | seen)
     health = evaluate(paris, with_volume(BERLIN, replace(DB, has_taken_over=True)), fenced)
     assert Kind.SPLIT_BRAIN in kinds(health) and Kind.ONLY_REPLICA not in kinds(health)
-    assert commands(health) == ["pairvol cci pairsplit -S shop --force && pairvol cci paircreate shop --overwrite"]
+    assert commands(health) == [
+        "pairvol cci pairsplit -S shop --force --advice ID && pairvol cci paircreate shop --overwrite"
+    ]
     assert "has an earlier state" not in "".join(format_health(health))
 
 
@@ -388,4 +394,4 @@ def test_suspect_replica_whose_comparison_has_given_up_asks_for_a_decision() -> 
     text = " ".join(format_health(health))
     assert "cannot be compared with berlin" in text
     assert "a disk has many bad blocks, so you must decide" in text
-    assert "pairvol volume accept db --force" in commands(health)
+    assert "pairvol volume accept db --accept data:db --advice ID" in commands(health)

@@ -34,14 +34,13 @@ def advise(*members: PairStatus, verb: str = "resync") -> list[Fix]:
 @pytest.mark.parametrize("damage", [StatusFlag.DISK_FAILED, StatusFlag.ROLLED_BACK, StatusFlag.P_VOL_INCONSISTENT])
 def test_damage_of_one_member_restricts_the_source_of_the_whole_group(damage: StatusFlag) -> None:
     fixes = advise(member("db", CONNECTED | damage), member("log", CONNECTED | StatusFlag.PEER_STALE))
-    assert [fix.command for fix in fixes] == ["pairvol pair resync shop --from paris --force"]
+    assert [fix.command for fix in fixes] == ["pairvol pair resync shop --from paris"]
 
 
 def test_split_brain_in_a_divided_group_resyncs_every_member_and_the_disputed_one_last() -> None:
     fixes = advise(member("db", CONNECTED | StatusFlag.SPLIT_BRAIN, PairRole.S_VOL), member("log"))
     assert {fix.command for fix in fixes} == {
-        f"pairvol pair resync log --from {site} --force && pairvol pair resync db --from {site} --force"
-        for site in ("berlin", "paris")
+        f"pairvol pair resync log --from {site} && pairvol pair resync db --from {site}" for site in ("berlin", "paris")
     }
 
 
@@ -49,8 +48,8 @@ def test_members_with_independent_primaries_keep_their_own_writes() -> None:
     db = member("db", CONNECTED | StatusFlag.PEER_STALE)
     log = member("log", CONNECTED | StatusFlag.STALE, PairRole.S_VOL)
     assert [fix.command for fix in advise(db, log)] == [
-        "pairvol pair resync db --from berlin --force",
-        "pairvol pair resync log --from paris --force",
+        "pairvol pair resync db --from berlin",
+        "pairvol pair resync log --from paris",
     ]
 
 
@@ -58,16 +57,14 @@ def test_advice_warns_if_no_site_has_valid_data_for_all_members() -> None:
     db = member("db", CONNECTED | StatusFlag.DISK_FAILED)
     log = member("log", CONNECTED | StatusFlag.PEER_DISK_FAILED | StatusFlag.PEER_STALE)
     fix, _ = advise(db, log)
-    assert fix.command == "pairvol pair resync db --from paris --force"
+    assert fix.command == "pairvol pair resync db --from paris"
     assert fix.condition.endswith("is no longer consistent, with the data of paris in db and that of berlin in log")
 
 
 def test_one_stale_member_decides_the_takeover_of_its_group() -> None:
     db = member("db", StatusFlag.CONFIGURED | StatusFlag.STALE, PairRole.S_VOL)
     log = member("log", StatusFlag.CONFIGURED, PairRole.S_VOL)
-    assert [fix.command for fix in advise(db, log, verb="takeover")] == [
-        "pairvol pair takeover shop --force --incomplete"
-    ]
+    assert [fix.command for fix in advise(db, log, verb="takeover")] == ["pairvol pair takeover shop --incomplete"]
 
 
 def test_resync_of_a_part_tears_the_group_only_if_it_reverts_that_part() -> None:

@@ -37,7 +37,7 @@ def test_valid_snapshot_is_healthy_and_its_space_is_shown() -> None:
         (
             {"export_problem": "LUN 1 is taken", "has_export_writes": True},
             "is not served",
-            "snapshot unexport shop nightly --site paris --force",
+            "snapshot unexport shop nightly --site paris --accept data:shop/nightly",
         ),
     ],
 )
@@ -70,7 +70,10 @@ def test_deletion_that_would_serve_a_half_restored_volume_is_suggested_with_a_wa
 def test_low_space_is_reported_before_snapshots_become_invalid() -> None:
     disk = FileSystemFacts("/srv", 1000 * GIB, 7 * GIB, snapshot_volumes=("db",))
     assert "the oldest snapshots will be lost below 4.0 GiB" in describe(NIGHTLY, disk)
-    assert "To free up to 1.0 GiB: pairvol snapshot delete shop nightly --site paris --force" in describe(NIGHTLY, disk)
+    assert (
+        "To free up to 1.0 GiB: pairvol snapshot delete shop nightly --site paris --accept snapshots:shop"
+        in describe(NIGHTLY, disk)
+    )
     for harmless in (replace(disk, free_bytes=9 * GIB), replace(disk, snapshot_volumes=())):
         assert describe(NIGHTLY, harmless).startswith("HEALTHY")
 
@@ -95,4 +98,4 @@ def test_resync_that_waits_for_room_is_reported_with_the_command_that_confirms_i
     (finding,) = (each for each in findings if each.kind in (Kind.RESYNC_HELD, Kind.STALE))
     (fix,) = finding.fixes
     assert "no room for a resync image" in finding.text
-    assert fix.command.startswith("pairvol pair resync") and fix.command.endswith("--force")
+    assert fix.command == "pairvol pair resync quorum0 --from berlin"

@@ -52,7 +52,7 @@ async def test_s_vol_without_witness_and_peer_only_may_be_stale(
     assert "may be stale" in caplog.text and "STALE" not in caplog.text
     assert StatusFlag.STALE not in pair.b.control.status().flags
     assert health(pair.b).startswith("NO SERVICE at array 30096") and "may be stale" in health(pair.b)
-    assert health(pair.b).endswith("pairvol pair takeover quorum0 --force")
+    assert health(pair.b).endswith("pairvol pair takeover quorum0")
     await pair.b.do(PairVerb.TAKEOVER)
     assert pair.b.replica.wwid == WWID and await write(pair.b, 1, "b")
     assert health(pair.b).startswith("AT RISK") and "takeover" not in health(pair.b)
@@ -70,7 +70,7 @@ async def test_loser_learns_from_the_witness_that_it_is_stale(pair: ActiveActive
     await lose_tiebreak(pair)
     assert await write(pair.b, 1, "b")
     await wait_until(lambda: StatusFlag.STALE in pair.a.control.status().flags, what="A known to be stale")
-    assert "pairvol pair takeover quorum0 --force --incomplete" in health(pair.a)
+    assert "pairvol pair takeover quorum0 --incomplete" in health(pair.a)
     assert await refusal(pair.a.do(PairVerb.TAKEOVER)) is Refusal.STALE
 
 

@@ -293,7 +293,7 @@ async def test_swap_in_doubt_does_not_let_a_disk_serve_that_has_failed_since(pai
     assert classify_access(pair.b.replica) is AccessCase.FENCED
     for site in (pair.a, pair.b):
         assert suggested_commands(site.control.status()) == [
-            f"pairvol pair resync quorum0 --from {pair.a.serial} --force",
+            f"pairvol pair resync quorum0 --from {pair.a.serial}",
             f"pairvol volume move quorum0 --site {pair.b.serial}",
         ]
 
@@ -430,9 +430,7 @@ async def test_recovery_hint_works_if_only_consistent_replica_lost_writes(
     await pair.quiet()
     for site in (pair.a, pair.b):
         (command,) = suggested_commands(site.control.status())
-        assert "disk failed" in health_text(site.control.status()) and command.endswith(
-            "--from 30095 --incomplete --force"
-        )
+        assert "disk failed" in health_text(site.control.status()) and command.endswith("--from 30095 --incomplete")
     for side in (Side.P_VOL, Side.S_VOL):
         assert await refusal(pair.a.do(PairVerb.RECOVER, good_side=side)) in (Refusal.STALE, Refusal.INCONSISTENT)
     await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL, force=True)

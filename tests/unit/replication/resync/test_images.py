@@ -375,11 +375,11 @@ async def test_damaged_image_changes_no_volume_and_needs_incomplete(interrupted:
 
 async def test_health_suggests_incomplete_only_without_an_image(interrupted: Sites) -> None:
     data = interrupted.b.members["data"]
-    assert f"pairvol pair takeover {GROUP} --force" in suggested_commands(data.control.status())
+    assert f"pairvol pair takeover {GROUP}" in suggested_commands(data.control.status())
     text = health_text(data.control.status())
     assert "a forced takeover would restore it" in text and "--incomplete" not in text
     await interrupted.b.snapshots.invalidate("log", "no space")
-    assert f"pairvol pair takeover {GROUP} --force --incomplete" in suggested_commands(data.control.status())
+    assert f"pairvol pair takeover {GROUP} --incomplete" in suggested_commands(data.control.status())
     assert "was dropped; volume log: no space" in health_text(data.control.status())
 
 
