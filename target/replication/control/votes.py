@@ -49,9 +49,9 @@ def _needs_flush(replica: Replica, value: PairEpoch) -> bool:
     return is_mirroring and not is_renewal(replica.record.committed, value)
 
 
-def _is_manual_primary(replica: Replica) -> bool:
-    """Return True for a P-VOL in PAIR that has a fence level instead of automatic failover."""
-    return replica.state is PairState.PAIR and replica.role is PairRole.P_VOL and not replica.has_auto_failover
+def _mirrors_without_arbiter(replica: Replica) -> bool:
+    """Return True for a P-VOL in PAIR that has no arbiter, as after a change of its group or its failover."""
+    return replica.state is PairState.PAIR and replica.role is PairRole.P_VOL and not replica.is_failover_ready
 
 
 class Votes:
@@ -226,9 +226,9 @@ class Votes:
             elif replica.record.is_suspect and replica.state is PairState.COPY:
                 await replica.suspend("the source of the resync was missing, and must be compared or accepted first")
                 replica.send_status()
-            elif self._replicas.is_partitioned and _is_manual_primary(replica):
+            elif self._replicas.is_partitioned and _mirrors_without_arbiter(replica):
                 # The tiebreak no longer covers this pair, so it would never act on the fault that started it.
-                await replica.suspend("automatic failover was switched off during a tiebreak")
+                await replica.suspend("the pair has given up its arbiter during a tiebreak")
 
     async def handle_proposal(self, frame: Frame) -> Frame:
         """Vote on a PROPOSE frame, commit it if it is valid, and return the reply. Raises RemoteProtocolError."""

@@ -189,6 +189,32 @@ async def test_link_loss_during_change_of_group_loses_no_write(
         assert [await read(side, 1) for side in sides] == [writers[0] if writers else "old"] * 2
 
 
+@pytest.mark.parametrize("lost", ["proposal", "vote"])
+@pytest.mark.parametrize("moved", ["data", "index"])
+@pytest.mark.parametrize("secondary_is_fenced", [False, True])
+async def test_pair_that_changes_its_group_during_a_tiebreak_is_resynced(
+    lost: str, moved: str, secondary_is_fenced: bool
+) -> None:
+    async with _make_sites(active_active=True) as sites:
+        await sites.mirror()
+        a, b = _sides(sites, moved)
+        frame = is_type(FrameType.PROPOSE) if lost == "proposal" else answers_proposal(sites.wire)
+        sites.wire.cut_at(frame, delivered=False)
+        sites.witness.set_reachable_from()
+        _configure([a, b], group="new")
+        await wait_until(lambda: a.replica.group.is_partitioned, what="the tiebreak")
+        held = asyncio.create_task(write(a, 2, "held"))
+        if secondary_is_fenced:
+            await b.array.crash()
+            await b.array.start(has_lost_power=True)
+
+        await sites.connect()
+        await _until_in_force(sites)
+        assert await write(a, 1, "mirrored") and b.stored(1) == "mirrored"
+        assert not await held or a.stored(2) == "held"  # a failed write may or may not have been applied
+        assert a.stored(2) == b.stored(2)
+
+
 async def test_stricter_fence_level_applies_while_its_commit_is_in_doubt() -> None:
     async with Pair(quorum=False) as pair:
         await pair.mirror()
