@@ -21,8 +21,6 @@ ZEROS = bytes(DIGEST_BYTES)
 """The digest of a region or block that is all zeros."""
 UNREADABLE = b"\xff" * DIGEST_BYTES
 """The placeholder for the digest of a region or block with a medium error. It never compares equal."""
-DIRTY = b"\xfe" * DIGEST_BYTES
-"""The placeholder for the digest of a dirty region of a suspended pair. It never counts as a difference."""
 
 _ZERO_BLOCK = bytes(BLOCK_BYTES)
 
@@ -64,18 +62,13 @@ def find_differing(units: Sequence[int], local: bytes, peer: bytes) -> list[int]
     return [
         unit
         for unit, own, other in zip(units, _split(local), _split(peer), strict=True)
-        if (own != other or own == UNREADABLE) and DIRTY not in (own, other)
+        if own != other or own == UNREADABLE
     ]
 
 
 def find_unreadable(units: Sequence[int], local: bytes, peer: bytes) -> list[int]:
     """Return those of ``units`` that either replica cannot read."""
     return [unit for unit, *both in zip(units, _split(local), _split(peer), strict=True) if UNREADABLE in both]
-
-
-def count_dirty(local: bytes, peer: bytes) -> int:
-    """Return the number of units that are dirty at either replica, and so are not compared."""
-    return sum(DIRTY in both for both in zip(_split(local), _split(peer), strict=True))
 
 
 def _split(digests: bytes) -> list[bytes]:

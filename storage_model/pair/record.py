@@ -104,7 +104,7 @@ class PairEpoch(Stored, frozen=True):
     is_repair: bool = False
     """True if this resync also copies the regions in which a verify has found different data."""
     accepts_suspect: bool = False
-    """True if an operator has confirmed this resync while its source was suspect. See :func:`stays_suspect`."""
+    """Set only by 0.2.0, which compares whole epochs and so must get it back."""
     empty_at: str = ""
     """The serial number of the array that has replaced a lost one, until the resync to it starts; otherwise "".
 
@@ -206,7 +206,7 @@ class Restart(Enum):
 class PairRecord(Stored, frozen=True):
     """The state of a pair that one array keeps in its metadata store."""
 
-    retired_fields = ("peer_takeover_epoch", *PairEpoch.retired_fields)
+    retired_fields = ("peer_takeover_epoch", "is_suspect", *PairEpoch.retired_fields)
 
     committed: PairEpoch = required(PairEpoch())
     state: PairState = PairState.SMPL
@@ -260,11 +260,6 @@ class PairRecord(Stored, frozen=True):
 
     They are not dirty, because either replica may be the correct one. Only an operator's resync copies them.
     """
-    is_suspect: bool = False
-    """True if the local store was missing, until it has been compared with the peer, accepted, or resynced.
-
-    It may have returned with other data, so it serves no host, and only an operator can make it a resync source.
-    """
     needs_rewrite: bool = False
     """True if ``disk_failed`` listed an array in an earlier epoch, and no copy has reached PAIR since.
 
@@ -294,7 +289,7 @@ class PairRecord(Stored, frozen=True):
     @property
     def has_sign_of_damage(self) -> bool:
         """True if either replica may have had wrong data that the dirty bitmap did not show."""
-        return bool(self.rolled_back or self.disk_failed or self.needs_rewrite or self.mismatches or self.is_suspect)
+        return bool(self.rolled_back or self.disk_failed or self.needs_rewrite or self.mismatches)
 
     @property
     def basis(self) -> PairEpoch:
@@ -550,7 +545,6 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
         ahead=() if is_handover(record.committed, value) else tuple(ahead),
         suspended_at=record.suspended_at if is_psue else 0,
         mismatches=() if value.state is PairState.SMPL or value.is_repair else record.mismatches,
-        is_suspect=record.is_suspect and value.state in SUSPENDED_STATES,
         is_clean=record.is_clean and value.state is PairState.PAIR,
         restart=record.restart if is_psue else Restart.NONE,
         is_peer_ahead_assumed=record.is_peer_ahead_assumed and is_psue and not value.superseded,
@@ -558,17 +552,6 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
         grown_bytes=record.grown_bytes if stays_larger else 0,
         forced_at=0 if value.state in MIRRORED_STATES else record.forced_at,
     )
-
-
-def stays_suspect(record: PairRecord, value: PairEpoch, serial: str, *, was_in_doubt: bool) -> bool:
-    """Return True if ``value`` starts a resync from the suspect replica at ``serial``, which no operator accepted.
-
-    Such an epoch is already prepared, so it must commit, but its copy must not run. An operator's acceptance expires
-    once the epoch is in doubt, because the store may have gone missing again.
-    """
-    is_source = (value.p_serial == serial) is (value.source is Side.P_VOL)
-    is_accepted = value.accepts_suspect and not was_in_doubt
-    return record.is_suspect and value.state is PairState.COPY and is_source and not is_accepted
 
 
 def is_transparent(old: PairEpoch, new: PairEpoch) -> bool:

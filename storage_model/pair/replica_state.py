@@ -86,8 +86,6 @@ class DataState(Enum):
     """The peer has taken over, or has acknowledged writes that this replica lacks (DRBD: Outdated)."""
     UNKNOWN = auto()
     """The replica is a suspended S-VOL or is fenced. The peer may have newer data (DRBD: Consistent)."""
-    SUSPECT = auto()
-    """The store was missing, and has not been compared with the peer since. Hosts cannot use it."""
     UP_TO_DATE = auto()
 
 
@@ -205,8 +203,6 @@ def _data_state(record: PairRecord, serial: str, role: PairRole) -> DataState:
         return DataState.STALE if record.is_known_stale(serial) else DataState.UNKNOWN
     if role is PairRole.S_VOL and record.state not in MIRRORED_STATES:
         return DataState.UNKNOWN
-    if record.is_suspect:
-        return DataState.SUSPECT
     return DataState.UNKNOWN if record.awaits_handshake(serial) else DataState.UP_TO_DATE
 
 

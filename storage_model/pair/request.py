@@ -586,7 +586,7 @@ def _accepts_writes_alone(record: PairRecord) -> bool:
     """Return True if a suspended P-VOL is certain to accept writes. With an arbiter, it may be awaiting a tiebreak."""
     committed = record.committed
     has_arbiter = committed.arbiter or (record.prepared is not None and record.prepared.arbiter)
-    is_blocked = has_arbiter or record.is_suspect or record.may_lack_data(committed.p_serial)
+    is_blocked = has_arbiter or record.may_lack_data(committed.p_serial)
     is_blocked = is_blocked or record.awaits_handshake(committed.p_serial)
     return record.effective_fence is FenceLevel.NEVER and not is_blocked
 

@@ -53,8 +53,6 @@ class DigestFlag(IntFlag):
     """Equal data will not be copied. The answer is REFUSED if that is unsafe."""
     UNCACHED = 4
     """If the receiver is the target of the resync, it must read from its disk and not from its page cache."""
-    SUSPENDED = 128
-    """A suspect replica compares itself with the receiver, which may have either role. HOLES can have this flag too."""
 
     @property
     def unit_bytes(self) -> int:

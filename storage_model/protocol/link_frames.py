@@ -76,7 +76,7 @@ class FrameType(IntEnum):
     """
     PROPOSE = 20
     """The prepare message of a two-phase commit of the next epochs of one or more pairs. ``pair`` is any of them.
-    ``flags``: :class:`ProposeFlag`. Payload: ``proposal_frames``.
+    Payload: ``proposal_frames``.
     """
     STATE = 21
     """A change of ``pair_state`` within an epoch, sent by the P-VOL's array. ``flags``: :class:`StateFlag`.
@@ -203,14 +203,6 @@ class WriteFlag(IntFlag):
     """Of a READ for the S-VOL's snapshots: the P-VOL repairs nothing, and refuses unless the range is in sync."""
 
 
-class ProposeFlag(IntFlag):
-    """Flags of PROPOSE."""
-
-    NONE = 0
-    IN_DOUBT = 1
-    """The sender repeats a proposal whose outcome it does not know. Either array may have restarted meanwhile."""
-
-
 class StateFlag(IntFlag):
     """Flags of STATE."""
 
@@ -241,7 +233,7 @@ class PeerStatusFlag(IntFlag):
     RECEIVER_WRITTEN = 256
     """The rolled-back receiver had acknowledged writes that the sender lacks. Its own record of them may be lost."""
     SUSPECT = 512
-    """The sender's replica is suspect (``PairRecord.is_suspect``)."""
+    """Sent only by 0.2.0: the sender's store was missing, and it refuses to be the source of a resync."""
     DIRTY_MISMATCH = 1024
     """A region in which a verify has found different data is dirty at the sender."""
     UNSHARED_WWID = 2048

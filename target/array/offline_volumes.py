@@ -4,7 +4,7 @@ An offline volume does not keep the array from serving the others. Its LUN has a
 its pair has no replica, so the peer continues as if this array were down. A reload tries the volume again.
 """
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NoReturn
 
@@ -59,8 +59,6 @@ class OfflineSet:
     """The error for each of these pairs whose volume is not configured either, by pair name."""
     members: Sequence[Member] = ()
     """The mode and the group of each offline volume."""
-    pairs_without_store: Collection[str] = ()
-    """The names of the pairs whose own store did not open. It could change unseen until it does."""
 
     @property
     def volume_names(self) -> set[str]:
@@ -108,14 +106,12 @@ def find_offline(
         volume: OfflineCause(error, DOUBTS.get(type(error), CauseKind.OTHER)) for volume, error in failures.items()
     }
     causes = _extend_to_groups(config, stored, volume_of, causes)
-    without_store = {volume for volume in failures if causes[volume].kind is not CauseKind.SIDE_FILES}
     configured = {volume.name for volume in config.volumes}
     return OfflineSet(
         {volume: causes[volume.name] for volume in config.volumes if volume.name in causes},
         {name: volume for name, volume in volume_of.items() if volume in causes},
         {name: error for name, error in conflicts.items() if volume_of[name] not in configured},
         [member for member in config.list_members() if member.volume in causes],
-        [name for name, volume in volume_of.items() if volume in without_store],
     )
 
 
@@ -131,16 +127,13 @@ def check_none_added(before: OfflineSet, offline: OfflineSet) -> None:
 async def fence_offline_pairs(metadata: MetadataStore, offline: OfflineSet, *, has_lost_power: bool) -> None:
     """At startup, keep the offline replicas from serving hosts unchecked when they return. Raises MediumFailure.
 
-    They restart like the others. In addition, one without its store is suspect, and a failover-ready one concedes the
-    tiebreak, which it cannot run.
+    They restart like the others. In addition, a failover-ready one concedes the tiebreak, which it cannot run.
     """
     stored = {name: metadata.load_pair(name) for name in offline.pairs}
     groups: dict[tuple[str, bool, str], dict[str, PairRecord]] = {}
     for name, record in stored.items():
         parameters = metadata.load_known_pairs(name)[name].parameters
         metadata.save_pair_parameters(name, parameters, record.rolled_back)  # each later save needs them
-        if name in offline.pairs_without_store and record.state is not PairState.SMPL:
-            record = replace(record, is_suspect=True)
         if is_failover_ready(record):
             record = fence_record(record, parameters.peer_serial)
         groups.setdefault((parameters.group, parameters.active_active, parameters.peer_serial), {})[name] = record

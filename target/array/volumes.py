@@ -189,8 +189,6 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         await fence_offline_pairs(self._context.storage.metadata, offline, has_lost_power=has_lost_power)
         if peer is not None:
             await peer.fence_after_restart()
-        for name in offline.pairs_without_store:
-            await self.verifications.doubt(name)
         self.set_offline(offline, peer)
         await self.record_files()
         await self.start_pairs(config.pairs, peer)

@@ -60,7 +60,7 @@ def plan_change(command: PairControlOut, status: PairStatus, usage: PairUsage) -
         case PairOut.DELETE:
             action = f"end the replication of {name}; both sites keep their data, {s_vol.site} under another WWID"
             losses = (*_list_lost_hosts(status, s_vol, p_vol), *_list_lost_images(name, p_vol, s_vol))
-            return Plan((action,), (*losses, *_list_suspicions(status, p_vol)))
+            return Plan((action,), tuple(losses))
     is_swap = command.service_action is PairOut.SWAP_RESYNC
     is_s_vol_kept = is_swap and command.good_side is Side.NONE and s_vol.usage.has_own_writes
     source, target = (s_vol, p_vol) if command.good_side is Side.S_VOL or is_s_vol_kept else (p_vol, s_vol)
@@ -71,11 +71,7 @@ def plan_change(command: PairControlOut, status: PairStatus, usage: PairUsage) -
     if may_differ and (target.usage.has_own_writes or not target.is_known):
         writes = f"{'the' if target.is_known else 'any'} writes to {name} that only {target.site} has"
         plan += Plan(losses=(Loss(LossKind.DATA, name, f"{writes} are discarded"),))
-    plan += Plan(losses=tuple(_list_suspicions(status, source)))
     plan += Plan(losses=tuple(_list_unprotected(name, source, target, usage)))
-    if target.usage.has_suspect_snapshots:
-        text = f"the snapshots of {name} at {target.site} may become invalid, because they share the data that differs"
-        plan += Plan(losses=(Loss(LossKind.SNAPSHOTS, name, text),))
     if status.mismatches and (command.good_side is not Side.NONE or not is_swap):
         regions = f"the regions of {name} in which a verify has found different data"
         keeping = (
@@ -102,7 +98,7 @@ def plan_promotion(method: TakeoverMethod, status: PairStatus, usage: PairUsage,
         loss += f", including the acknowledged writes that were unflushed when {local.site} lost power"
     elif status.role is PairRole.S_VOL and not status.flags & (StatusFlag.STALE | StatusFlag.SUPERSEDED):
         loss += "; none is on record, but not even a witness can prove that this replica is current"
-    losses = [Loss(LossKind.DATA, name, loss), *_list_suspicions(status, local)]
+    losses = [Loss(LossKind.DATA, name, loss)]
     actions = [f"serve {name} at {local.site} without {peer.site}"]
     has_image = status.image is not None and status.image.state.is_restore_due
     if is_incomplete or has_image:
@@ -123,16 +119,6 @@ def plan_new_owner(status: PairStatus, owner: ITNexus) -> Plan:
         text = f"host {status.local_owner} loses the quorum disk {status.volume_name}"
         plan += Plan(losses=(Loss(LossKind.HOST_DISK, status.pair_name, text),))
     return plan
-
-
-def _list_suspicions(status: PairStatus, kept: _Replica) -> Iterator[Loss]:
-    if kept.usage.is_suspect:
-        store = f"the store of {status.pair_name} at {kept.site}"
-        yield Loss(
-            LossKind.DATA,
-            status.pair_name,
-            f"{store} was missing, and is trusted although it may have returned with other data",
-        )
 
 
 def _plan_swap(status: PairStatus, new_p_vol: _Replica, old_p_vol: _Replica) -> Plan:

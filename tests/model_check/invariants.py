@@ -45,7 +45,6 @@ CHECKED = {
     "S6": "no array is standalone while its peer would serve a read under a lease",
     "S7": "after a planned stop, the peer serves hosts without the witness",
     "S8": "while the link is up, every change of a pair record is durable",
-    "T1": "a suspect replica accepts no write, and other data that it has is neither copied nor trusted",
     "W1": "a WWID has one history, unless an operator forced a takeover of a replica that was not known to be stale",
     "W2": "after a forced command, the witness stops one of two arrays that serve the same WWID",
     "rest": "when connected and quiescent, the arrays agree and nothing is in doubt or waiting; no internal errors",

@@ -38,7 +38,6 @@ from tests.model_check.failover_mutants import FAILOVER
 from tests.model_check.mutant import Mutant, Patches
 from tests.model_check.scope import SCOPES
 from tests.model_check.staleness_mutants import STALENESS
-from tests.model_check.suspect_mutants import SUSPECT
 
 _TAKEOVERS, _RACE, _CUT, _CRASH, _RELEASE, _SWAP, _TIMEOUT, _FORGOTTEN, _AGAIN, _WRITES = (
     SCOPES[name] for name in "takeovers race cut failure-crash release swap timeout forgotten again one-write".split()
@@ -330,4 +329,4 @@ _ALL = (
         _committed_pair_by_pair,
     ),
 )
-MUTANTS = {mutant.name: mutant for mutant in (*_ALL, *ARMING, *STALENESS, *SUSPECT, *ACTIVE_ACTIVE, *FAILOVER)}
+MUTANTS = {mutant.name: mutant for mutant in (*_ALL, *ARMING, *STALENESS, *ACTIVE_ACTIVE, *FAILOVER)}

@@ -7,7 +7,6 @@ from typing import Any
 from storage_model.pair.record import Owner, PairEpoch, PairRecord, PairSettings
 from storage_model.pair.states import FenceLevel, PairState, Side
 from tests.model_check.array_machine import GROUP, PAIRS, SERIALS, DiskImage, nexus_of
-from tests.model_check.array_ports import BLOCK
 
 FIRST_EPOCH = 2
 
@@ -57,8 +56,6 @@ class Budget:
     """An array crashes and restarts immediately."""
     restores: int = 0
     """An array is restored from a backup of its initial state."""
-    returns: int = 0
-    """An array restarts with a store that was missing, and may have other data."""
     losses: int = 0
     """The quorum volume's disk loses all writes until a flush reports the failure."""
     cuts: int = 0
@@ -224,8 +221,6 @@ class Scope:
         epoch = PairEpoch(FIRST_EPOCH, SERIALS[0], self.state, Side.P_VOL, self.fence, self.s_vol_writable, owner)
         if self.active_active:
             epoch = replace(epoch, fence=FenceLevel.NEVER, arbiter="first")
-        if self.budget.returns:  # the comparison covers the size of the epoch
-            epoch = replace(epoch, size_bytes=BLOCK)
         record = PairRecord(epoch, self.state, was_in_sync=self.state is PairState.PAIR)
         epochs = [epoch, *[replace(epoch, owner=None)] * (self.pairs - 1)]
         if self.operated:
@@ -333,8 +328,6 @@ _BLINKS = (
 _LOSSES = (
     Scope("restored", "a host writes, and either array is restored from an earlier backup", (0,),
           Budget(writes=1, resyncs=1, swaps=1, cuts=1, restores=1), state=PairState.PAIR, recovers=True),
-    Scope("suspect", "a host writes, and either array restarts with a store that was missing", (0,),
-          Budget(writes=1, returns=1, cuts=1), 32, fence=FenceLevel.NEVER, state=PairState.PAIR, recovers=True),
     Scope("lost-writes", "a disk loses a host's write, and its array may then crash", (0,),
           Budget(writes=1, splits=1, losses=1, crashes=1), fence=FenceLevel.NEVER,
           state=PairState.PAIR, recovers=True),

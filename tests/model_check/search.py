@@ -21,7 +21,6 @@ from tests.model_check.reconfigured_world import ReconfiguredWorld
 from tests.model_check.scope import Scope
 from tests.model_check.staleness_world import StalenessWorld
 from tests.model_check.state import State
-from tests.model_check.suspect_world import SuspectWorld
 from tests.model_check.wording import describe_event, describe_outputs
 from tests.model_check.world import Event, InvariantViolated, World
 
@@ -268,8 +267,6 @@ def _make_world(scope: Scope) -> World:
         return ReconfiguredWorld(scope)
     if scope.active_active:
         return OperatedWorld(scope) if scope.operated else ActiveActiveWorld(scope)
-    if scope.budget.returns:
-        return SuspectWorld(scope)
     if scope.budget.relays:
         return StalenessWorld(scope)
     return ArmingWorld(scope) if scope.has_challenges else World(scope)

@@ -173,8 +173,6 @@ _PLAIN = {
     "reread": "array {site} reads an earlier state of the takeover logs",
     "stray": "the witness executes an abandoned request",
     "detour": "host {host} times out its WRITE",
-    "return_equal": "array {site} restarts with a store that was missing",
-    "return_other": "array {site} restarts with a store that was missing, and has other data",
     "lose": "the disk at array {site} starts losing writes",
 }
 _OF_THE_LINK = {b"HELLO": "HELLO: the link is up", b"FIN": "the end of the connection"}

@@ -90,7 +90,7 @@ IMAGE_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "no-resync-image": ((ResyncImages, "_take_missing", _not_taken),),
     "second-image-on-restart": (
         (ResyncImages, "_release_unusable", _all_released),
-        (images, "_describe_known_inconsistency", lambda original: lambda replica: ""),
+        (images, "describe_inconsistency", lambda original: lambda replica: ""),
     ),
     "bit-before-data-flush": ((SideFile, "store", _stored_without_flush(1)),),
     "write-before-bit-flush": ((SideFile, "store", _stored_without_flush(2)),),

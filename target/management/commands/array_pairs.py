@@ -229,12 +229,9 @@ async def read_usage(context: Context, request: UsageRequest) -> dict[str, Repli
                 needs_resync_image=status.image is not None and status.image.state.is_restore_due,
                 out_of_sync_bytes=len(control.replica.dirty) * REGION_BYTES,
                 image_room_bytes=rooms.get(name),
-                is_suspect=control.replica.record.is_suspect,
                 has_lost_power=control.replica.record.restart is Restart.LOST_POWER,
                 has_taken_over=StatusFlag.PEER_SUPERSEDED in status.flags,
                 wwid=volume.unit.identity.linux_wwid,
                 stale_hosts=tuple(context.array.server.attachments.list_stale_hosts(volume.unit)),
-                has_suspect_snapshots=control.replica.has_proved_different
-                and bool(context.array.snapshots.table.list_records(volume=volume.name)),
             )
     return usage

@@ -49,7 +49,6 @@ from target.model.management.catalog_version import CatalogVersion, Change
 from target.model.management.plan import LossKind, format_accept
 from target.model.management.rules import format_make_local
 from target.replication.control.control import PairControl
-from target.replication.control.pair import is_suspect
 from target.replication.link.interface import LinkDown
 from target.volumes.volume_identity import generate_volume_id
 
@@ -385,8 +384,6 @@ class Reconciler:
         is_alone = removal.alone_at == control.serial or (is_abandoned and self._is_peer_ready(volume))
         if is_alone or (replica.is_leader and replica.is_connected and self._is_peer_ready(volume)):
             force = is_alone or bool(removal.dead_hosts or removal.alone_at)
-            if not removal.source:  # neither replica serves hosts afterwards
-                force |= is_suspect(replica, is_local=True) or is_suspect(replica, is_local=False)
             request = PairRequest(PairVerb.DELETE, control.serial, force=force)
             await self._change_pair(control, request, partial(_is_still_source, control) if is_source else None)
 

@@ -123,12 +123,6 @@ class VolumeFacts(Message, frozen=True):
     """False if the replica lacks writes, or may lack them."""
     mismatch: str = ""
     """The setting in which the peer's volume differs, with both values."""
-    is_suspect: bool = False
-    """True if the replica's store was missing, and has not been compared with the peer or accepted since."""
-    differing_offset: int | None = None
-    """The byte offset at which the comparison of a suspect replica has found a difference."""
-    comparison_obstacle: str = ""
-    """The reason why that comparison has ended without a result."""
     verification: Verification = Verification()
     peer_size_bytes: int | None = None
     """The size that the connected peer advertises for its volume."""

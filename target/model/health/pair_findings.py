@@ -21,7 +21,6 @@ from target.model.health.snapshot_findings import check_resync_image
 from target.model.health.verification import Outcome
 from target.model.health.volume_view import VolumeView
 from target.model.management.catalog import Mode
-from target.model.management.plan import LossKind, format_accept
 
 _MAX_SHOWN_EXTENTS = 8
 _IF_SUSPENDED = "If it stays suspended (the resync normally starts by itself)"
@@ -38,14 +37,11 @@ def check_pair(view: VolumeView) -> Iterator[Finding]:
     if status.role is PairRole.SMPL:
         yield from () if unfinished else _check_unpaired(view, status)
         return
-    suspects = list(_check_suspects(view, status))
-    yield from suspects
     if not (view.link.rebuild_commands or view.link.retirement):  # otherwise the site's finding has the repair
         damage = [*_check_split_brain(view, status), *_check_damage(view, status)]
         is_restoring = CauseKind.RESTORE in (view.volume.cause_kind, view.remote and view.remote.cause_kind)
-        is_explained = is_restoring or bool(suspects)  # a resync follows a restore
         damage += _check_held_resync(view, status)
-        yield from damage or (() if is_explained else _check_suspension(view, status))
+        yield from damage or (() if is_restoring else _check_suspension(view, status))  # a resync follows a restore
     yield from check_resync_image(view)
     yield from _check_blocks(view, status)
     yield from _check_only_replica(view, status)
@@ -159,31 +155,6 @@ def _check_split_brain(view: VolumeView, status: PairStatus) -> Iterator[Finding
         )
     detail += " (see recovery.md#split-brain)"
     yield view.report(Kind.SPLIT_BRAIN, "SPLIT BRAIN: each replica has data that the other lacks", detail, *fixes)
-
-
-def _check_suspects(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
-    """Yield a finding for each replica whose store was missing, unless it is a secondary that nothing waits for."""
-    is_connected = view.has(StatusFlag.LINK_UP)
-    if not is_connected and status.role is PairRole.S_VOL and status.state is PairState.PSUE:
-        return
-    for site, volume, other in ((view.site, view.volume, view.peer), (view.peer, view.remote, view.site)):
-        if volume is None or not volume.is_suspect:
-            continue
-        text = f"suspect: the store at {site} was missing"
-        accept = f"pairvol volume accept {volume.name} {format_accept(LossKind.DATA, volume.name)}"
-        fixes: tuple[Fix, ...] = (Fix(f"If you are sure that the store has the right data, at {site}", accept),)
-        if volume.differing_offset is not None:
-            text += f", and now differs from {other} at offset {volume.differing_offset}"
-            is_other_stale = view.has(StatusFlag.PEER_STALE if site == view.site else StatusFlag.STALE)
-            loss = ""
-            if is_other_stale or view.is_split_brain or status.state is not PairState.PSUE:
-                loss = f"{'the' if is_other_stale else 'any'} acknowledged writes that only {site} has"
-            fixes = (*suggest_resync(view, source=other, loss=loss), *fixes)
-        detail = f"it is not used until it has proved equal to an intact replica at {other}"
-        if volume.comparison_obstacle:
-            text += f", and cannot be compared with {other}"
-            detail = f"{volume.comparison_obstacle}, so you must decide (see recovery.md#suspect-replica)"
-        yield view.report(Kind.SUSPECT, text, detail, *fixes, site=site)
 
 
 def _may_have_yielded(view: VolumeView) -> bool:

@@ -42,7 +42,6 @@ class Kind(StrEnum):
 
     ISOLATED = "isolated"
     OFFLINE = "offline"
-    SUSPECT = "suspect"
     NOT_SERVED = "not_served"
     SPLIT_BRAIN = "split_brain"
     RETIRED = "retired"
@@ -103,12 +102,15 @@ class Kind(StrEnum):
     CERTIFICATE = "certificate"
     VERSIONS_DIFFER = "versions_differ"
 
+    @classmethod
+    def _missing_(cls, value: object) -> "Kind | None":
+        return cls.NOT_SERVED if value == "suspect" else None  # from an array that runs 0.2.0
+
 
 _CAUSES = frozenset(
     {
         Kind.ISOLATED,
         Kind.OFFLINE,
-        Kind.SUSPECT,
         Kind.RETIRED,
         Kind.PEER_LOST_STATE,
         Kind.NOT_JOINED,

@@ -42,7 +42,7 @@ class ReplicaUsage(Message, frozen=True):
     stale_hosts: tuple[str, ...] = ()
     """The hosts that are rejected until ``host reattach``."""
     has_suspect_snapshots: bool = False
-    """True if the replica has snapshots, and has proved different from the peer since its store was missing."""
+    """Like ``is_suspect``, this is set only by 0.2.0, and remains because version 1 of the API has it."""
 
 
 class PairUsage(Message, frozen=True):

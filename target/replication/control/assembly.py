@@ -113,7 +113,6 @@ class PairAssembly:
             on_data_lost=lambda reason, is_suspected: self.snapshots.on_data_lost(
                 identity.volume_name, reason, is_suspected=is_suspected
             ),
-            mark_snapshots_suspect=lambda: self.snapshots.mark_suspect(identity.volume_name),
             on_damage_suspected=volume.distrust_peer if isinstance(volume, SnapshotVolume) else lambda: None,
             is_doubted=lambda: self.is_doubted(identity.name),
             end_doubt=lambda: self.end_doubt(identity.name),

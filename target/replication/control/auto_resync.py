@@ -2,8 +2,8 @@
 
 If only one replica can have data that the other lacks (¶31), the dirty regions are copied when the arrays reconnect. An
 operator is needed if both replicas were written, if one was rolled back, if the source has lost writes, or if the
-resync would overwrite a mismatch. A suspect source must first be compared. The other members of its group then wait
-too, because a resync would destroy their part of the data that the operator may choose.
+resync would overwrite a mismatch. The other members of its group then wait too, because a resync would destroy their
+part of the data that the operator may choose.
 
 Every connected pair in PSUE also retries with exponential backoff, even if the destination's disk has lost writes,
 because no event signals that a disk has been repaired or has free space again.
@@ -384,8 +384,7 @@ def _can_auto_resync(pair: Pair) -> bool:
     replica = pair.replica
     record = pair.replica.record
     if record.committed.empty_at:
-        can_rebuild = can_rebuild_peer(record, replica.identity.serial) and not record.is_suspect
-        return can_rebuild and pair.handshake.has_peer_caught_up
+        return can_rebuild_peer(record, replica.identity.serial) and pair.handshake.has_peer_caught_up
     source = replica.identity.serial if _resync_source(replica) is Side.P_VOL else replica.identity.peer_serial
     is_damaged = record.rolled_back or source in record.disk_failed
     objection = find_resync_objection(replica, is_source=source == replica.identity.serial)

@@ -40,7 +40,6 @@ from target.replication.replica.replica import Replica
 from target.replication.replica.replica_group import ClosedGates
 from target.replication.replica.throttle import VerifyProgress
 from target.replication.resync.data_scan import Content, scan_content
-from target.replication.resync.suspect_check import SuspectCheck
 from target.replication.resync.verify_task import VerifyTask
 from target.scsi.unit.command_row import MediumAccess
 from target.scsi.unit.task import ScsiTask
@@ -151,7 +150,6 @@ class PairControl:
             self._is_replicating,
             replica.link.scheduler.get_round_trip,
         )
-        self.suspect_check = SuspectCheck(replica, lambda: self.group.on_disk_recovered())
         self.before_resync: Callable[[PairControl, PairRequest], Awaitable[PairRequest]] | None = None
         """Awaited before an operator's resync that names its source, to accept a peer that has lost its state."""
         group.add(self.pair)
@@ -580,8 +578,6 @@ class PairControl:
         if self.group.replicas.images is not None:
             self.group.replicas.images.start(self.replica)
         await self.replica.handle_link_loss("the array was restarted")
-        if self.replica.record.is_suspect:
-            self.pair.tasks.add(create_task(self.suspect_check.run()))
 
     async def retire(self) -> None:
         """Shut an SMPL pair down so that a reload can replace it. The caller must hold off host commands.

@@ -212,7 +212,7 @@ class Handshake:
             replica.link.send(Frame(FrameType.ATTACHMENTS, self.peer_pair.ldev, payload=payload))
 
     def _health_flags(self) -> PeerStatusFlag:
-        """Return the flags that report rolled-back or suspect replicas, failed or recovered disks, and mismatches."""
+        """Return the flags that report rolled-back replicas, failed or recovered disks, and mismatches."""
         record = self._replica.record
         identity = self._replica.identity
         flags = PeerStatusFlag.NONE
@@ -230,8 +230,6 @@ class Handshake:
             flags |= PeerStatusFlag.DISK_RECOVERED
         if identity.peer_serial in record.disk_failed:
             flags |= PeerStatusFlag.PEER_DISK_FAILED
-        if record.is_suspect:
-            flags |= PeerStatusFlag.SUSPECT
         if self._replica.has_dirty_mismatch and record.state in SUSPENDED_STATES:
             flags |= PeerStatusFlag.DIRTY_MISMATCH
         if record.has_unshared_wwid:

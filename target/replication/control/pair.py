@@ -123,16 +123,11 @@ def check_pairable(replica: Replica, *, is_source: bool, is_forced: bool) -> Non
         raise PairRefused(Refusal.RECORD_LOST)
 
 
-def is_suspect(replica: Replica, *, is_local: bool) -> bool:
-    """Return True if the local replica, or else the peer's, is known to be suspect."""
-    return replica.record.is_suspect if is_local else PeerStatusFlag.SUSPECT in replica.peer.objections
-
-
 def find_resync_objection(replica: Replica, *, is_source: bool) -> Refusal | None:
     """Return the reason why a resync needs an operator's confirmation. ``is_source`` refers to the local replica."""
     record = replica.record
     at_peer = replica.peer.objections
-    if is_suspect(replica, is_local=is_source):
+    if PeerStatusFlag.SUSPECT in at_peer and not is_source:
         return Refusal.SUSPECT
     if not record.mismatches or record.rolled_back or record.pending_restore:
         return None  # after a rollback or a restore, the target is discarded as a whole

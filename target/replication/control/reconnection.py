@@ -135,7 +135,7 @@ class Reconnection:
             records, {name: epoch_to_adopt(records[name], statuses[name].committed, serials) for name in agreed}
         )
         bitmaps = {name: each.dirty_bitmap for name, each in statuses.items()}
-        await self._votes.apply(catch_up.epochs, bitmaps, catch_up.aborted, still_rolled_back=stays, was_in_doubt=True)
+        await self._votes.apply(catch_up.epochs, bitmaps, catch_up.aborted, still_rolled_back=stays)
         for name, pair in agreed.items():
             await pair.handshake.merge_faults(statuses[name])
         swap_resolved = [name for name, pair in agreed.items() if pair.handshake.resolves_swap_doubt(statuses[name])]

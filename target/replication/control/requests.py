@@ -42,7 +42,6 @@ from target.replication.control.pair import (
     check_not_busy,
     check_pairable,
     find_resync_objection,
-    is_suspect,
 )
 from target.replication.control.votes import Votes
 from target.replication.link.interface import LinkDown
@@ -341,8 +340,6 @@ class Requests:
             self._find_leader(epochs)
             raise PairRefused(Refusal.BUSY)
         self._check_not_reserved(change, epochs)
-        for name, value in epochs.items():
-            _check_delete_confirmed(self._replicas[name], value, change.request)
 
         is_standalone_delete = change.replica.is_standalone and change.request.verb is PairVerb.DELETE
         if is_standalone_delete or _is_arbitrated_alone(change.replica, change.request):
@@ -378,7 +375,7 @@ class Requests:
                 raise PairRefused(Refusal.RESTORING)
             if asked.verb is PairVerb.CREATE:
                 asked = replace(asked, size_bytes=replica.volume.size_bytes)
-            epoch = next_epoch(
+            return next_epoch(
                 record,
                 replace(_with_fence_level(self._pairs[name], asked), s_vol_written=name in change.written_s_vols),
                 other_serial=identity.peer_serial if asked.serial == identity.serial else identity.serial,
@@ -393,7 +390,6 @@ class Requests:
                 settings=identity.settings,
                 is_active_active=identity.is_active_active,
             )
-            return replace(epoch, accepts_suspect=_accepts_suspect(replica, epoch, change.request))
 
         return proposed_epochs(self._name, self._effective_records(change), change.pair_name, change.request, value)
 
@@ -452,8 +448,6 @@ class Requests:
             "pair %s: forced %s: committing without %s", ", ".join(epochs), verb.name.lower(), self._replicas.sites.peer
         )
         with self._votes.make_irrevocable():
-            for name in epochs if verb is PairVerb.TAKEOVER else ():
-                await self._replicas[name].save_trusted("an operator has forced a takeover")
             await self._votes.apply(epochs, {}, forced_at=self._next_forced_time())
             for name in epochs:
                 with suppress(PairRefused):  # the change stands; the next reservation command retries
@@ -562,12 +556,6 @@ def _is_source(replica: Replica, value: PairEpoch) -> bool:
     return (value.p_serial == replica.identity.serial) is (value.source is Side.P_VOL)
 
 
-def _accepts_suspect(replica: Replica, value: PairEpoch, request: PairRequest) -> bool:
-    """Return True if the epoch ``value`` starts an operator's resync from a replica that is known to be suspect."""
-    is_confirmed = value.state is PairState.COPY and (request.is_repair or request.force)
-    return is_confirmed and is_suspect(replica, is_local=_is_source(replica, value))
-
-
 def _check_resync_confirmed(replica: Replica, value: PairEpoch, request: PairRequest) -> None:
     """Raise PairRefused if the epoch ``value`` starts a resync that needs an operator, and none has requested it."""
     if value.state is not PairState.COPY or request.is_repair or request.force:
@@ -576,15 +564,6 @@ def _check_resync_confirmed(replica: Replica, value: PairEpoch, request: PairReq
     is_exempt = refusal is Refusal.MISMATCHED and request.claim is not None  # a cluster must be able to win its quorum
     if refusal is not None and not is_exempt:
         raise PairRefused(refusal)
-
-
-def _check_delete_confirmed(replica: Replica, value: PairEpoch, request: PairRequest) -> None:
-    """Raise PairRefused if an unforced delete would leave the pair's WWID to a suspect replica."""
-    if request.verb is not PairVerb.DELETE or request.force:
-        return
-    holder = value.wwid_holder or replica.record.committed.p_serial
-    if is_suspect(replica, is_local=holder == replica.identity.serial):
-        raise PairRefused(Refusal.SUSPECT)
 
 
 def _may_restore(request: PairRequest) -> bool:

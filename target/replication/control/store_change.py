@@ -45,8 +45,6 @@ def find_source_problem(replica: Replica, *, accepts_stale: bool) -> str:
     is_modified = replica.role is PairRole.S_VOL and record.is_s_vol_writable and replica.has_unmirrored_writes
     if is_modified and not accepts_stale:
         return "was modified after the split"
-    if record.is_suspect and not accepts_stale:
-        return "has not been compared since its store was missing"
     known = replace(record, ahead=()) if record.is_peer_ahead_assumed and not replica.is_connected else record
     return "is stale" if known.may_lack_data(serial) and not accepts_stale else ""
 

@@ -25,11 +25,10 @@ from storage_model.pair.record import (
     commit_epoch,
     is_handover,
     is_renewal,
-    stays_suspect,
     with_rolled_back,
 )
 from storage_model.pair.states import PairRole, PairState, Refusal
-from storage_model.protocol.link_frames import Answer, Frame, FrameType, ProposeFlag
+from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.protocol.proposal_frames import Proposal, decode_dirty_bitmaps, encode_dirty_bitmaps
 from target.replication.control.pair import Pair
 from target.replication.link.interface import LinkDown
@@ -127,7 +126,7 @@ class Votes:
         with self._track_pending(epochs):
             await self._replicas.save(prepared, epochs)
 
-    async def propose(self, epochs: EpochsByPair, *, was_in_doubt: bool = False) -> None:
+    async def propose(self, epochs: EpochsByPair) -> None:
         """Phase 2: send the prepared epochs to the peer, and apply them once it has committed. Raises PairRefused."""
         replicas = [self._replicas[name] for name in epochs]
         peer = replicas[0].peer.pair
@@ -136,17 +135,16 @@ class Votes:
         previous = {name: self._replicas[name].record.committed for name in epochs}
         proposal = Proposal(epochs, previous, self._compress_bitmaps(epochs))
         epoch = max(value.epoch for value in epochs.values())
-        flags = ProposeFlag.IN_DOUBT if was_in_doubt else ProposeFlag.NONE
         try:
             reply = await replicas[0].link.request(
-                Frame(FrameType.PROPOSE, peer.ldev, flags=flags, epoch=epoch, payload=proposal.encode())
+                Frame(FrameType.PROPOSE, peer.ldev, epoch=epoch, payload=proposal.encode())
             )
         except LinkDown as error:
             raise PairRefused(Refusal.NO_VOTE, str(error)) from None
         if reply.flags != Answer.DONE:
             raise PairRefused(Refusal.NO_VOTE, f"{self._replicas.sites.peer} rejected the proposal")
         bitmaps = decode_dirty_bitmaps(reply.payload, epochs)
-        await self.apply(epochs, bitmaps, has_peer_kept_cache=reply.has_kept_cache, was_in_doubt=was_in_doubt)
+        await self.apply(epochs, bitmaps, has_peer_kept_cache=reply.has_kept_cache)
 
     async def retry_proposal(self, epochs: EpochsByPair) -> None:
         """Send a prepared pair change whose outcome is unknown to the peer again, and apply it if the peer commits it.
@@ -155,7 +153,7 @@ class Votes:
         """
         with self.make_irrevocable():
             try:
-                await self.propose(epochs, was_in_doubt=True)
+                await self.propose(epochs)
             except PairRefused as refused:
                 raise PairRefused(Refusal.IN_DOUBT, refused.describe(self._replicas.sites)) from None
 
@@ -167,7 +165,6 @@ class Votes:
         *,
         has_peer_kept_cache: bool = False,
         still_rolled_back: Collection[str] = (),
-        was_in_doubt: bool = False,
         forced_at: int = 0,
     ) -> None:
         """Apply committed epochs: persist the dirty bitmaps, save all records in one transaction, start the copies.
@@ -175,8 +172,7 @@ class Votes:
         ``peer_bitmaps`` are the peer's compressed dirty bitmaps, by pair name. ``aborted`` names further pairs whose
         prepared epoch can never commit and is dropped. ``has_peer_kept_cache`` is passed to ``Resync.prepare``.
         The local replicas of the pairs ``still_rolled_back`` keep that mark, unless their pairs are deleted.
-        ``was_in_doubt`` is True if the first attempt to commit the epochs was interrupted. ``forced_at`` is the time
-        of the forced operation that commits them, if any.
+        ``forced_at`` is the time of the forced operation that commits them, if any.
         """
         if not epochs:
             return
@@ -189,9 +185,6 @@ class Votes:
             for name in applied.keys() & still_rolled_back:
                 if applied[name].state is not PairState.SMPL:
                     applied[name] = with_rolled_back(applied[name], self._replicas[name].identity.serial)
-            for name, value in epochs.items():
-                if stays_suspect(records[name], value, self._replicas[name].identity.serial, was_in_doubt=was_in_doubt):
-                    applied[name] = replace(applied[name], is_suspect=True)
             return dropped | applied
 
         pairs = {name: self._pairs[name] for name in epochs}
@@ -223,9 +216,6 @@ class Votes:
         for replica in replicas:
             if not replica.link.is_up:
                 await replica.handle_link_loss("the replication link went down during a pair change")
-            elif replica.record.is_suspect and replica.state is PairState.COPY:
-                await replica.suspend("the source of the resync was missing, and must be compared or accepted first")
-                replica.send_status()
             elif self._replicas.is_partitioned and _mirrors_without_arbiter(replica):
                 # The tiebreak no longer covers this pair, so it would never act on the fault that started it.
                 await replica.suspend("the pair has given up its arbiter during a tiebreak")
@@ -240,7 +230,7 @@ class Votes:
             if not proposal.epochs.keys() <= self._pairs.keys():
                 return refused  # a pair has left the group meanwhile
             local_bitmaps = self._compress_bitmaps(proposal.epochs)
-            voted = await self._vote_for(proposal, was_in_doubt=bool(frame.flags & ProposeFlag.IN_DOUBT))
+            voted = await self._vote_for(proposal)
             for name in proposal.epochs:
                 replica = self._replicas[name]
                 if (
@@ -264,7 +254,7 @@ class Votes:
         replicas = [(self._replicas[name], value) for name, value in epochs.items()]
         return any(replica.is_leader and value.epoch <= replica.record.committed.epoch for replica, value in replicas)
 
-    async def _vote_for(self, proposal: Proposal, *, was_in_doubt: bool) -> bool:
+    async def _vote_for(self, proposal: Proposal) -> bool:
         """Validate the pair change that the peer proposes, and commit it if it is valid.
 
         Return True if it is committed, now or earlier.
@@ -290,7 +280,7 @@ class Votes:
                 return False
             if any(self._replicas[name].volume.size_bytes < value.size_bytes for name, value in epochs.items()):
                 return False
-            await self.apply(epochs, proposal.dirty_bitmaps, was_in_doubt=was_in_doubt)
+            await self.apply(epochs, proposal.dirty_bitmaps)
         return reply is not ProposalVerdict.REJECT
 
     def _compress_bitmaps(self, epochs: EpochsByPair) -> dict[str, bytes]:

@@ -21,11 +21,9 @@ from typing import NamedTuple
 
 from storage_model.pair.digests import (
     BLOCK_BYTES,
-    DIRTY,
     UNREADABLE,
     ZEROS,
     compute_digests,
-    count_dirty,
     find_differing,
     find_unreadable,
     list_units,
@@ -80,8 +78,6 @@ class Differences(NamedTuple):
 
     differing: list[int]
     unreadable: list[int]
-    dirty_regions: int = 0
-    """The number of regions that the comparison of a suspended pair has skipped, because they are dirty."""
 
 
 async def compare_regions(replica: Replica, regions: Sequence[int], flags: DigestFlag) -> Differences:
@@ -109,7 +105,7 @@ async def compare_regions(replica: Replica, regions: Sequence[int], flags: Diges
     peer = bytes(reply.payload)
     differing = find_differing(units, local, peer)
     unreadable = find_unreadable(units, local, peer) if differing else []
-    return Differences(differing, unreadable, count_dirty(local, peer) if DigestFlag.SUSPENDED in flags else 0)
+    return Differences(differing, unreadable)
 
 
 async def copy_differences(
@@ -160,8 +156,6 @@ async def _read_digests(replica: Replica, regions: Sequence[int], flags: DigestF
         digests: dict[int, bytes] = compute() if is_small else await replica.hooks.run_in_thread(compute)
     for start, end in unreadable:
         digests |= dict.fromkeys(range(start - start % unit_bytes, end, unit_bytes), UNREADABLE)
-    if DigestFlag.SUSPENDED in flags:
-        digests |= {region * REGION_BYTES: DIRTY for region in regions if region in replica.dirty.bitmap}
     return b"".join([digests.get(offset, ZEROS) for offset in list_units(regions, unit_bytes, replica.size_bytes)])
 
 

@@ -56,14 +56,12 @@ async def find_peer_holes(replica: Replica, start: int, end: int, flags: int = 0
         raise LinkDown(str(error)) from None
 
 
-async def find_common_holes(
-    replica: Replica, disk: Volume | DiskWatchdog, start: int, end: int, flags: int = 0
-) -> tuple[Extents, int]:
+async def find_common_holes(replica: Replica, disk: Volume | DiskWatchdog, start: int, end: int) -> tuple[Extents, int]:
     """Return the holes that both the local ``disk`` and the peer have, like :func:`find_holes`.
 
     Raises LinkDown or VolumeError.
     """
-    peer_holes, end = await find_peer_holes(replica, start, end, flags)
+    peer_holes, end = await find_peer_holes(replica, start, end)
     if not peer_holes:
         return (), end
     holes, end = await find_holes(disk, start, end)

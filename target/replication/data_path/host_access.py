@@ -53,7 +53,6 @@ class AccessCase(Enum):
     ISOLATED = "failover-ready replica, while its array cannot write to the state directory"
     ROLLED_BACK = "rolled-back replica, or the active/active S-VOL of one"
     RESTORING = "replica whose resync image is being restored after a forced takeover"
-    SUSPECT = "replica whose store was missing, until it is compared or accepted"
 
 
 class Verdict(Enum):
@@ -94,7 +93,6 @@ ACCESS_TABLE = {
     AccessCase.RESTARTED: AccessVerdicts(Verdict.RETRY_THEN_FAIL_PATH, Verdict.RETRY_THEN_FAIL_PATH),
     AccessCase.ISOLATED: AccessVerdicts(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
     AccessCase.ROLLED_BACK: AccessVerdicts(Verdict.NEEDS_OPERATOR, Verdict.NEEDS_OPERATOR),
-    AccessCase.SUSPECT: AccessVerdicts(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
     AccessCase.RESTORING: AccessVerdicts(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
 }
 _NOT_CURRENT = frozenset(
@@ -111,13 +109,11 @@ def classify_access(replica: Replica) -> AccessCase:
     if replica.record.is_restoring:
         return AccessCase.RESTORING
     if replica.awaits_handshake:
-        return AccessCase.SUSPECT if replica.record.is_suspect else AccessCase.RESTARTED
+        return AccessCase.RESTARTED
     if replica.is_fenced:
         return AccessCase.FENCED
     if replica.is_isolated:
         return AccessCase.ISOLATED
-    if replica.record.is_suspect and _serves_own_store(replica):
-        return AccessCase.SUSPECT
     if replica.role is PairRole.S_VOL:
         if replica.is_active_active_s_vol:
             return _classify_active_active_s_vol(replica)
@@ -139,11 +135,6 @@ def classify_access(replica: Replica) -> AccessCase:
     fence = replica.record.effective_fence
     stops = fence is FenceLevel.DATA or (fence is FenceLevel.STATUS and not replica.peer.is_suspended)
     return AccessCase.P_VOL_FENCE_LEVEL if stops else AccessCase.P_VOL
-
-
-def _serves_own_store(replica: Replica) -> bool:
-    """Return True if hosts of the suspended ``replica`` would get their data from its store."""
-    return replica.role is PairRole.P_VOL or (replica.state is PairState.PSUS and not replica.is_active_active_s_vol)
 
 
 def _classify_active_active_s_vol(replica: Replica) -> AccessCase:

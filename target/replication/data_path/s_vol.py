@@ -9,10 +9,10 @@ from operator import not_
 
 from storage_model.errors import RemoteProtocolError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from storage_model.pair.record import MIRRORED_STATES, SUSPENDED_STATES
+from storage_model.pair.record import MIRRORED_STATES
 from storage_model.pair.states import PairRole, PairState, Side
 from storage_model.pair.zeros import find_zero_mask, omit_zeros
-from storage_model.protocol.copy_frames import CopyReport, DigestFlag
+from storage_model.protocol.copy_frames import CopyReport
 from storage_model.protocol.link_frames import (
     MAX_READ_LENGTH,
     Answer,
@@ -180,8 +180,6 @@ class SecondaryVolume:
         if frame.type is FrameType.READ and replica.role is PairRole.P_VOL:
             is_for_snapshot = frame.flags & WriteFlag.PRESERVED
             return await (self.snapshot_reads if is_for_snapshot else self.read_repair).handle_read(frame)
-        if frame.type in (FrameType.DIGEST, FrameType.HOLES) and frame.flags & DigestFlag.SUSPENDED:
-            return await self._answer_suspect(frame)
         if frame.type is FrameType.DISK_PROBE and replica.peer_gate.in_flight:
             return Frame(FrameType.ANSWER, flags=Answer.DISK_STALLED)  # an earlier write or probe is still pending
         reply = await self._replicate(frame)
@@ -191,17 +189,6 @@ class SecondaryVolume:
                 if frame.epoch == replica.record.committed.epoch and replica.role is PairRole.S_VOL:
                     await replica.save_ahead(replica.identity.peer_serial)
         return reply
-
-    async def _answer_suspect(self, frame: Frame) -> Frame:
-        """Answer the DIGEST or HOLES frame of a suspect replica, in either role. Raises RemoteProtocolError."""
-        replica = self._replica
-        is_digest = frame.type is FrameType.DIGEST
-        try:
-            reply = await (answer_digests(replica, frame) if is_digest else answer_holes(replica.volume, frame))
-        except VolumeError:
-            return Frame(FrameType.ANSWER, flags=Answer.MEDIUM_FAILURE)
-        is_current = frame.epoch == replica.record.committed.epoch and replica.state in SUSPENDED_STATES
-        return reply if is_current else Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
 
     async def _replicate(self, frame: Frame) -> Frame:
         replica = self._replica

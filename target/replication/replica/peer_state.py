@@ -34,10 +34,6 @@ class PeerState:
         """True if the peer's replica had a snapshot when it last acknowledged an unmap."""
         self.objections = PeerStatusFlag.NONE
         """The ``objections`` of the peer's last status, until a resync starts."""
-        self.differing_offset: int | None = None
-        """The byte offset of a region in which the local replica, while it was suspect, differed from the peer's."""
-        self.comparison_obstacle = ""
-        """The reason why the comparison of the suspect local replica has ended without a result, or ""."""
         self.lacks_image_room = False
         """True while the automatic resync waits, because the peer has no room for its resync image."""
         self.saw_split_brain = False
@@ -76,14 +72,6 @@ class PeerState:
         """Record that the peer shows the pair in ``state``."""
         self.is_suspended = state in (PairState.PSUS, PairState.PSUE)
         self.lacks_image_room = False  # a new epoch or connection ends the wait
-
-    def note_difference(self, offset_bytes: int) -> None:
-        """Record that the suspect local replica differs from the peer's, so that an operator must decide."""
-        self.differing_offset = offset_bytes
-
-    def note_comparison_obstacle(self, obstacle: str) -> None:
-        """Record why the suspect local replica cannot be compared, so that an operator must decide."""
-        self.comparison_obstacle = obstacle
 
     def note_image_room(self, *, is_lacking: bool) -> None:
         """Record whether the automatic resync waits for space at the peer."""

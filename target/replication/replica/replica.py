@@ -107,14 +107,12 @@ class ReplicaHooks:
     """Called after :attr:`Replica.wwid` has changed."""
     on_data_lost: Callable[[str, bool], Awaitable[None]] = _ignore_data_loss
     """Awaited before the replica is marked as empty or rolled back, with the reason and whether it is a suspicion."""
-    mark_snapshots_suspect: Callable[[], Awaitable[None]] = _do_nothing
-    """Awaited before a resync overwrites a suspect replica, or before a partial comparison clears it."""
     on_damage_suspected: Callable[[], None] = lambda: None
     """Called for each record that ``has_sign_of_damage``."""
     is_doubted: Callable[[], bool] = lambda: False
-    """Returns True if the store may differ from the peer outside the dirty regions, because it was missing."""
+    """Returns True if the store may differ from the peer outside the dirty regions, as an unproven one may."""
     end_doubt: Callable[[], Awaitable[None]] = _do_nothing
-    """Awaited once such a replica has proved equal, or all its regions are durably dirty for a resync to it."""
+    """Awaited once all regions of such a replica are durably dirty for a resync to it."""
     log_write: LogWrite = skip_logging
     """Makes a write atomic if the volume has no atomic writes."""
     on_peer_write: Callable[[int], None] = lambda length_bytes: None
@@ -260,7 +258,7 @@ class Replica:
         Fast-path writes need it.
         """
         is_writable = self.forwards_writes or now.write in (WriteMode.LOCAL, WriteMode.MIRROR)
-        is_usable = not (self.is_rolled_back or self.record.is_restoring or self.record.is_suspect)
+        is_usable = not (self.is_rolled_back or self.record.is_restoring)
         self.allows_all_access = is_writable and is_usable and not self.identity.is_won_by_claim
         """True if the pair's state lets every host read and write, so that commands skip the access check."""
 
@@ -575,11 +573,6 @@ class Replica:
         return self.current.write is _LOCAL and (self.role is _S_VOL or self.identity.serial in self.record.ahead)
 
     @property
-    def has_proved_different(self) -> bool:
-        """True if this replica is suspect, and its comparison with the peer has found a difference."""
-        return self.record.is_suspect and self.peer.differing_offset is not None
-
-    @property
     def has_unsynced_data(self) -> bool:
         """True if the dirty bitmap shows that this replica may have data that the peer lacks.
 
@@ -743,12 +736,6 @@ class Replica:
         if not self.is_rolled_back:
             await self.hooks.on_data_lost("the array was rolled back to a backup from a time when it was running", True)
         await self.save_rolled_back({self.identity.serial}, equal=equal)
-
-    async def save_trusted(self, reason: str) -> None:
-        """Durably record that the replica is no longer suspect, if it is. ``reason`` is for the log."""
-        if self.record.is_suspect:
-            await self._save(lambda record: replace(record, is_suspect=False))
-            log.info("pair %s: replica suspect -> trusted: %s", self.identity.name, reason)
 
     async def save_pending_restore(self, pending: PendingRestore) -> None:
         """Durably set ``PairRecord.pending_restore`` of a suspended P-VOL. The caller holds ``change_lock``."""

@@ -155,17 +155,6 @@ def _as_restored(records: RecordsByPair) -> RecordsByPair:
 
 def describe_inconsistency(replica: Replica) -> str:
     """Return the reason why no snapshot may be taken of ``replica`` now, or "" if it is an image of a point in time."""
-    if reason := _describe_known_inconsistency(replica):
-        return reason
-    if replica.record.is_suspect:
-        return f"its store was missing, and has not proved equal to the replica at {replica.sites.peer}"
-    return ""
-
-
-def _describe_known_inconsistency(replica: Replica) -> str:
-    """Like :func:`describe_inconsistency`, but ignore a mere suspicion: a doubtful resync image is better than none."""
-    if replica.has_proved_different:
-        return f"its store was missing, and differs from the replica at {replica.sites.peer}"
     if replica.record.is_restoring:
         return "the restore of its resync image has not finished"
     if is_partly_overwritten(replica.record, replica.identity.serial):
@@ -180,7 +169,7 @@ def _describe_damage(replica: Replica) -> str:
 
 def _overwrites_mismatch(target: Replica, value: PairEpoch) -> bool:
     """Return True if a resync overwrites data that may be the correct version. The bitmaps must be merged."""
-    return value.state is PairState.COPY and target.has_dirty_mismatch and not _describe_known_inconsistency(target)
+    return value.state is PairState.COPY and target.has_dirty_mismatch and not describe_inconsistency(target)
 
 
 class ResyncImages:
@@ -241,7 +230,7 @@ class ResyncImages:
 
         The result is UNLIMITED_BYTES if that is unknown, or if the replica has no consistent data to lose.
         """
-        has_good_data = self.is_restorable(replica.record.image) or not _describe_known_inconsistency(replica)
+        has_good_data = self.is_restorable(replica.record.image) or not describe_inconsistency(replica)
         if not (has_good_data and replica.is_connected and replica.state in SUSPENDED_STATES):
             return UNLIMITED_BYTES
 
@@ -384,7 +373,7 @@ class ResyncImages:
 
         def lacks_image(replica: Replica) -> bool:
             has_image = replica.record.image and replica.identity.name not in assigned
-            return replica.role is not PairRole.SMPL and not has_image and not _describe_known_inconsistency(replica)
+            return replica.role is not PairRole.SMPL and not has_image and not describe_inconsistency(replica)
 
         def belongs_with(replica: Replica, target: Replica) -> bool:
             if (value := epochs.get(replica.identity.name)) is not None:

@@ -104,10 +104,6 @@ class Resync:
             if not keeps_unflushed:
                 replica.dirty.invalidate_unflushed()
             await self._merge(value, peer_bitmap, size_bytes)
-            if replica.has_proved_different and not is_source:  # its snapshots share the wrong data
-                await replica.hooks.on_data_lost("the store was missing, and has returned with other data", True)
-            elif replica.record.is_suspect and not is_source:
-                await replica.hooks.mark_snapshots_suspect()
             if self._overwrites_doubted(value):
                 await replica.dirty.merge(self._list_doubted(size_bytes), is_coarse=not replica.is_rolled_back)
                 await replica.hooks.end_doubt()

@@ -1,4 +1,4 @@
-"""A store that returns under its ID with other data is not served, and a replica that was missing is compared.
+"""A store that returns under its ID with other data is not served.
 
 The files here keep their ID, mtime and stamp, so that only their content shows a change, as with a block device.
 """
@@ -16,8 +16,6 @@ import pytest
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from storage_model.pair.states import PairState
-from storage_model.protocol.pair_status import HostService
 from storage_model.volume import MediumFailure
 from target.array import store_content
 from target.array.array import Array
@@ -245,131 +243,12 @@ async def sites(tmp_path: Path) -> AsyncIterator[ManagedSites]:
         yield sites
 
 
-async def return_late_with_a_difference(site: ManagedSite) -> None:
-    file = site.state / "db.img"
-    await site.stop()
-    overwrite_unseen(hidden := file.rename(file.with_name("hidden")), OLD, UNSAMPLED_OFFSET)
-    await site.start()
-    hidden.rename(file)
-
-
 async def wait_for_outcome(site: ManagedSite, outcome: Outcome) -> None:
     async def is_reported() -> bool:
         last = (await site.fetch_health()).volumes[0].last_verify
         return last is not None and last.outcome is outcome
 
     await wait_until(is_reported, within=SECONDS, what=f"a verify that has ended as {outcome}")
-
-
-@pytest.mark.slow
-async def test_secondary_that_was_missing_is_compared_in_full_by_its_resync(sites: ManagedSites) -> None:
-    async def is_in_sync() -> bool:
-        return (await sites.paris.status(0)).state is PairState.PAIR
-
-    await sites.berlin.stop()  # so that no region stays dirty
-    await sites.berlin.start()
-    await wait_until(is_in_sync, within=SECONDS, what="the first resync")
-    await return_late_with_a_difference(sites.paris)
-    await wait_until(is_in_sync, within=SECONDS, what="the resync")
-    assert await read_all(sites.paris, "db") == await read_all(sites.berlin, "db")
-
-
-@pytest.mark.slow
-async def test_snapshot_of_a_store_that_was_resynced_uncompared_is_restored_only_with_a_warning(
-    sites: ManagedSites,
-) -> None:
-    paris = sites.paris
-    file = paris.state / "db.img"
-    await sites.berlin.manage("volume grow", name="db", size="128M")
-    await scribble(sites.berlin, "db", 0, 128 * MIB)  # so that the comparison cannot end before the resync starts
-    await paris.manage("snapshot create", name="db", snapshot="s", site="paris")
-    await paris.kill()  # so that the file is not verified by its mtime
-    hidden = file.rename(file.with_name("hidden"))
-    await paris.start()
-    hidden.rename(file)
-    await paris.cli("config", "reload")
-    assert (await paris.cli("pair", "wait", "db")).status == 0
-    assert "may have wrong data" in (await paris.cli("snapshot", "list")).output
-    await paris.manage("pair swap", name="db", to="paris")
-    plan = await paris.cli("snapshot", "restore", "db", "s", "--site", "paris", "--dry-run")
-    assert "LOSS: the restored data may be wrong" in plan.output
-
-
-async def find_suspicion(site: ManagedSite) -> str:
-    return next((each.text for each in (await site.fetch_health()).findings if each.kind is Kind.SUSPECT), "")
-
-
-@pytest.mark.slow
-async def test_primary_that_was_missing_and_differs_serves_no_host_until_a_resync(sites: ManagedSites) -> None:
-    async def is_reported() -> bool:
-        return "differs from paris" in await find_suspicion(sites.paris)
-
-    before = await read_all(sites.paris, "db")
-    await return_late_with_a_difference(sites.berlin)
-    await sites.berlin.cli("config", "reload")
-    await wait_until(is_reported, within=SECONDS, what="the difference")
-    assert (await sites.berlin.status(0)).host_service is HostService.NONE
-    assert "was missing" in (await sites.berlin.cli("pair", "resync", "db", "--from", "berlin")).error
-    assert (await sites.berlin.cli("pair", "resync", "db", "--from", "paris", "--force", "--wait")).status == 0
-    assert await read_all(sites.berlin, "db") == await read_all(sites.paris, "db") == before
-
-
-@pytest.mark.slow
-async def test_volume_with_a_suspect_primary_can_be_removed_but_not_unpaired_unasked(sites: ManagedSites) -> None:
-    async def is_reported() -> bool:
-        return "differs from paris" in await find_suspicion(sites.paris)
-
-    await sites.berlin.stop()  # first, so that no region stays dirty
-    await sites.paris.stop()
-    await return_late_with_a_difference(sites.berlin)
-    await sites.berlin.cli("config", "reload")
-    await sites.paris.start()
-    await wait_until(is_reported, within=SECONDS, what="the difference")
-    assert "is trusted although" in (await sites.berlin.cli("cci", "pairsplit", "-S", "db")).error
-    assert (await sites.berlin.cli("volume", "remove", "db", "--force")).status == 0
-
-
-@pytest.mark.slow
-async def test_advice_to_overwrite_a_suspect_primary_names_the_loss_of_its_writes(sites: ManagedSites) -> None:
-    async def is_reported() -> bool:
-        return all(["differs from paris" in await find_suspicion(site) for site in (sites.berlin, sites.paris)])
-
-    await sites.berlin.stop()  # first, so that no region stays dirty
-    await sites.berlin.start()
-    assert (await sites.berlin.cli("pair", "wait", "db", "in-sync")).status == 0
-    await sites.paris.stop()
-    await scribble(sites.berlin, "db", MIB - 4096, 4096)
-    await return_late_with_a_difference(sites.berlin)
-    await sites.berlin.cli("config", "reload")
-    await sites.paris.start()
-    await wait_until(is_reported, within=SECONDS, what="the difference")
-    for site in (sites.berlin, sites.paris):
-        assert "lose the acknowledged writes that only berlin has" in " ".join(
-            (await site.cli("health")).output.split()
-        )
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("command", ["volume accept db", "pair takeover db"])
-async def test_primary_that_was_missing_serves_without_its_peer_only_if_confirmed(
-    sites: ManagedSites, command: str
-) -> None:
-    await sites.berlin.stop()  # first, so that no region stays dirty
-    await sites.paris.stop()
-    await return_late_with_a_difference(sites.berlin)
-    await sites.berlin.cli("config", "reload")
-    assert await find_suspicion(sites.berlin)
-    assert "--accept" in (await sites.berlin.cli(*command.split())).error
-    assert (await sites.berlin.status(0)).host_service is HostService.NONE
-    assert (await sites.berlin.cli(*command.split(), "--force")).status == 0
-    if command == "volume accept db":  # it vouches for the store, but paris may still have taken over
-        health = " ".join((await sites.berlin.cli("health")).output.split())
-        assert "the primary has restarted, and is waiting for paris" in health
-        assert "pairvol pair takeover db --accept data:db" in health and "--incomplete" not in health
-        assert (await sites.berlin.cli("pair", "takeover", "db", "--force")).status == 0
-    assert (await sites.berlin.status(0)).host_service is HostService.READ_WRITE
-    await sites.paris.start()
-    await wait_for_outcome(sites.paris, Outcome.DIFFERENT)
 
 
 @pytest.mark.slow

@@ -386,12 +386,3 @@ def test_takeovers_at_both_sites_are_a_split_brain_without_a_resync_command(seen
         "pairvol cci pairsplit -S shop --force --advice ID && pairvol cci paircreate shop --overwrite"
     ]
     assert "has an earlier state" not in "".join(format_health(health))
-
-
-def test_suspect_replica_whose_comparison_has_given_up_asks_for_a_decision() -> None:
-    suspect = replace(DB, is_suspect=True, comparison_obstacle="a disk has many bad blocks")
-    health = evaluate(with_volume(PARIS, suspect), status=replace(MIRRORED, state=PairState.PSUE))
-    text = " ".join(format_health(health))
-    assert "cannot be compared with berlin" in text
-    assert "a disk has many bad blocks, so you must decide" in text
-    assert "pairvol volume accept db --accept data:db --advice ID" in commands(health)
