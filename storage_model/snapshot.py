@@ -153,10 +153,7 @@ class SnapshotRecord(Stored, frozen=True):
     lost: Extents = ()
     """Byte ranges that cover the regions which the volume could not read when they were overwritten."""
     is_suspect: bool = False
-    """True if the store was missing, and a resync or dirty regions then prevented a full comparison with the peer.
-
-    The snapshot shares data with the store, so it is wrong if that had returned with other data.
-    """
+    """True if another program may have written the volume's file, with which the snapshot shares data."""
     restore: RestoreIntent | None = None
     """Set while the volume may be a mix of this snapshot and later data, also if the snapshot has become INVALID."""
 
@@ -174,7 +171,7 @@ class SnapshotRecord(Stored, frozen=True):
 def describe_suspicion(records: Sequence[SnapshotRecord]) -> str:
     """Return the reason why the snapshot that has ``records`` may have wrong data, or ""."""
     volumes = ", ".join(each.volume for each in records if each.is_suspect)
-    return volumes and f"the store of {volumes} was missing, and not all of its data was checked afterwards"
+    return volumes and f"the store of {volumes} was copied or written outside pairvol, and only samples were checked"
 
 
 def describe_lost_regions(records: Sequence[SnapshotRecord]) -> str:

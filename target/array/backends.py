@@ -18,6 +18,7 @@ from target.configuration.config import ArrayConfig
 from target.configuration.portals import all_portal_groups
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
+from target.model.store_verdict import StoreVerdict
 from target.snapshots.interfaces import SideFileStore
 from target.volumes.block_device import is_block_device
 from target.volumes.content_samples import Comparison
@@ -64,6 +65,8 @@ class Backend:
     """The mark of a replica, if the store is a file or block device."""
     content: Comparison | None = None
     """Set if the store can have content samples. ``open_store`` replaces it with the result of comparing them."""
+    verdict: StoreVerdict = StoreVerdict.NEW
+    """The decision on the store, which ``open_store`` adds."""
     backed: BackedVolume | None = None
     """The store over its recovery point, which ``open_store`` adds if the store lacks regions."""
 
@@ -71,6 +74,11 @@ class Backend:
     def persistent_id(self) -> str:
         """The volume ID if it is stable across restarts, or else ""."""
         return self.volume_id if self.is_persistent else ""
+
+    @property
+    def store_id(self) -> str:
+        """The ID that an NBD export or RBD image has by itself, or ""."""
+        return self.store.volume_id if isinstance(self.store, NetworkVolume) else ""
 
     def decrypt(self, volume: Volume) -> Volume:
         """Return ``volume``, which has this store's data or a snapshot of it, as hosts see it."""

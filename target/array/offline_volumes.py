@@ -1,7 +1,7 @@
 """Offline volumes: those that have failed, or whose configuration contradicts a stored pair. [IO]
 
 An offline volume does not keep the array from serving the others. Its LUN has a placeholder that reports NOT READY, and
-its pair has no replica, so the peer continues as if this array were down. A reload tries the volume again.
+its pair has no replica, so the peer continues as if this array were down. The array keeps trying the volume.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -9,16 +9,15 @@ from dataclasses import dataclass, field, replace
 from typing import NoReturn
 
 from storage_model.errors import UserError
-from storage_model.pair.record import MIRRORED_STATES, PairRecord, fence_record
+from storage_model.pair.record import MIRRORED_STATES, PairRecord
 from storage_model.pair.restart import restart_records
 from storage_model.pair.states import PairState
-from storage_model.pair.tiebreak import is_failover_ready
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
 from storage_model.standards.scsi_sense import AscAscq
 from storage_model.volume import Buffer, NotReady
 from target.array.emulation import make_features, make_identity
 from target.array.storage import Storage
-from target.array.store_identity import ChangedStore, EmptyFile, ForeignFileOfOtherSize, ForeignStore
+from target.array.store_identity import StoreRefused
 from target.configuration.config import ArrayConfig
 from target.configuration.pair_parameters import PairParameters, StoredPair
 from target.configuration.volumes import VolumeConfig
@@ -29,13 +28,7 @@ from target.snapshots.file_store import SnapshotsUnavailable
 from target.state.metadata_store import MetadataStore
 from target.volumes.volume_identity import generate_volume_id
 
-DOUBTS: dict[type[Exception], CauseKind] = {
-    ForeignStore: CauseKind.FOREIGN_STORE,
-    ChangedStore: CauseKind.FOREIGN_STORE,
-    EmptyFile: CauseKind.FOREIGN_STORE,
-    ForeignFileOfOtherSize: CauseKind.OTHER,
-    SnapshotsUnavailable: CauseKind.SIDE_FILES,
-}
+ACCEPTABLE = StoreRefused, SnapshotsUnavailable
 """The errors that an operator can overrule with ``pairvol volume accept``, for which the array must be running."""
 
 
@@ -102,9 +95,7 @@ def find_offline(
     ``find_conflicts``, by pair name. ``failures`` has the error of each store that did not open, by volume name.
     """
     causes = {volume_of[name]: OfflineCause(error) for name, error in conflicts.items()}
-    causes |= {
-        volume: OfflineCause(error, DOUBTS.get(type(error), CauseKind.OTHER)) for volume, error in failures.items()
-    }
+    causes |= {volume: OfflineCause(error, _classify(error)) for volume, error in failures.items()}
     causes = _extend_to_groups(config, stored, volume_of, causes)
     configured = {volume.name for volume in config.volumes}
     return OfflineSet(
@@ -113,6 +104,12 @@ def find_offline(
         {name: error for name, error in conflicts.items() if volume_of[name] not in configured},
         [member for member in config.list_members() if member.volume in causes],
     )
+
+
+def _classify(error: UserError) -> CauseKind:
+    if isinstance(error, StoreRefused) and error.has_right_size:
+        return CauseKind.FOREIGN_STORE
+    return CauseKind.SIDE_FILES if isinstance(error, SnapshotsUnavailable) else CauseKind.OTHER
 
 
 def check_none_added(before: OfflineSet, offline: OfflineSet) -> None:
@@ -125,17 +122,12 @@ def check_none_added(before: OfflineSet, offline: OfflineSet) -> None:
 
 
 async def fence_offline_pairs(metadata: MetadataStore, offline: OfflineSet, *, has_lost_power: bool) -> None:
-    """At startup, keep the offline replicas from serving hosts unchecked when they return. Raises MediumFailure.
-
-    They restart like the others. In addition, a failover-ready one concedes the tiebreak, which it cannot run.
-    """
+    """At startup, keep the offline replicas from serving hosts unchecked when they return. Raises MediumFailure."""
     stored = {name: metadata.load_pair(name) for name in offline.pairs}
     groups: dict[tuple[str, bool, str], dict[str, PairRecord]] = {}
     for name, record in stored.items():
         parameters = metadata.load_known_pairs(name)[name].parameters
         metadata.save_pair_parameters(name, parameters, record.rolled_back)  # each later save needs them
-        if is_failover_ready(record):
-            record = fence_record(record, parameters.peer_serial)
         groups.setdefault((parameters.group, parameters.active_active, parameters.peer_serial), {})[name] = record
 
     fenced: dict[str, PairRecord] = {}

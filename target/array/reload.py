@@ -46,15 +46,15 @@ from target.configuration.reload import (
 from target.configuration.schema import Document
 from target.configuration.site_record import SiteRecord
 from target.configuration.volume_files import base_directory, keep_equivalent_paths
-from target.configuration.volumes import VolumeConfig
+from target.model.health.facts import CauseKind
 from target.model.management.catalog import Catalog
+from target.model.store_verdict import StoreVerdict
 from target.replication.link.tls import LinkTls
 from target.replication.witness.store import NoWitness, WitnessClient
 from target.runtime.background_tasks import gather_all
 from target.runtime.worker_threads import WorkerThreads
 from target.state.site_files import SiteFiles
 from target.volumes.file_opening import probe_file
-from target.volumes.path_errors import StoreMissing
 from target.volumes.store_access import access_store
 
 if TYPE_CHECKING:
@@ -65,8 +65,8 @@ log = logging.getLogger("pairvol.array")
 
 MAX_LOGGED_CHANGES = 8
 RELOAD_WAIT_SECONDS = 5.0
-MISSING_STORE_POLL_SECONDS = 2.0
-MISSING_STORE_RETRY_SECONDS = 60.0  # after a reload for a returned store has failed
+MIN_RETRY_SECONDS = 2.0  # between attempts to open the offline volumes
+MAX_RETRY_SECONDS = 10.0
 
 
 ConfigBuilder = Callable[[Sources], ArrayConfig]
@@ -149,26 +149,39 @@ class Reloader:
             with suppress(UserError):  # it has been logged
                 await self.reload()
 
-    async def reopen_late_stores(self) -> None:
-        """Bring each volume online whose store was missing at the start, once it is back. Returns if none is left.
+    async def retry_offline_volumes(self) -> None:
+        """Bring each offline volume online as soon as it opens, whatever the error was. Returns if none is left."""
+        volumes = self._array.volumes
+        pause_seconds = MIN_RETRY_SECONDS
+        last_problem = ""
+        while volumes.offline.volumes:
+            await asyncio.sleep(pause_seconds)
+            if not await self._has_store_to_retry():
+                continue
 
-        At boot, a disk can be detected, unlocked or mounted after the array has started, and Ceph can start later.
-        """
-        while missing := self._list_missing_volumes():
-            await asyncio.sleep(MISSING_STORE_POLL_SECONDS)
-            is_back = [await self._array.storage.served_files.is_in_place(volume) for volume in missing]
-            clusters = {volume.ceph_conf: volume for volume in missing if volume.rbd is not None}
-            is_back += [await is_ceph_reachable(image, self._array.config) for image in clusters.values()]
+            pause_seconds = min(pause_seconds + 1, MAX_RETRY_SECONDS)
             try:
-                if any(is_back) and missing == self._list_missing_volumes():
+                async with self._lock:
+                    offline = await volumes.probe_offline(self.config, should_retry_ceph=True)
+                if offline.list_problems() != volumes.offline.list_problems():
                     await self.reapply()
-            except UserError as error:
-                log.error("a missing disk is back, but its volume stays offline: %s", error)
-                await asyncio.sleep(MISSING_STORE_RETRY_SECONDS)
+            except (UserError, VolumeError, OSError) as error:
+                if str(error) != last_problem:
+                    log.error("offline volumes: cannot be opened: %s; retrying", error)
+                last_problem = str(error)
 
-    def _list_missing_volumes(self) -> list[VolumeConfig]:
-        causes = self._array.volumes.offline.volumes
-        return [volume for volume, cause in causes.items() if isinstance(cause.error, StoreMissing)]
+    async def _has_store_to_retry(self) -> bool:
+        """Return True if the store of a failed volume responds. One that hangs must not hold up the commands' lock."""
+        volumes = self._array.volumes
+        failed = [volume for volume, cause in volumes.offline.volumes.items() if cause.kind is not CauseKind.GROUP]
+        for volume in (each for each in failed if each.rbd is None and (each.file or each.nbd)):
+            with suppress(UserError, VolumeError, OSError):
+                found = await volumes.make_store_identity(volume, self.config).examine(volume)
+                if found.verdict is not StoreVerdict.NEW or not found.evidence.is_expected:  # or a copy has just begun
+                    return True
+
+        clusters = {volume.ceph_conf: volume for volume in failed if volume.rbd is not None}
+        return any([await is_ceph_reachable(image, self._array.config) for image in clusters.values()])
 
     async def reload(self, prepare: Preparation | None = None) -> list[str]:
         """Read the hand-written file again, and return one line for each change. Logs and raises UserError."""

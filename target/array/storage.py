@@ -1,7 +1,6 @@
 """The storage of an array: its state directory, and the opening of backing stores, side files and bitmaps. [IO]"""
 
 import asyncio
-import logging
 import tempfile
 from collections.abc import Callable
 from contextlib import ExitStack, closing, nullcontext, suppress
@@ -32,7 +31,7 @@ from target.state.served_files import ServedFiles
 from target.state.state_directory import StateDirectory
 from target.state.verifications import Verifications
 from target.volumes.atomic_write_log import MirroredWriteLog
-from target.volumes.bitmap_file import BitmapFile
+from target.volumes.bitmap_file import BitmapFile, check_bitmap_file
 from target.volumes.companion_files import ATOMIC_LOG_SUFFIX, REGION_MAP_SUFFIX
 from target.volumes.content_samples import Comparison, ContentRecord
 from target.volumes.file_volume import FileVolume
@@ -40,8 +39,6 @@ from target.volumes.region_map import open_region_map
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, access_store
 from target.volumes.unflushed_writes import merge_ranges
 from target.volumes.volume_identity import write_volume_id
-
-log = logging.getLogger("pairvol.array")
 
 
 class Storage:
@@ -96,6 +93,8 @@ class Storage:
         if config.rbd is not None and config.size_bytes is not None and not (served and served.is_configured):
             await create_image(config, array)  # but never again, because hosts would read zeros instead of their data
         backend = await open_backend(config, array, old_size_bytes, free_space)
+        if config.nbd is not None or backend.path != backend.regular_file:
+            backend = replace(backend, volume_id=self.served_files.resolve_id(backend.volume_id))
         if isinstance(backend.store, FileVolume) and not config.write_protected:
             unflushed = backend.store.unflushed
             unflushed.on_lost_changed = partial(self.lost_writes.update, backend.volume_id)
@@ -114,11 +113,9 @@ class Storage:
         finally:
             await self.lost_writes.wait_until_saved()
 
-    async def has_file_changed(self, backend: Backend) -> bool:
-        """Return True if the mtime or the stamp of a regular file shows a change. Raises StoreUnresponsive."""
-        file = backend.regular_file
-        compare = partial(self.closed_volumes.has_changed, backend.volume_id, file)
-        return file is not None and await access_store(file, compare)
+    def load_samples(self, volume_id: str) -> ContentRecord:
+        """Return the samples that a store must match. Raises UserError."""
+        return self.metadata.load_content(volume_id)
 
     async def open_side_files(self, config: VolumeConfig, backend: Backend) -> SideFileStore:
         """Return the storage for the side files of a volume's snapshots, not yet scanned. Raises UserError."""
@@ -148,10 +145,16 @@ class Storage:
         assert self.state_dir is not None, "a vault has a state directory"
         return Path(f"{backend.regular_file or self.state_dir / backend.volume_id}{REGION_MAP_SUFFIX}")
 
-    def restore_volume_id(self, path: Path, volume_id: str) -> None:
-        """Give a file the ID that it has lost. Blocks; raises UserError."""
-        write_volume_id(path, volume_id)
-        log.warning("volume file %s: its extended attributes were lost; its volume ID is restored", path)
+    async def assign_id(self, volume_id: str, store: Path | str) -> None:
+        """Durably give ``volume_id`` to a file, or to the device or export with the ID ``store``. Raises UserError."""
+        await self.served_files.rename(volume_id, "" if isinstance(store, Path) else store)
+        if isinstance(store, Path):
+            await access_store(store, partial(write_volume_id, store, volume_id), CHANGE_TIMEOUT_SECONDS)
+
+    async def check_bitmap(self, pair: str) -> None:
+        """Raise UserError if a pair's bitmap file cannot be opened, so that only its own group stays offline."""
+        if self.state_dir is not None:
+            await asyncio.to_thread(check_bitmap_file, self.state_dir / f"{pair}.bitmap")
 
     def open_bitmap(self, pair: str) -> BitmapFile:
         """Return the file of a pair's dirty bitmap, which the caller loads and closes."""

@@ -23,7 +23,7 @@ from target.array.backends import Backend, backing_size_bytes
 from target.array.disk_usage import DiskUsage
 from target.array.emulation import is_same_disk
 from target.array.offline_volumes import (
-    DOUBTS,
+    ACCEPTABLE,
     OfflineSet,
     check_none_added,
     fence_offline_pairs,
@@ -34,12 +34,14 @@ from target.array.served_volume import (
     ServedVolume,
     VolumeContext,
     close_unused_store,
+    make_store_identity,
     make_throttle,
     open_store,
     profile_log,
 )
 from target.array.snapshots.services import SnapshotServices
 from target.array.storage import Storage
+from target.array.store_identity import StoreIdentity
 from target.array.store_stamps import StoreStamps
 from target.configuration.config import ArrayConfig
 from target.configuration.login import LoginConfig
@@ -168,7 +170,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
     async def start(self, peer: Peer | None) -> None:
         """Open all volumes that can be served, and start their pairs. Raises UserError, VolumeError or OSError."""
         async with self._opening_stores(self.config, self.config.volumes) as (offline, backends):
-            has_doubt = any(type(cause.error) in DOUBTS for cause in offline.volumes.values())
+            has_doubt = any(isinstance(cause.error, ACCEPTABLE) for cause in offline.volumes.values())
             needs_commands = has_doubt or any(volume.is_managed for volume in offline.volumes)
             if offline.volumes and not (backends or offline.pairs or needs_commands):  # nothing to serve or repair
                 raise next(iter(offline.volumes.values())).error
@@ -217,6 +219,10 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         async with self._opening_stores(config, retried, unreachable) as (offline, _):
             check_none_added(self.offline, offline)
         return offline
+
+    def make_store_identity(self, volume: VolumeConfig, config: ArrayConfig) -> StoreIdentity:
+        """Return the checks of a store against the records of ``volume``, which is a part of ``config``."""
+        return make_store_identity(self._context, volume, config, self._context.storage.metadata.load_known_pairs())
 
     async def find_new_sizes(self, retained: Iterable[VolumeConfig], source: str) -> dict[str, int]:
         """Return the size in bytes that each volume has after a reload of the file ``source``, by name.
@@ -309,7 +315,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
                         backends[volume] = await open_store(context, volume, config, stored, self.config.volumes)
                     except (UserError, VolumeError, OSError) as error:
                         is_known = volume.name in volume_of.values() or context.storage.served_files.find(volume)
-                        if not (is_known or volume.is_managed or type(error) in DOUBTS):
+                        if not (is_known or volume.is_managed or isinstance(error, ACCEPTABLE)):
                             raise
                         if isinstance(error, CephUnreachable):
                             unreachable[volume.ceph_conf] = error

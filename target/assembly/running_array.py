@@ -83,7 +83,7 @@ async def running_array(
         await running.reloader.record_access_rules()
         tasks = RunningTasks()
         services.push_async_callback(tasks.stop)
-        tasks.add(asyncio.create_task(running.reloader.reopen_late_stores()))
+        tasks.add(asyncio.create_task(running.reloader.retry_offline_volumes()))
         await services.enter_async_context(_serve_api(running, management))
         services.push_async_callback(management.stop)
         management.start()

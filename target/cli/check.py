@@ -36,6 +36,7 @@ from target.configuration.volumes import VolumeConfig
 from target.scsi.device_server import DeviceServer
 from target.state.metadata_store import METADATA_FILE, MetadataStore
 from target.state.state_directory import probe_state_directory
+from target.volumes.content_samples import ContentRecord
 from target.volumes.file_opening import probe_file
 from target.volumes.store_access import access_store
 from target.volumes.system_modules import import_system_module
@@ -118,8 +119,11 @@ class _ProbingStorage(Storage):
     def state_dir(self) -> Path | None:
         return self._state_dir
 
-    def restore_volume_id(self, path: Path, volume_id: str) -> None:
+    async def assign_id(self, volume_id: str, store: Path | str) -> None:
         """Leave that to the start."""
+
+    def load_samples(self, volume_id: str) -> ContentRecord:
+        return ContentRecord() if self._is_running else super().load_samples(volume_id)  # hosts may be writing
 
     async def open_region_map(self, backend: Backend, size_bytes: int, *, is_new: bool) -> None:
         """Leave that to the start."""

@@ -357,8 +357,8 @@ class ArraySnapshots:
             self._discards.add(create_task(discard()))
 
     async def mark_suspect(self, volume: str) -> None:
-        """Durably set ``is_suspect`` for the snapshots of a volume, unless its store is verified."""
-        if (records := self.table.list_records(volume=volume)) and volume not in self._verified:
+        """Durably set ``is_suspect`` for the snapshots of a volume."""
+        if records := self.table.list_records(volume=volume):
             await self.table.update([(each.number, volume) for each in records], partial(replace, is_suspect=True))
 
     async def erase(self, volume: str, reason: str) -> None:

@@ -1,9 +1,6 @@
-"""Detection of volumes that were changed or renamed while the array did not serve them. [IO]
+"""The evidence of what happened to a volume while the array did not serve it. [IO]
 
-A file that was restored from a backup has the same volume ID but older data, so a replica in it is rolled back. Any
-write that bypasses the array also changes the volume's snapshots, because nothing copies the old data.
-
-The size and mtime of a file are therefore recorded when it is closed, and compared when it is opened. The record
+The size and mtime of a file are recorded when it is closed, and compared when it is opened. The record
 is deleted before the array itself changes the file. The record of a changed file remains until the array has stored the
 consequences.
 
@@ -30,6 +27,7 @@ from typing import NamedTuple
 
 from storage_model.errors import UserError
 from storage_model.volume import VolumeError
+from target.model.store_verdict import FileMatch
 from target.state.metadata_store import ClosedTracker, ClosedVolume, MetadataStore
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, StoreUnresponsive, access_store
 from target.volumes.volume_identity import advance_stamp, read_stamp, read_volume_id
@@ -37,6 +35,8 @@ from target.volumes.volume_identity import advance_stamp, read_stamp, read_volum
 log = logging.getLogger("pairvol.array")
 
 _NS_PER_SECOND = 10**9
+_TRUNCATED = -1
+"""The stamp of a file that is known to have lost data."""
 MAX_TRACKER_LENGTH = 4 << 20
 """The limit for an encoded tracker. It is reached by about two million scattered changes."""
 
@@ -79,15 +79,25 @@ class ClosedVolumes:
 
     def find_record(self, name: str) -> ClosedVolume | None:
         """Return the record of the volume that was last served under ``name``, if any."""
-        return next((closed for closed in self._closed.values() if closed.name == name), None)
+        return self._closed.get(self.find_id(name))
 
-    def has_changed(self, volume_id: str, path: Path | None) -> bool:
-        """Return True if the file differs from its record or, without one, has an earlier stamp. Blocks."""
-        if path is None:
-            return False
-        if (closed := self._closed.get(volume_id)) and closed.stat:
-            return _is_unchanged(path, closed.stat) is False
-        return (stamp := read_stamp(path)) is not None and stamp < self._stamps.get(volume_id, 0)
+    def find_id(self, name: str) -> str:
+        """Return the ID of the volume that was last served under ``name``, or ""."""
+        return next((key for key, closed in self._closed.items() if closed.name == name), "")
+
+    def compare(self, volume_id: str, path: Path) -> FileMatch:
+        """Compare a regular file with the record and the stamp of ``volume_id``. Blocks."""
+        stat = self._closed[volume_id].stat if volume_id in self._closed else None
+        if stat and _is_unchanged(path, stat):
+            return FileMatch.AS_CLOSED
+
+        recorded = self._stamps.get(volume_id)
+        if recorded == _TRUNCATED or (stat and stat[0] < 0):  # the size is the mark of 0.2.0
+            return FileMatch.OTHER_VERSION
+        # Only a crash can keep a later stamp from being recorded.
+        if recorded and (stamp := read_stamp(path)) and (stamp != recorded if stat else stamp < recorded):
+            return FileMatch.OTHER_VERSION
+        return FileMatch.TOUCHED if stat else FileMatch.UNKNOWN
 
     async def stamp(self, volume_id: str, path: Path, inode: tuple[int, int]) -> None:
         """Make all present copies of an open file recognizable as older, if its file system and the metadata allow.
@@ -105,18 +115,11 @@ class ClosedVolumes:
             await self._store.save_stamps({volume_id: stamp})
             self._stamps[volume_id] = stamp
 
-    def mark_changed(self, name: str, volume_id: str) -> None:
-        """Give a file that has lost data a record that no file matches, unless it has one from a clean stop. Blocks.
-
-        With that record, the original file can still be recognized. Raises UserError.
-        """
-        if volume_id not in self._closed:
-            self._closed[volume_id] = self._store.save_changed_volume(volume_id, name)
-
-    def is_as_closed(self, volume_id: str, path: Path) -> bool:
-        """Return True if the file has the size and mtime of the record with this ID. Blocks."""
-        closed = self._closed.get(volume_id)
-        return bool(closed and closed.stat and _is_unchanged(path, closed.stat))
+    def mark_truncated(self, volume_id: str) -> None:
+        """Let only the file from a clean stop pass for one that has lost data. Blocks; raises UserError."""
+        if self._stamps.get(volume_id) != _TRUNCATED:
+            self._store.save_stamp_now(volume_id, _TRUNCATED)
+            self._stamps[volume_id] = _TRUNCATED
 
     @asynccontextmanager
     async def opening(self, files: Mapping[str, Path]) -> AsyncIterator[None]:
@@ -149,7 +152,7 @@ class ClosedVolumes:
         """Return the file's record by ID, if it matches. ``volume_id`` is for a file without a stored ID. Blocks."""
         with suppress(UserError):  # opening the file reports it
             volume_id = read_volume_id(path) or volume_id
-        if not self.is_as_closed(volume_id, path):
+        if self.compare(volume_id, path) is not FileMatch.AS_CLOSED:
             return {}
         closed = self._closed[volume_id]
         return {volume_id: _UnchangedFile(closed, path, _find_valid_tracker(closed, path))}

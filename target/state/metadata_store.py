@@ -95,13 +95,15 @@ CREATE TABLE IF NOT EXISTS retained_wwid (volume_id TEXT PRIMARY KEY, wwid TEXT 
 CREATE TABLE IF NOT EXISTS volume_file (
     file TEXT PRIMARY KEY, served INTEGER NOT NULL, volume_id TEXT NOT NULL, size_bytes INTEGER NOT NULL
 ) STRICT;
+-- The ID that the name of a device or NBD export now yields, if its volume ID comes from an earlier name.
+CREATE TABLE IF NOT EXISTS renamed_store (volume_id TEXT PRIMARY KEY, store_id TEXT NOT NULL) STRICT;
 -- The SnapshotRecord of each snapshot of each volume, as JSON.
 CREATE TABLE IF NOT EXISTS snapshot (
     volume TEXT NOT NULL, number INTEGER NOT NULL, record TEXT NOT NULL, PRIMARY KEY (volume, number)
 ) STRICT;
 -- The PointRestore of each volume whose restore from a vault has not finished, as JSON.
 CREATE TABLE IF NOT EXISTS point_restore (volume TEXT PRIMARY KEY, record TEXT NOT NULL) STRICT;
--- The closed volumes that are files or have snapshots. The size and mtime are NULL unless the volume is a file.
+-- The volumes that were closed cleanly. The size and mtime are NULL unless the volume is a file.
 CREATE TABLE IF NOT EXISTS closed_volume (
     volume_id TEXT PRIMARY KEY, name TEXT NOT NULL, size_bytes INTEGER, mtime_ns INTEGER
 ) STRICT;
@@ -519,6 +521,15 @@ class MetadataStore:
         """Durably delete the entry of a backing store. Raises MediumFailure."""
         await self._database.execute("the list of volume files", "DELETE FROM volume_file WHERE file = ?", (file,))
 
+    def load_renamed_stores(self) -> dict[str, str]:
+        """Return the ID that each renamed store has by its name, by volume ID."""
+        return dict(self._database.fetch_all("SELECT volume_id, store_id FROM renamed_store"))
+
+    async def save_renamed_stores(self, changes: Mapping[str, str]) -> None:
+        """Durably add to the result of :meth:`load_renamed_stores`. Raises MediumFailure."""
+        rows = [("REPLACE INTO renamed_store VALUES (?, ?)", each) for each in changes.items()]
+        await self._database.execute_all("the name of a store", rows)
+
     def load_snapshots(self) -> list[SnapshotRecord]:
         """Return the records of all snapshots (``SnapshotCatalog``). Raises UserError."""
         try:
@@ -564,10 +575,9 @@ class MetadataStore:
             for key, name, size, mtime in rows
         }
 
-    def save_changed_volume(self, volume_id: str, name: str) -> ClosedVolume:
-        """Store and return a record with a size that no file has. Blocks; raises UserError."""
-        self._database.write_blocking("REPLACE INTO closed_volume VALUES (?, ?, -1, 0)", volume_id, name)
-        return ClosedVolume(name, (-1, 0))
+    def save_stamp_now(self, volume_id: str, stamp: int) -> None:
+        """Durably store the stamp of a volume file. Blocks; raises UserError."""
+        self._database.write_blocking("REPLACE INTO volume_stamp VALUES (?, ?)", volume_id, stamp)
 
     async def save_closed_volumes(self, changes: Mapping[str, ClosedVolume | None]) -> None:
         """Durably store the records of closed volumes, by volume ID. None deletes one. Raises MediumFailure."""

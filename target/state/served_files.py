@@ -4,15 +4,16 @@ import logging
 import os
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
+from hashlib import sha256
 from pathlib import Path
 
 from storage_model.errors import UserError
-from storage_model.process.locations import is_confined
 from storage_model.volume import VolumeError
 from target.configuration.volumes import VolumeConfig
 from target.state.metadata_store import MetadataStore, ServedFile
-from target.volumes.block_device import device_volume_id, is_block_device, is_missing_device
+from target.volumes.block_device import is_block_device, is_missing_device
 from target.volumes.companion_files import is_placeholder
 from target.volumes.path_errors import StoreMissing
 from target.volumes.store_access import StoreUnresponsive, access_store
@@ -28,6 +29,7 @@ class ServedFiles:
         self._store = store
         self._base = base
         self._served = store.load_files()
+        self._renamed = store.load_renamed_stores()
 
     def check_file(self, volume: VolumeConfig, volumes: Iterable[VolumeConfig]) -> None:
         """Raise UserError if a volume's file was served before and is now missing, or seems swapped with another file.
@@ -89,21 +91,27 @@ class ServedFiles:
         """Return the entry of the volume's file or URL, or None if the array has never served it."""
         return self._served.get(self._key(volume))
 
-    async def is_in_place(self, volume: VolumeConfig) -> bool:
-        """Return True if the volume's path leads to the file or device that the array last served there."""
-        if (served := self.find(volume)) is None or volume.file is None:
-            return False
-        path = self._base / volume.file
+    def resolve_id(self, store_id: str) -> str:
+        """Return the volume ID of the device or NBD export whose name yields ``store_id``."""
+        if volume_id := next((key for key, each in self._renamed.items() if each and each == store_id), None):
+            return volume_id
+        while store_id in self._renamed:  # the store that had this name has taken the ID with it
+            store_id = sha256(store_id.encode()).hexdigest()[:32]
+        return store_id
 
-        def read_id() -> str | None:
-            if is_confined() and not os.access(path, os.R_OK if volume.write_protected else os.R_OK | os.W_OK):
-                return None  # it has not been granted yet
-            return device_volume_id(path.stat().st_rdev) if is_block_device(path) else read_volume_id(path)
+    async def rename(self, volume_id: str, store_id: str) -> None:
+        """Durably make ``store_id``, or no ID if it is "", resolve to ``volume_id``. Raises MediumFailure."""
+        changes = {key: "" for key, each in self._renamed.items() if each and each == store_id} | {volume_id: store_id}
+        await self._store.save_renamed_stores(changes)
+        self._renamed |= changes
 
-        try:
-            return await access_store(path, read_id) == served.volume_id
-        except (UserError, OSError):
-            return False
+    def find_other_user(self, volume_id: str, name: str, volumes: Iterable[VolumeConfig]) -> str:
+        """Return the name of the one of ``volumes``, other than ``name``, whose store has this ID, or ""."""
+        for other in volumes:
+            entry = self.find(other)
+            if volume_id and other.name != name and entry and entry.is_configured and entry.volume_id == volume_id:
+                return other.name
+        return ""
 
     def has_served(self, volume_id: str) -> bool:
         """Return True if a store with this ID has an entry."""
@@ -114,20 +122,21 @@ class ServedFiles:
 
         That volume may be offline, and the array could not start with both once it is back.
         """
-        for other in volumes:
-            entry = self.find(other)
-            if volume_id and other.name != name and entry and entry.is_configured and entry.volume_id == volume_id:
-                command = await access_store(path, partial(format_reset_id_command, path))
-                raise UserError(
-                    f"volume file {path} has the same volume ID as volume {other.name}",
-                    fix=f"if it is a copy: {command}",
-                )
+        if other := self.find_other_user(volume_id, name, volumes):
+            command = await access_store(path, partial(format_reset_id_command, path))
+            problem = f"volume file {path} has the same volume ID as volume {other}"
+            raise UserError(problem, fix=f"if it is a copy: {command}")
 
     async def confirm(self, volume: VolumeConfig, volume_id: str) -> None:
         """Durably record that the store with this ID belongs at the volume's path or URL. Raises MediumFailure."""
         entry = {self._key(volume): ServedFile(True, volume_id, volume.size_bytes or 0)}
         await self._store.save_files(entry)
         self._served |= entry
+
+    async def copy_entry(self, old: VolumeConfig, new: VolumeConfig, volume_id: str) -> None:
+        """Durably expect the store of ``old``, which has this ID, at the place of ``new``. Raises MediumFailure."""
+        served = self.find(old)
+        await self.confirm(new if served is None else replace(new, size_bytes=served.size_bytes), volume_id)
 
     async def record(self, volumes: Iterable[VolumeConfig], opened: Mapping[str, ServedFile]) -> None:
         """Record the configured ``volumes``, and warn once about each file that no longer belongs to a volume.

@@ -6,6 +6,7 @@ of clean regions. Pages are 512 bytes, one sector, so in practice they are not t
 
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import partial
 from itertools import groupby
 from pathlib import Path
@@ -109,6 +110,15 @@ class BitmapFile:
         self._thread.shut_down()
         if self._file >= 0:
             os.close(self._file)
+
+
+def check_bitmap_file(path: Path) -> None:
+    """Raise UserError if the file exists, but cannot be opened and read. Blocks."""
+    try:
+        with suppress(FileNotFoundError), path.open("r+b") as file:
+            file.read(PAGE_BYTES)
+    except OSError as error:
+        raise UserError(f"{path}: {error.strerror}", fix=_RECOVERY_HINT) from None
 
 
 def _extend(descriptor: int, length_bytes: int) -> None:

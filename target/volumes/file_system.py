@@ -203,12 +203,6 @@ def is_open_for_writing(descriptor: int) -> bool:
     return False
 
 
-def has_allocated_data(path: Path) -> bool:
-    """Return False if the regular file ``path`` is one hole. Blocks; raises OSError."""
-    with path.open("rb") as file:
-        return bool(FileExtents(file.fileno(), PAGE_BYTES).find_allocated([(0, os.fstat(file.fileno()).st_size)]))
-
-
 def sync_parent_directory(path: Path) -> None:
     """Sync the directory of ``path``, so that creating, linking or removing the file is durable (fsync(2)).
 

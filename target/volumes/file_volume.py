@@ -35,7 +35,7 @@ from storage_model.volume import Buffer, Extent, FileRange, MediumFailure, Space
 from target.runtime.loop_handoff import Handoff, current_handoff
 from target.runtime.worker_threads import WorkerThreads
 from target.volumes.atomic_write_log import AtomicWriteLog, replay_atomic_write
-from target.volumes.block_device import is_block_device
+from target.volumes.block_device import check_device, device_volume_id, is_block_device
 from target.volumes.file_opening import (
     extend_file,
     file_size,
@@ -45,10 +45,11 @@ from target.volumes.file_opening import (
     preallocate,
 )
 from target.volumes.file_system import FileExtents, PageCache, is_on_memory_fs, read_cached, write_durably
+from target.volumes.path_errors import explain_open_error
 from target.volumes.shared_flushes import SharedFlushes
 from target.volumes.uncached_reads import UncachedReads
 from target.volumes.unflushed_writes import MAX_EXACT_RANGES, UnflushedWrites
-from target.volumes.volume_identity import ensure_volume_id
+from target.volumes.volume_identity import ensure_volume_id, read_volume_id
 from target.volumes.write_back_errors import WriteBackErrors
 from target.volumes.zeroing import ZERO_CHUNK_BYTES
 
@@ -143,6 +144,29 @@ class FileVolume:
         """True until a flush has shown whether the previous process's writes have reached the disk."""
         self.free_space = free_space
         """Called with the device ID if the file system is full, before the write is repeated. Blocks, in any thread."""
+
+    @classmethod
+    def inspect(cls, path: Path, block_length: int, *, is_read_only: bool) -> "FileVolume":
+        """Open a store for reading, without a lock and without giving it an ID. Blocks; raises UserError or OSError.
+
+        ``is_read_only`` is the later use of the store, for the advice in an error.
+        """
+        try:
+            descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
+        except OSError as error:
+            raise explain_open_error(path, error.errno, should_create=False, is_read_only=is_read_only) from None
+        try:
+            status = os.fstat(descriptor)
+            if stat.S_ISBLK(status.st_mode):
+                size_bytes = check_device(descriptor, path, None, block_length)
+                return cls(descriptor, path, size_bytes, block_length, True, True, device_volume_id(status.st_rdev))
+            if not stat.S_ISREG(status.st_mode):
+                raise explain_open_error(path, errno.EISDIR, should_create=False, is_read_only=is_read_only)
+            volume_id = read_volume_id(path, descriptor) if status.st_size else None
+            return cls(descriptor, path, status.st_size, block_length, True, True, volume_id or "")
+        except BaseException:
+            os.close(descriptor)
+            raise
 
     @classmethod
     def open(

@@ -6,8 +6,8 @@ MUTANTS = [
     Mutant(
         "store-is-trusted-for-its-name",
         "target/array/store_identity.py",
-        "if not comparison.differing:",
-        "if True:",
+        "if comparison.differing:",
+        "if False:",
         "disk-is-wiped/one-site/file/at-once",
     ),
     Mutant(

@@ -36,7 +36,7 @@ MUTANTS = [
     Mutant(
         "store-is-known-by-its-path",
         "target/array/store_identity.py",
-        "if not is_harmless:",
+        "if found.verdict.is_refused:",
         "if False:",
         "reload/store-foreign/local/berlin",
     ),

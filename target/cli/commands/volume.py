@@ -21,6 +21,7 @@ from target.model.management.stores import (
     AcceptResult,
     VolumeMoveRequest,
     VolumeMoveResult,
+    is_url,
 )
 from target.model.management.volumes import (
     VOLUME_ADD,
@@ -87,6 +88,9 @@ example:
 _MOVE_EPILOG = """\
 The replica gets a new backing store, and is copied from the other site. The WWID and the reservations stay, and the old
 file is left as it is. Moving an intact replica needs a confirmation, as the volume has one copy meanwhile.
+
+If you have moved the store of an offline volume yourself, --file only records its new path, NBD URL or rbd:POOL/IMAGE.
+That also works for a local volume, and keeps the snapshots.
 
 example:
   pairvol volume move db --site paris"""
@@ -285,7 +289,7 @@ def _format_flattened(result: VolumeFlattenResult) -> str:
 
 def _add_move_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", metavar="NAME", help="name of the volume")
-    parser.add_argument("--site", required=True, help="the site whose replica moves")
+    parser.add_argument("--site", help="the site whose store moves (default with --file: this site)")
     parser.add_argument(
         "--file", metavar="PATH", help="new file or block device; only on that site's machine (default: NAME.N.img)"
     )
@@ -293,10 +297,15 @@ def _add_move_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _build_move_request(args: argparse.Namespace) -> VolumeMoveRequest:
-    return VolumeMoveRequest(args.name, args.site, args.file and find_stable_path(args.file), args.no_wait)
+    if not (args.site or args.file):
+        raise UserError("--site is missing", fix="name the site whose replica moves")
+    file = find_stable_path(args.file) if args.file and not is_url(args.file) else args.file
+    return VolumeMoveRequest(args.name, args.site or "", file, args.no_wait)
 
 
 def _format_moved(result: VolumeMoveResult) -> str:
+    if not result.is_copied:
+        return f"volume {result.name} at {result.site} has its store at {result.file}, and is {result.state}"
     outcome = "replaced" if result.is_changed else "was already replaced (to move it again, give --file)"
     lines = [f"volume {result.name} at {result.site} {outcome}: {result.file}, {result.state}"]
     if result.old not in (None, result.file):

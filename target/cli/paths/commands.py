@@ -18,7 +18,7 @@ from target.model.api import JsonObject
 from target.model.management.backup import BACKUP_PROMOTE, BACKUP_RESTORE
 from target.model.management.command import DRY_RUN
 from target.model.management.configuration import POOL_PREFIX, RELOAD, STORE_SET
-from target.model.management.stores import VOLUME_MOVE
+from target.model.management.stores import VOLUME_MOVE, is_url
 from target.model.management.volumes import VOLUME_ADD, VOLUME_REMOVE
 from target.volumes.block_device import find_stable_path
 
@@ -45,7 +45,7 @@ def _list_volume_needs(account: ServiceAccount, request: JsonObject, *, has_size
     needs = []
     if image := request.get("image"):
         needs.append(Need(image, PathUse.INPUT, is_temporary=True))
-    if file := request.get("file"):
+    if (file := request.get("file")) and not is_url(file):
         use = PathUse.PROTECTED_VOLUME if request.get("write_protected") else PathUse.VOLUME
         needs.append(Need(file, use, may_create=has_size or bool(image or request.get("size"))))
     if request.get("rbd"):

@@ -22,7 +22,7 @@ from target.array.array import Array
 from target.array.offline_volumes import OfflineCause
 from target.array.peer import Peer
 from target.array.served_volume import ServedVolume
-from target.array.store_identity import ChangedStore, EmptyFile, ForeignStore
+from target.array.store_identity import StoreRefused
 from target.configuration.site_record import DefaultStore, Store
 from target.configuration.volumes import VolumeConfig
 from target.management.commands.volume.accept import list_snapshot_losses
@@ -45,6 +45,7 @@ from target.model.management.catalog import Mode
 from target.model.management.command import Request
 from target.model.management.groups import Member
 from target.model.management.plan import Loss, LossKind, Plan
+from target.model.store_verdict import StoreVerdict
 from target.replication.control.store_change import locked_for_store_change
 from target.replication.resync.data_scan import Content
 from target.snapshots.file_store import SnapshotsUnavailable
@@ -167,7 +168,8 @@ async def _plan_new_store(
     size_bytes = get_size(array, volume)
     old = find_store(volume, site_volume.base)
     cause = _find_cause(array, name)
-    is_emptied = cause is not None and isinstance(cause.error, ChangedStore) and cause.error.is_empty
+    found = cause.error.found if cause is not None and isinstance(cause.error, StoreRefused) else None
+    is_emptied = found is not None and found.verdict is StoreVerdict.EMPTY and found.store_id
     if is_emptied and old is not None and request.file is None and request.directory is None:
         store = old  # it is the volume's own, and has nothing to lose
     elif not volume.is_managed:  # only its operator may give it another path
@@ -211,8 +213,8 @@ async def bring_online(context: Context, names: Sequence[str], stores: Mapping[s
         if name in stores and (is_failed or stores[name] != old):
             size_bytes = get_size(array, volume)
             error = None if cause is None else cause.error
-            if isinstance(error, ForeignStore) and not isinstance(error, EmptyFile) and stores[name] == old:
-                volume_id = error.volume_id
+            if isinstance(error, StoreRefused) and error.found.store_id and stores[name] == old:
+                volume_id = error.found.store_id
             else:
                 volume_id = await create_store(volume, stores[name], size_bytes)
             guard = partial(locked_for_store_change, force=True, needs_peer=False)

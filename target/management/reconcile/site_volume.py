@@ -225,6 +225,10 @@ class SiteVolume:
         if old is not None and old.backed is not None:
             await self._array.storage.delete_region_map(old)
 
+    async def set_place(self, store: Store, prepare: Preparation) -> None:
+        """Record the new place of the offline volume's own store."""
+        await self._write(replace(self._require_record(), store=make_relative(store, self.base)), prepare)
+
     async def measure_store(self) -> tuple[int, bool]:
         """Return the size in bytes of the online volume's store, and whether the array can extend it.
 

@@ -76,6 +76,8 @@ def _report_refusal(view: VolumeView, site: str, volume: VolumeFacts, level: Lev
         elif volume.cause_kind is CauseKind.FOREIGN_STORE:
             accept += f" {format_accept(LossKind.HOST_DISK, volume.name)}"
             fixes += (Fix(f"To serve that disk's data instead, with a new WWID and no snapshots, at {site}", accept),)
+        if volume.is_managed and volume.cause_kind in (CauseKind.OTHER, CauseKind.FOREIGN_STORE):
+            fixes += (Fix(f"If the store has a new path, at {site}", f"pairvol volume move {volume.name} --file PATH"),)
         fixes += tuple(_suggest_restore(view, site, volume))
     elif volume.cause_kind is CauseKind.RESTORE:
         fixes = tuple(_suggest_end_of_restore(view, site, volume))

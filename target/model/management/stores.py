@@ -1,12 +1,17 @@
 """The declarations of ``volume move`` and ``volume accept``, which change the backing store of a volume."""
 
+import re
+
 from storage_model.formats import Message
 from target.model.management.command import CommandSpec, Request
 from target.model.management.hosts import WwidChanges
 
 
 class VolumeMoveRequest(Request, frozen=True):
-    """The volume or pair ``name``, whose replica at ``site`` moves to the absolute path ``file``, or to a new file."""
+    """The volume or pair ``name``, whose replica at ``site`` moves to the absolute path ``file``, or to a new file.
+
+    A ``site`` of "" is this one. If ``file``, which may then be a URL, is the volume's own store, nothing is copied.
+    """
 
     name: str
     site: str
@@ -24,6 +29,8 @@ class VolumeMoveResult(Message, frozen=True):
     is_changed: bool
     state: str
     wwid_changes: WwidChanges = WwidChanges()
+    is_copied: bool = True
+    """False if only the place of the store was recorded. ``state`` is then that of the volume."""
 
 
 class AcceptRequest(Request, frozen=True):
@@ -41,6 +48,11 @@ class AcceptResult(Message, frozen=True):
     wwid: str
     problem: str
     wwid_changes: WwidChanges = WwidChanges()
+
+
+def is_url(location: str) -> bool:
+    """Return True if ``location`` names an NBD export or an RBD image."""
+    return re.match(r"rbd:|nbds?(\+\w+)?://", location) is not None
 
 
 VOLUME_MOVE = CommandSpec("volume move", VolumeMoveRequest, VolumeMoveResult)

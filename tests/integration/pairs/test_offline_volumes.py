@@ -1,6 +1,5 @@
 """A volume that has failed, or that contradicts its stored pair, is offline while the array serves the others."""
 
-import os
 from pathlib import Path
 
 import pytest
@@ -85,7 +84,7 @@ async def test_whole_group_is_offline_until_a_reload_finds_it_usable(tmp_path: P
         if fault != "active_active":
             (tmp_path / "away").rename(file)
         if fault == "restored":
-            os.utime(file, (0, 0))
+            file.write_bytes(b"x" * file.stat().st_size)
         assert "not reloaded" not in await reload(b)
         assert (StatusFlag.ROLLED_BACK in (await b.status(0)).flags) is (fault == "restored")
         if fault != "restored":

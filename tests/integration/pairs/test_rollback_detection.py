@@ -188,6 +188,7 @@ async def test_edited_configuration_takes_the_volume_offline(tmp_path: Path) -> 
 
 async def test_blank_replacement_file_is_marked_rolled_back(arrays: PairOfArrays) -> None:
     await arrays.create()
+    assert (await arrays.a.write(0, 8, NEW)).status == 0
     await arrays.b.stop()
     volume = arrays.b.state / "data.vol"
     volume.unlink()
@@ -268,7 +269,7 @@ async def test_volume_is_trusted_again_when_the_original_file_is_back(tmp_path: 
         os.truncate(volume, 1 << 20)
         assert "the rest of its data is lost" in await start_offline(arrays.b)
         whole.rename(volume)
-        (arrays.b.state / "more.vol").write_bytes(bytes(4 << 20))
+        (arrays.b.state / "more.vol").write_bytes(b"x" * (4 << 20))
         await arrays.b.start()
         await arrays.linked()
         assert StatusFlag.ROLLED_BACK not in (await arrays.b.status(0)).flags

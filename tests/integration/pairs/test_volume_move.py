@@ -272,13 +272,13 @@ async def test_repeated_command_completes_after_a_kill(managed: PairOfArrays, tm
 # Hand-written pairs, which are rebuilt only at the configured path
 
 
-async def wait_for_move_advice(array: ArrayUnderTest) -> Fix:
+async def wait_for_advice(array: ArrayUnderTest, command: str = "volume move") -> Fix:
     async def find() -> Fix | None:
         findings = Health.from_json(await manage(array.state, "health")).findings
-        fixes = (fix for finding in findings for fix in finding.fixes if fix.command.startswith("pairvol volume move"))
+        fixes = (fix for finding in findings for fix in finding.fixes if fix.command.startswith(f"pairvol {command}"))
         return next((fix for fix in fixes if "is connected" not in fix.condition), None)
 
-    fix = await wait_until(find, within=60, what="the advice to move the volume")
+    fix = await wait_until(find, within=60, what=f"the advice to run {command}")
     assert fix is not None
     return fix
 
@@ -321,7 +321,7 @@ async def test_advice_rebuilds_the_lost_disk_of_a_hand_written_pair(
     if is_emptied:
         (lost.state / "data.vol").write_bytes(bytes(4 << 20))
     await lost.start()
-    await follow_advice(arrays, await wait_for_move_advice(arrays.a))
+    await follow_advice(arrays, await wait_for_advice(arrays.a, "pair resync" if is_emptied else "volume move"))
     assert RECORD in lost.file("data") and arrays.equal() and await read_wwid(lost) == wwid
 
 
@@ -336,13 +336,13 @@ async def test_advice_replaces_the_stalled_disk_of_a_hand_written_pair(
         await arrays.create()
         with frozen(require_tool("fsfreeze"), disk):
             await write(a, 0, 7, RECORD)
-            fix = await wait_for_move_advice(a)
+            fix = await wait_for_advice(a)
             assert "configuration file" in fix.condition and "restart" in fix.condition
             with pytest.raises(UserError, match="give it a new file or device there"):
                 await replace(a, b, force=True)
         await b.kill()
         b.config.write_text(b.config.read_text().replace(str(old), "data.vol"))
         await b.start()
-        await wait_for_move_advice(a)
+        await wait_for_advice(a)
         await follow_advice(arrays, fix)
         assert RECORD in b.file("data") and arrays.equal()

@@ -66,11 +66,15 @@ async def number(tmp_path: Path) -> int:
         return await snapshot_and_overwrite(array)
 
 
+def is_refused(array: Array) -> bool:
+    return "changed store" in "".join(array.volumes.offline.list_problems()) and list_states(array) == ["valid"]
+
+
 def modify(path: Path) -> None:
-    """Write to an unchanged region. The file system's clock may not have advanced since the last write."""
+    """Write to a sampled block. The file system's clock may not have advanced since the last write."""
     before = path.stat().st_mtime_ns
     with path.open("r+b") as file:
-        os.pwrite(file.fileno(), b"stranger", REGION_BYTES)
+        os.pwrite(file.fileno(), b"stranger", 0)
     os.utime(path, ns=(before + 1, before + 1))
 
 
@@ -105,15 +109,17 @@ async def test_preallocation_and_growth_at_startup_are_not_offline_changes(tmp_p
 
 
 @pytest.mark.parametrize("pair", ["", PAIR], ids=["unpaired", "paired"])
-async def test_file_modified_while_the_array_was_stopped_loses_its_snapshots(tmp_path: Path, pair: str) -> None:
+async def test_file_modified_while_the_array_was_stopped_is_refused_if_it_has_snapshots(
+    tmp_path: Path, pair: str
+) -> None:
     async with running(tmp_path, FILE + pair) as array:
         await array.snapshots.create(["v"], "v", "s")
     modify(tmp_path / "v.img")
     async with running(tmp_path, FILE + pair) as array:
-        assert list_states(array) == [MODIFIED] and not (tmp_path / "v.img.snapshots").exists()
+        assert is_refused(array) and (tmp_path / "v.img.snapshots").exists()
 
 
-async def test_file_restored_after_a_crash_loses_its_snapshots_and_its_wwid(tmp_path: Path) -> None:
+async def test_file_restored_after_a_crash_is_refused_if_it_has_snapshots(tmp_path: Path) -> None:
     async with running(tmp_path) as array:
         wwid = array.units[0].identity.serial
         await array.volumes["v"].filter.write(0, NEW)  # an empty copy would stay offline
@@ -123,11 +129,7 @@ async def test_file_restored_after_a_crash_loses_its_snapshots_and_its_wwid(tmp_
         await array.crash()
     shutil.copy2(tmp_path / "copy", tmp_path / "v.img")
     async with running(tmp_path, FILE) as array:
-        assert list_states(array) == [MODIFIED] and array.units[0].identity.serial != wwid
-        wwid = array.units[0].identity.serial
-        await array.crash()
-    async with running(tmp_path, FILE) as array:
-        assert array.units[0].identity.serial == wwid
+        assert is_refused(array) and array.units[0].identity.serial == wwid
 
 
 async def test_crash_during_an_invalidation_leaves_the_volume_online(tmp_path: Path, number: int) -> None:
@@ -160,7 +162,7 @@ async def test_copy_that_replaces_the_open_file_is_not_stamped(tmp_path: Path) -
         await array.volumes.stamps.stamp(["v"])
         await array.crash()
     async with running(tmp_path, FILE) as array:
-        assert list_states(array) == [MODIFIED]
+        assert is_refused(array)
 
 
 async def test_written_file_is_stamped_periodically(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -392,4 +394,4 @@ async def test_change_after_a_cancelled_start_invalidates_the_snapshots(
         await array.start()
     modify(tmp_path / "v.img")
     async with running(tmp_path) as array:
-        assert list_states(array) == [MODIFIED]
+        assert is_refused(array)

@@ -238,3 +238,13 @@ async def test_other_export_with_data_between_the_samples_does_not_become_a_repl
         os.pwrite(file.fileno(), X, (8 << 20) + (128 << 10))
     async with running(tmp_path, sections.replace("nbd+unix://", "nbd+unix:///other")) as array:
         assert "is not the disk that" in " ".join(array.volumes.offline.list_problems())
+
+
+async def test_export_at_a_new_address_keeps_its_wwid(server: Server, tmp_path: Path) -> None:
+    await server.start("nbdkit", "file", server.file)
+    volume = f'[[volumes]]\nname = "v"\nnbd = "{server.uri}"\n'
+    async with running(tmp_path, volume) as array:
+        await array.units[0].volume.write(0, X)
+        wwid = array.units[0].identity
+    async with running(tmp_path, volume.replace("nbd+unix://", "nbd+unix:///other")) as array:
+        assert array.volumes["v"].unit.identity == wwid

@@ -46,24 +46,31 @@ def copy_without_attributes(path: Path, *, keeps_mtime: bool) -> None:
     os.utime(path, (mtime, mtime if keeps_mtime else mtime + 5))
 
 
+def replace_with_other_data(path: Path) -> None:
+    copy_without_attributes(path, keeps_mtime=False)
+    path.write_bytes(b"F" * path.stat().st_size)
+
+
 def list_causes(array: Array) -> list[CauseKind]:
     return [cause.kind for cause in array.volumes.offline.volumes.values()]
 
 
 @pytest.mark.parametrize("volume", [FILE, FULL], ids=["thin", "full"])
-async def test_files_that_lost_only_their_attributes_keep_wwids_and_snapshots(tmp_path: Path, volume: str) -> None:
+@pytest.mark.parametrize("keeps_mtime", [True, False])
+async def test_copied_files_keep_wwids_and_snapshots(tmp_path: Path, volume: str, keeps_mtime: bool) -> None:
     async with running(tmp_path, volume + OTHER) as array:
         number = await snapshot_and_overwrite(array)
         wwids = [unit.identity for unit in array.units.values()]
     for name in ("v.img", "other.img"):
-        copy_without_attributes(tmp_path / name, keeps_mtime=True)
+        copy_without_attributes(tmp_path / name, keeps_mtime=keeps_mtime)
     await check_start(make_config(tmp_path, volume + OTHER))
     assert read_volume_id(tmp_path / "v.img") is None
     async with running(tmp_path, volume + OTHER) as array:
         assert [unit.identity for unit in array.units.values()] == wwids and await read_snapshot(array, number) == OLD
+        assert array.snapshots.table.list_records()[0].is_suspect is not keeps_mtime
 
 
-@pytest.mark.parametrize("dependant", [None, "host", "snapshot"])
+@pytest.mark.parametrize("dependant", [None, "host"])
 async def test_modified_file_gets_a_new_wwid_if_its_old_data_is_known(tmp_path: Path, dependant: str | None) -> None:
     async with running(tmp_path) as array:
         old = array.units[0].identity
@@ -72,8 +79,7 @@ async def test_modified_file_gets_a_new_wwid_if_its_old_data_is_known(tmp_path: 
         identities.on_nexus_established(nexus)
         identities.record_use(nexus, array.units[0])
         identities.on_nexus_lost(nexus, {}, logged_out=dependant != "host")
-        if dependant == "snapshot":
-            await snapshot_and_overwrite(array)
+    (tmp_path / "v.img").write_bytes(b"F" * SIZE_BYTES)
     os.utime(tmp_path / "v.img", (0, 0))
     async with running(tmp_path) as array:
         assert ((new := array.units[0].identity) == old) is (dependant is None)
@@ -96,14 +102,57 @@ async def test_swapped_files_are_offline_until_they_are_back(tmp_path: Path) -> 
         assert await read_snapshot(array, number) == OLD
 
 
+def describe_devices(**devices: object) -> str:
+    return "".join(f'[[volumes]]\nname = "{name}"\nfile="{path}"\n' for name, path in devices.items())
+
+
+def point(link: Path, device: Path | str) -> None:
+    link.unlink(missing_ok=True)
+    link.symlink_to(device)
+
+
 async def test_device_that_has_taken_the_name_is_not_served(tmp_path: Path, attach_loop: AttachLoop) -> None:
-    link = tmp_path / "sdb"
-    volume = '[[volumes]]\nname = "v"\nfile = "sdb"\n'
-    for device, causes in ((attach_loop(), []), (attach_loop("--offset", "4096"), [CauseKind.FOREIGN_STORE])):
-        link.unlink(missing_ok=True)
-        link.symlink_to(device)
-        async with running(tmp_path, volume) as array:
+    point(tmp_path / "sdb", attach_loop())
+    async with running(tmp_path, describe_devices(v=tmp_path / "sdb")) as array:
+        await array.units[0].volume.write(0, OLD)
+    point(tmp_path / "sdb", attach_loop("--offset", "4096"))
+    async with running(tmp_path, describe_devices(v=tmp_path / "sdb")) as array:
+        assert list_causes(array) == [CauseKind.FOREIGN_STORE]
+
+
+async def test_swapped_devices_with_equal_samples_are_not_served(tmp_path: Path, attach_loop: AttachLoop) -> None:
+    devices = [attach_loop(), attach_loop("--offset", "4096")]
+    for order, causes in ((devices, []), (devices[::-1], 2 * [CauseKind.FOREIGN_STORE])):
+        point(tmp_path / "sdb", order[0])
+        point(tmp_path / "sdc", order[1])
+        async with running(tmp_path, describe_devices(v=tmp_path / "sdb", w=tmp_path / "sdc")) as array:
             assert list_causes(array) == causes
+
+
+@pytest.mark.parametrize("has_data", [True, False])
+async def test_device_of_a_renamed_machine_keeps_its_wwid_also_once_no_sample_is_left(
+    tmp_path: Path, attach_loop: AttachLoop, monkeypatch: pytest.MonkeyPatch, has_data: bool
+) -> None:
+    volume = describe_devices(v=attach_loop())
+    async with running(tmp_path, volume) as array:
+        await array.units[0].volume.write(0, OLD if has_data else bytes(len(OLD)))
+        await array.snapshots.create(["v"], "v", "s")
+        wwid = array.units[0].identity
+
+    monkeypatch.setattr("socket.gethostname", lambda: "renamed")
+    for _ in range(2):
+        async with running(tmp_path, volume) as array:
+            assert (list_causes(array), list_states(array), array.units[0].identity) == ([], ["valid"], wwid)
+            await array.units[0].volume.unmap(0, len(OLD))
+            await array.crash()
+
+
+async def test_next_device_under_the_name_of_a_renamed_one_gets_another_id(tmp_path: Path) -> None:
+    async with running(tmp_path) as array:
+        files = array.storage.served_files
+        await files.rename("vdb", "vdc")
+        assert files.resolve_id("vdc") == "vdb"
+        assert files.resolve_id("vdb") not in ("vdb", "vdc")
 
 
 async def test_empty_file_replaces_a_missing_one_in_a_reload(tmp_path: Path) -> None:
@@ -166,12 +215,12 @@ async def test_accept_lists_the_losses_and_serves_the_volume(tmp_path: Path, dou
     if doubt == "side files":
         shutil.rmtree(state / "v.img.snapshots")
     else:
-        copy_without_attributes(state / "v.img", keeps_mtime=False)
+        replace_with_other_data(state / "v.img")
     async with running_array(tmp_path, *arguments):
         assert "pairvol volume accept v --accept " in (await local_cli(state, "health")).output
         with pytest.raises(UserError, match=r"nothing was changed.*loses its snapshots at .*: s;"):
             await manage(state, "volume accept", name="v")
-        result = await manage(state, "volume accept", name="v", same_data=doubt == "copy", force=doubt != "copy")
+        result = await manage(state, "volume accept", name="v", same_data=doubt == "copy", force=True)
         assert (result["problem"], result["wwid"] == wwid) == ("", doubt != "foreign")
         (snapshot,) = (await manage(state, "snapshot list"))["snapshots"]
         assert snapshot["state"] == ("valid" if doubt == "copy" else "invalid")
@@ -228,7 +277,7 @@ async def test_same_data_is_refused_for_a_file_of_another_volume_or_size(tmp_pat
     async with running_array(tmp_path, *arguments):
         pass
     for name in "vw":
-        copy_without_attributes(state / f"{name}.img", keeps_mtime=False)
+        replace_with_other_data(state / f"{name}.img")
     write_volume_id(state / "v.img", other_id)
     os.truncate(state / "w.img", 4096)
     async with running_array(tmp_path, *arguments):
@@ -248,7 +297,7 @@ async def test_accept_warns_that_it_gives_up_the_only_current_replica(tmp_path: 
         await a.control(0, PairOut.SPLIT)
         assert (await a.write(0, 0, OLD)).status == 0
         await a.stop()
-        copy_without_attributes(a.state / "data.vol", keeps_mtime=False)
+        replace_with_other_data(a.state / "data.vol")
         await a.start()
         with pytest.raises(UserError, match="loses its only current replica"):
             await manage(a.state, "volume accept", name="data")

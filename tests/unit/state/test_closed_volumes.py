@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from storage_model.errors import UserError
+from target.model.store_verdict import FileMatch
 from target.state.closed_volumes import ClosedVolumes
 from target.state.metadata_store import MetadataStore
 from target.volumes.volume_identity import read_volume_id, sidecar_path
@@ -34,6 +35,10 @@ async def file(tmp_path: Path, store: MetadataStore) -> Path:
     return path
 
 
+def is_touched(store: MetadataStore, file: Path) -> bool:
+    return ClosedVolumes(store).compare(ID, file) is FileMatch.TOUCHED
+
+
 @pytest.mark.parametrize(
     ("written", "changed"),
     [
@@ -48,7 +53,7 @@ def test_change_is_detected_by_the_modification_time(
     store: MetadataStore, file: Path, written: int, changed: bool
 ) -> None:
     os.utime(file, ns=(0, written))
-    assert ClosedVolumes(store).has_changed(ID, file) is changed
+    assert is_touched(store, file) is changed
 
 
 async def test_change_is_found_at_each_start_until_it_is_cleared(store: MetadataStore, file: Path) -> None:
@@ -59,17 +64,17 @@ async def test_change_is_found_at_each_start_until_it_is_cleared(store: Metadata
     async with closed.opening({"data": file}):
         os.utime(file)
     await closed.record("data", ID, file)
-    assert ClosedVolumes(store).has_changed(ID, file)
+    assert is_touched(store, file)
     await closed.clear({"data": ID})
-    assert not ClosedVolumes(store).has_changed(ID, file)
+    assert not is_touched(store, file)
 
 
 async def test_file_missing_at_one_start_is_checked_at_the_next(store: MetadataStore, file: Path) -> None:
     away = file.rename(file.with_name("away"))
     async with (closed := ClosedVolumes(store)).opening({"data": file}):
-        assert not closed.has_changed(ID, file)
+        assert closed.get_name(ID)
     away.rename(file).write_bytes(b"x" * 4096)
-    assert ClosedVolumes(store).has_changed(ID, file)
+    assert is_touched(store, file)
 
 
 @pytest.mark.parametrize("fails", [False, True])
@@ -79,12 +84,12 @@ async def test_allocation_is_no_change_and_later_changes_are_found(
     with suppress(UserError):
         async with ClosedVolumes(store).opening({"data": file}):
             os.truncate(file, 8192)
-            assert not ClosedVolumes(store).has_changed(ID, file), "after a crash during the allocation"
+            assert not is_touched(store, file), "after a crash during the allocation"
             if fails:
                 raise UserError("no space")
-    assert not ClosedVolumes(store).has_changed(ID, file)
+    assert not is_touched(store, file)
     os.utime(file, ns=(0, WRITTEN))
-    assert ClosedVolumes(store).has_changed(ID, file)
+    assert is_touched(store, file)
 
 
 async def test_allocation_that_outlives_its_cancellation_is_no_change(store: MetadataStore, file: Path) -> None:
@@ -92,7 +97,7 @@ async def test_allocation_that_outlives_its_cancellation_is_no_change(store: Met
         async with ClosedVolumes(store).opening({"data": file}):
             raise asyncio.CancelledError
     os.truncate(file, 8192)
-    assert not ClosedVolumes(store).has_changed(ID, file)
+    assert not is_touched(store, file)
 
 
 async def test_record_is_saved_again_after_a_clear_with_an_unknown_result(store: MetadataStore, file: Path) -> None:
@@ -101,7 +106,7 @@ async def test_record_is_saved_again_after_a_clear_with_an_unknown_result(store:
     await store.save_closed_volumes({ID: None})
     await closed.record("renamed", ID, file)
     os.utime(file, ns=(0, WRITTEN + 1))
-    assert ClosedVolumes(store).has_changed(ID, file) and ClosedVolumes(store).get_name(ID) == "renamed"
+    assert is_touched(store, file) and ClosedVolumes(store).get_name(ID) == "renamed"
 
 
 async def test_file_with_a_damaged_id_does_not_keep_the_others_from_opening(store: MetadataStore, file: Path) -> None:

@@ -38,6 +38,7 @@ from target.management.commands.volume.new_store import (
     is_store_intact,
     switch_store,
 )
+from target.management.commands.volume.relocation import try_relocate
 from target.management.execution.context import Context, Site, Wait, handles, intent, require_trusted_link, step
 from target.management.execution.space import list_store_needs
 from target.management.reconcile.site_volume import find_store
@@ -98,10 +99,17 @@ class _Move:
 async def move_volume(context: Context, request: VolumeMoveRequest) -> VolumeMoveResult:
     """Replace the store of one replica, and wait for the resync unless ``no_wait`` is set."""
     config = context.array.config
-    _, pair = _find_replica(context.reloader.config, request.name)
-    is_here = config.is_this_site(request.site)
+    is_here = not request.site or config.is_this_site(request.site)
     if request.file is not None and not is_here:
         raise _refuse_file(config.peer_site_name)
+    if request.file is not None:
+        if not context.is_local:
+            raise _refuse_file(context.site)
+        async with context.this_site():
+            if relocated := await try_relocate(context, request.name, request.file):
+                return relocated
+
+    _, pair = _find_replica(context.reloader.config, request.name)
     store = None if request.file is None else Store(file=request.file)
     async with context.both_sites() as peer:
         site: Site = context if is_here else peer

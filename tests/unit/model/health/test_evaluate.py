@@ -191,14 +191,18 @@ def test_retired_array_suggests_no_resync() -> None:
 
 def test_output_is_short_even_if_each_volume_has_another_cause() -> None:
     many = tuple(VolumeFacts(f"v{lun}", lun, GIB, service=Service.OFFLINE, cause=f"file {lun}") for lun in range(256))
-    assert len(format_health(evaluate(replace(PARIS, volumes=many)))) == 8
+    assert len(format_health(evaluate(replace(PARIS, volumes=many)))) == 11
 
 
 def test_offline_replica_is_no_service_at_its_site_and_a_risk_at_the_other() -> None:
     offline = replace(DB, service=Service.OFFLINE, cause="db.vol is missing", is_current=False)
     here = evaluate(with_volume(PARIS, offline), BERLIN, replace(SUSPENDED, host_service=HostService.OFFLINE))
     assert here.format_headline() == "NO SERVICE at paris: db.vol is missing; not served: db"
-    assert commands(here) == ["pairvol config reload", "pairvol volume move db --site paris"]
+    assert commands(here) == [
+        "pairvol config reload",
+        "pairvol volume move db --site paris",
+        "pairvol volume move db --file PATH",
+    ]
     there = evaluate(
         replace(PARIS, link=replace(LINK, pairs_only_here=("db",))), with_volume(BERLIN, offline), SUSPENDED
     )

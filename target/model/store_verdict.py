@@ -1,0 +1,116 @@
+"""The answer to the question "is this the store that the array left?". ``target.array.store_identity`` asks it."""
+
+from dataclasses import dataclass
+from enum import Enum, StrEnum, auto
+
+
+class StoreVerdict(StrEnum):
+    """The decision on a backing store. Messages and pages use the values."""
+
+    SAME = "same"
+    UNPROVEN = "unproven"
+    """Nothing contradicts it, but its ID or mtime is new, or no sample is left. A replica is verified while served."""
+    NEW = "new"
+    """It replaces nothing that could be lost. A replica counts as rolled back."""
+    REWRITTEN = "rewritten"
+    """The volume's own file has other data, and starts a new data generation. A replica counts as rolled back."""
+    EMPTY = "empty"
+    CHANGED = "changed"
+    FOREIGN = "foreign"
+
+    @property
+    def is_recognized(self) -> bool:
+        """True if the volume keeps its WWID, its snapshots and its dirty bitmap."""
+        return self in (StoreVerdict.SAME, StoreVerdict.UNPROVEN)
+
+    @property
+    def is_refused(self) -> bool:
+        """True if the store stays untouched, and its volume offline."""
+        return self in (StoreVerdict.EMPTY, StoreVerdict.CHANGED, StoreVerdict.FOREIGN)
+
+
+class IdMatch(Enum):
+    """The comparison of a store's volume ID with the recorded one."""
+
+    OWN = auto()
+    UNKNOWN = auto()
+    """A file has lost its ID, or a device or NBD export has a new name, from which its ID is derived."""
+    OTHER = auto()
+
+
+class FileMatch(Enum):
+    """The comparison of a regular file's size, mtime and stamp with their records."""
+
+    UNKNOWN = auto()
+    """The store is no file, or a crash has left no mtime."""
+    AS_CLOSED = auto()
+    TOUCHED = auto()
+    """It has another mtime, after a copy or a write."""
+    OTHER_VERSION = auto()
+    """It was truncated, or has the stamp of another time."""
+
+
+class SampleMatch(Enum):
+    """The comparison of a store with its content samples."""
+
+    UNKNOWN = auto()
+    DEPLETED = auto()
+    """Hosts had overwritten every sample that had data."""
+    CLOSED_EMPTY = auto()
+    """No sample had data at the clean close."""
+    EQUAL = auto()
+    """All are equal, and some have data."""
+    DIFFERENT = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class StoreEvidence:
+    """The facts about a store, and about the volume that would use it."""
+
+    id: IdMatch
+    file: FileMatch = FileMatch.UNKNOWN
+    samples: SampleMatch = SampleMatch.UNKNOWN
+    is_blank: bool = False
+    """True if the store has only zeros. It need not be set if the verdict is a recognition without it."""
+    has_no_bytes: bool = False
+    is_device: bool = False
+    is_expected: bool = True
+    """False if the volume or its path is new, or if other programs own the store."""
+    is_replica: bool = False
+    has_snapshots: bool = False
+
+    @property
+    def is_contradicted(self) -> bool:
+        """True if the store cannot have the data that the array left."""
+        return self.id is IdMatch.OTHER or self.file is FileMatch.OTHER_VERSION or self.samples is SampleMatch.DIFFERENT
+
+
+def judge_store(evidence: StoreEvidence) -> StoreVerdict:
+    """Return the verdict on a store."""
+    file = evidence.file
+    samples = evidence.samples
+    is_own = evidence.id is IdMatch.OWN
+    is_only_copy = evidence.is_expected and not evidence.is_replica
+    if evidence.has_no_bytes:  # only an operator creates such a file
+        return StoreVerdict.EMPTY if is_only_copy and evidence.has_snapshots else StoreVerdict.NEW
+
+    if not evidence.is_contradicted:
+        if file is FileMatch.AS_CLOSED:
+            return StoreVerdict.SAME
+        if is_own and file is FileMatch.UNKNOWN:
+            return StoreVerdict.UNPROVEN if samples is SampleMatch.DEPLETED else StoreVerdict.SAME
+        if samples is SampleMatch.EQUAL or (samples is SampleMatch.CLOSED_EMPTY and evidence.is_blank):
+            return StoreVerdict.UNPROVEN
+
+    if not is_own:
+        # A blank device may be meant for something else, and have got the name at a reboot.
+        can_be_filled = evidence.is_replica and evidence.is_blank and not evidence.is_device
+        return StoreVerdict.NEW if can_be_filled or not evidence.is_expected else StoreVerdict.FOREIGN
+
+    if file in (FileMatch.TOUCHED, FileMatch.OTHER_VERSION):
+        is_emptied = evidence.is_blank and samples is SampleMatch.DIFFERENT
+        if not (is_only_copy and (is_emptied or evidence.has_snapshots)):
+            return StoreVerdict.REWRITTEN
+    elif not (evidence.is_expected or evidence.has_snapshots):
+        return StoreVerdict.NEW
+    return StoreVerdict.EMPTY if evidence.is_blank else StoreVerdict.CHANGED

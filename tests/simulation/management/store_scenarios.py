@@ -1,0 +1,123 @@
+"""Stores that open late, or at another place. Each scenario starts with the volumes of ``invocations.SETUP``."""
+
+import asyncio
+import shutil
+
+from tests.simulation.management.advice_scenarios import _read_wwid
+from tests.simulation.management.restore_scenarios import (
+    _BAD,
+    _GOOD,
+    _SETTLE_SECONDS,
+    Scenario,
+    _expect_refusal,
+    _fill,
+    _has,
+    _list_advice,
+    _list_snapshots,
+)
+from tests.simulation.management.world import World
+
+SCENARIOS: list[Scenario] = []
+
+
+def scenario(function: Scenario) -> Scenario:
+    SCENARIOS.append(function)
+    return function
+
+
+async def _start_with_late_file(world: World, name: str, *sites: str) -> None:
+    """Start ``sites`` with a directory in place of the file ``name``, and then put the file back."""
+    files = [world.sites[site].disk.root / name for site in sites]
+    for site, file in zip(sites, files, strict=True):
+        file.rename(file.with_name("away"))
+        file.mkdir()
+        await world.sites[site].start_and_wait()
+        assert world.sites[site].array.volumes.offline.volumes
+    await asyncio.sleep(_SETTLE_SECONDS)
+
+    for file in files:
+        file.rmdir()
+        file.with_name("away").rename(file)
+    await asyncio.sleep(_SETTLE_SECONDS)
+
+
+def _crash_both(world: World) -> None:
+    for crash in [site.freeze(loses_power=False) for site in world.sites.values()]:
+        crash()
+
+
+@scenario
+async def only_current_replica_is_served_once_its_store_and_bitmap_open(world: World) -> None:
+    await world.sites["paris"].stop()
+    await _fill(world, "db", _GOOD)
+    for name in ("db.img", "db.bitmap"):
+        await world.sites["berlin"].stop()
+        await _start_with_late_file(world, name, "berlin")
+        assert await _has(world, "db", _GOOD)
+
+
+@scenario
+async def late_replica_wins_the_tiebreak_against_a_dead_peer(world: World) -> None:
+    await _fill(world, "db", _GOOD)
+    _crash_both(world)
+    await _start_with_late_file(world, "db.img", "berlin")
+    assert await _has(world, "db", _GOOD)
+
+
+@scenario
+async def late_replica_serves_nothing_if_its_peer_has_continued(world: World) -> None:
+    _crash_both(world)
+    await world.sites["paris"].start_and_wait()
+    await asyncio.sleep(_SETTLE_SECONDS)
+    await _fill(world, "db", _GOOD, "paris")
+    await world.sites["paris"].stop()
+    await _start_with_late_file(world, "db.img", "berlin")
+    assert await _has(world, "db", None)
+
+
+@scenario
+async def late_primary_without_an_arbiter_waits_for_its_peer(world: World) -> None:
+    await _fill(world, "log", _GOOD)
+    _crash_both(world)
+    await _start_with_late_file(world, "log.img", "berlin")
+    assert await _has(world, "log", None)
+    await world.sites["paris"].start_and_wait()
+    await world.must("pair wait log in-sync")
+    assert await _has(world, "log", _GOOD)
+
+
+@scenario
+async def pair_resumes_if_both_stores_are_late(world: World) -> None:
+    await _fill(world, "db", _GOOD)
+    _crash_both(world)
+    await _start_with_late_file(world, "db.img", "berlin", "paris")
+    await world.must("pair wait db protected")
+    assert await _has(world, "db", _GOOD)
+
+
+@scenario
+async def moved_store_is_named_without_a_confirmation(world: World) -> None:
+    berlin = world.sites["berlin"]
+    for name in ("solo", "db"):
+        old = berlin.disk.root / f"{name}.img"
+        new = berlin.disk.root / f"new-{name}.img"
+        await _fill(world, name, _GOOD)
+        await world.must(f"snapshot create {name} of-{name}")
+        wwid = _read_wwid(world, name)
+        await berlin.stop()
+        old.unlink()
+        await berlin.start_and_wait()
+        await asyncio.sleep(_SETTLE_SECONDS)
+        assert f"pairvol volume move {name} --file PATH" in await _list_advice(world)
+
+        command = f"volume move {name} --file {new}"
+        new.write_bytes(_BAD)
+        assert (await world.pairvol(command)).status and new.read_bytes() == _BAD
+        new.write_bytes(_GOOD)
+        await _expect_refusal(world, command, f"mv {old}.snapshots {new}.snapshots")
+        shutil.move(f"{old}.snapshots", f"{new}.snapshots")
+        assert "is online" in await world.must(command)
+
+        await world.must("pair wait db protected")
+        assert await _has(world, name, _GOOD) and _read_wwid(world, name) == wwid
+        assert f"of-{name}" in await _list_snapshots(world)
