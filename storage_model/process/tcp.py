@@ -38,12 +38,18 @@ inherits the setting of the listening socket.
 """
 
 
-async def listen(new_protocol: Callable[[], asyncio.BaseProtocol], host: str, port: int) -> asyncio.Server:
-    """Listen on every address of ``host`` and return the running server. Raises OSError."""
+async def bind(new_protocol: Callable[[], asyncio.BaseProtocol], host: str, port: int) -> asyncio.Server:
+    """Bind every address of ``host``, and return a server for :func:`start_accepting`. Raises OSError."""
     loop = asyncio.get_running_loop()
     server = await loop.create_server(new_protocol, host, port, backlog=ACCEPT_BATCH_SIZE, start_serving=False)
+    disable_loopback_pacing(server)
+    return server
+
+
+async def listen(new_protocol: Callable[[], asyncio.BaseProtocol], host: str, port: int) -> asyncio.Server:
+    """Listen on every address of ``host`` and return the running server. Raises OSError."""
+    server = await bind(new_protocol, host, port)
     try:
-        disable_loopback_pacing(server)
         await start_accepting(server)
     except BaseException:
         server.close()
@@ -51,13 +57,13 @@ async def listen(new_protocol: Callable[[], asyncio.BaseProtocol], host: str, po
     return server
 
 
-async def listen_http(new_protocol: Callable[[], asyncio.Protocol], host: str, port: int) -> asyncio.Server:
-    """Like :func:`listen`, but a connection beyond ``HTTP_CONNECTION_LIMITS`` evicts the oldest of the busiest address.
+def limit_http_connections(new_protocol: Callable[[], asyncio.Protocol]) -> Callable[[], asyncio.Protocol]:
+    """Wrap a factory, so that a connection beyond ``HTTP_CONNECTION_LIMITS`` evicts the oldest of the busiest address.
 
     An HTTP client reconnects, so idle clients can lock out neither other clients nor the users of other listeners.
     """
     pool = EvictingPool[asyncio.Transport](*HTTP_CONNECTION_LIMITS)
-    return await listen(lambda: _PooledProtocol(new_protocol(), pool), host, port)
+    return lambda: _PooledProtocol(new_protocol(), pool)
 
 
 class _PooledProtocol(asyncio.Protocol):

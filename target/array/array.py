@@ -10,7 +10,6 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from storage_model.nexus import ITNexus
-from storage_model.options.address import format_address
 from storage_model.process.locations import ISCSI_SOCKET
 from target.array.health import HealthMonitor
 from target.array.quorum_hosts import list_quorum_hosts
@@ -35,6 +34,7 @@ from target.iscsi.portal import IscsiPortal
 from target.model.api import JsonObject
 from target.model.array_report import ArrayReport
 from target.model.health.report import Health
+from target.network.listening_sockets import ListeningSockets, check_not_all_in_use
 from target.replication.data_path.status_report import build_pair_status
 from target.replication.link.rpc import RpcConnection, RpcHandler, reject_call
 from target.replication.witness.store import WitnessClient
@@ -92,7 +92,8 @@ class Array:
         self.server.port_groups.replace({group.tag: group.access_state for group in groups})
         self.volumes = ServedVolumes(config, storage, self.server, visible_units, self._publish_pair_status)
         self.restores = Restores(self.volumes)
-        self.remote = RemoteSites(self.volumes, storage.metadata, self.server, self._execute_call)
+        self.sockets = ListeningSockets(can_wait=storage.is_durable)
+        self.remote = RemoteSites(self.volumes, storage.metadata, self.server, self._execute_call, self.sockets)
         if config.remote_copy is not None:
             self.remote.create_peer(config.remote_copy, secrets.link)
             if witness is not None:
@@ -104,15 +105,8 @@ class Array:
         access = AccessControl(random_bytes=os.urandom)
         access.rules = secrets.access_rules
         access.discovery = secrets.discovery_rule
-        target = TargetDescription(
-            config.iqn,
-            alias=config.login_section.target_alias or "",
-            login=config.login,
-            discovery_login=config.login_section.discovery_keys,
-            challenge_bytes=config.login_section.chap_challenge_length,
-        )
         self.portal: IscsiPortal = IscsiPortal(
-            target,
+            _describe_target(config),
             self.server,
             access=access,
             trace=config.trace,
@@ -120,6 +114,7 @@ class Array:
             checks=checks,
             find_disk=partial(describe_disk, visible_units, self.server.faults),
             on_session_changed=lambda mask: self._health.on_session_changed(mask),
+            sockets=self.sockets,
         )
         self.portal.peer_portals = self.server.peer_portals
         self.server.transports.append(self.portal)
@@ -210,6 +205,7 @@ class Array:
         self._management = management
         try:
             self.history.open(self.storage.state_dir, self.config.site_name)
+            await self._check_is_not_running()
             if self.events is not None:
                 self.events.start()
             await self.volumes.start(self.peer)
@@ -228,11 +224,20 @@ class Array:
             await self.stop()
             raise
 
+    async def _check_is_not_running(self) -> None:
+        """Raise UserError if all ports are in use, because the array may be running on a copy of the state directory.
+
+        Two arrays with one identity must not reach the peer or the witness, so this one does not wait for the ports.
+        """
+        addresses = [address for address, _ in self.config.tagged_portals]
+        if self.config.setup is not None:
+            addresses.append(self.config.setup.local_link_address)
+        if self.storage.state_dir is not None:
+            await check_not_all_in_use(addresses)
+
     async def _listen(self) -> None:
         self.configure_portal_groups()
-        for group in all_portal_groups(self.config.portals, self.config.portal_groups):
-            for address in group.portals:
-                await self.portal.start(format_address(address), group.tag)
+        await self.portal.set_listeners(self.config.tagged_portals)
         if self.storage.state_dir is not None:
             await self.portal.start_unix_socket(self.storage.state_dir / ISCSI_SOCKET)
 
@@ -291,6 +296,16 @@ class Array:
     def _publish_pair_status(self, replica: Replica) -> None:
         if self.events is not None:
             self.events.publish(build_pair_status(replica))
+
+
+def _describe_target(config: ArrayConfig) -> TargetDescription:
+    return TargetDescription(
+        config.iqn,
+        alias=config.login_section.target_alias or "",
+        login=config.login,
+        discovery_login=config.login_section.discovery_keys,
+        challenge_bytes=config.login_section.chap_challenge_length,
+    )
 
 
 def _create_event_bus(config: ArrayConfig) -> EventBus | None:

@@ -32,6 +32,7 @@ from target.array.remote_sites import RemoteSites
 from target.array.served_volume import ServedVolume
 from target.array.snapshots.exports import SnapshotExports
 from target.array.snapshots.sources import find_unfinished
+from target.array.unavailable_addresses import list_unavailable_addresses
 from target.array.volumes import ServedVolumes
 from target.configuration.volumes import Pending, VolumeConfig
 from target.iscsi.access import AccessControl, AccessRule
@@ -401,6 +402,7 @@ class HealthMonitor:
         facts = replace(facts, snapshots=tuple(list_snapshot_facts(served.snapshots, served.exports)))
         facts = replace(facts, release=Release(VERSION, VERSIONS), schedules=self._remote.schedules)
         facts = replace(facts, vault=self._remote.vault)
+        facts = replace(facts, unavailable_addresses=tuple(list_unavailable_addresses(self._remote.sockets, config)))
         if peer is None:
             return facts
         at_peer = {} if peer_facts is None else {volume.pair: volume for volume in peer_facts.volumes}

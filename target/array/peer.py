@@ -9,7 +9,6 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import cached_property, partial
 
-from storage_model.errors import UserError
 from storage_model.pair.generation import Generation
 from storage_model.pair.record import SUSPENDED_STATES, with_rolled_back
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole
@@ -27,6 +26,7 @@ from target.array.peer_release import PeerRelease
 from target.array.shared_target import SharedTarget
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.model.health.facts import GreetingFacts
+from target.network.listening_sockets import ListeningSockets
 from target.replication.control.alua_sync import AluaSync
 from target.replication.control.control import PairControl
 from target.replication.control.first_contact import FirstContact, Hold
@@ -105,6 +105,7 @@ class Peer:
         on_rpc_opened: Callable[[], None],
         on_hold_changed: Callable[[], None],
         on_rolled_back: Callable[[], Awaitable[None]],
+        sockets: ListeningSockets,
     ) -> None:
         self.sites = sites
         self.rpc: RpcConnection | None = None
@@ -122,7 +123,7 @@ class Peer:
         self._barrier = EventBarrier()
         self.shared_target = shared_target
         self.release = PeerRelease(store, config.peer_serial)
-        self.link = self._create_link(tls)
+        self.link = self._create_link(tls, sockets)
         self.replacement = Replacement(self, store, sites, time.monotonic, asyncio.sleep)
         self.offline_pairs: Collection[str] = ()
         """The names of the stored pairs that have no replica because their volumes are offline."""
@@ -162,7 +163,7 @@ class Peer:
             asyncio.sleep,
         )
 
-    def _create_link(self, tls: LinkTls | None) -> LinkTransport:
+    def _create_link(self, tls: LinkTls | None, sockets: ListeningSockets) -> LinkTransport:
         hello = Hello(self.sites.serial, self._config.peer_serial, (), VERSIONS, self._store.identity, release=VERSION)
         return LinkTransport(
             replace(hello, target_name=self.shared_target.name),
@@ -171,6 +172,7 @@ class Peer:
             self._on_frame,
             self._expected_identity,
             sites=self.sites,
+            sockets=sockets,
             write_now=self._try_apply_write,
             on_disk_stall=self._on_write_stalled,
             is_dispensable=self._is_dispensable,
@@ -323,7 +325,7 @@ class Peer:
         self.first_contact.start(knows_peer=self._peer_identity is not None, uses_witness=uses_witness)
         if fenced := [replica for replica in self.replicas if replica.awaits_handshake]:
             self.first_contact.extend(partial(wait_until_resumed, fenced))
-        await self.link.bind(self._config.listen)
+        await self.link.listen(self._config.listen)
 
     async def start(self) -> None:
         """Start the replication link after :meth:`prepare`, by listening or by connecting in the background."""
@@ -356,10 +358,7 @@ class Peer:
             await self.link.listen(config.listen)
             yield
         except BaseException:
-            try:
-                await self.link.listen(self._config.listen)
-            except UserError as error:
-                log.error("%s; %s cannot reconnect until a reload sets a usable address", error, self.sites.peer)
+            await self.link.listen(self._config.listen)
             raise
         self._config = config
         self.link.reconfigure(config.peer_addresses, tls)

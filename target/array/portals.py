@@ -15,7 +15,9 @@ def list_portals(array: Array) -> tuple[Portal, ...]:
     link = array.config.remote_copy
     own_host = socket.gethostname() if link is None or is_wildcard_address(link.listen.host) else link.listen.host
     found: dict[str, int] = {}
+    configured = array.config.tagged_portals
     for tag, group in sorted(array.portal.groups.items()):
-        for host, port in map(split_address, group.advertised or group.addresses):
+        awaited = [str(address) for address, its_tag in configured if its_tag == tag]
+        for host, port in map(split_address, group.advertised or group.addresses or awaited):
             found.setdefault(format_address((own_host if is_wildcard_address(host) else host, port)), tag)
     return tuple(Portal(address, tag) for address, tag in found.items())

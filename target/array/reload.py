@@ -230,7 +230,8 @@ class Reloader:
             was_offline = self._array.volumes.offline.volume_names
             try:
                 sources = await self._threads.run(partial(change, self.sources))
-                await self._replace_sources(sources, prepare, undo, should_retry_ceph=is_reload)
+                with self._array.sockets.reloading():
+                    await self._replace_sources(sources, prepare, undo, should_retry_ceph=is_reload)
             except (UserError, VolumeError, OSError) as error:
                 cause = UserError.of(error)
                 context = "configuration not reloaded (the old one remains in effect)"
@@ -587,9 +588,9 @@ async def _changing_link(
 
 @asynccontextmanager
 async def _changing_portals(array: Array, config: ArrayConfig) -> AsyncIterator[None]:
-    old = _list_portals(array.config)
+    old = array.config.tagged_portals
     try:
-        await array.portal.set_listeners(_list_portals(config))
+        await array.portal.set_listeners(config.tagged_portals)
         yield
     except BaseException:
         try:
@@ -597,8 +598,3 @@ async def _changing_portals(array: Array, config: ArrayConfig) -> AsyncIterator[
         except UserError as error:
             log.error("%s; hosts cannot log in there until a reload succeeds", error)
         raise
-
-
-def _list_portals(config: ArrayConfig) -> list[tuple[str, int]]:
-    groups = all_portal_groups(config.portals, config.portal_groups)
-    return [(str(address), group.tag) for group in groups for address in group.portals]

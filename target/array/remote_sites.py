@@ -14,6 +14,7 @@ from target.model.health.facts import CatalogProblem, Conflict, VaultFacts
 from target.model.management.backup import ScheduleStatus
 from target.model.management.catalog import Catalog
 from target.model.management.rules import SiteInventory, find_conflicts
+from target.network.listening_sockets import ListeningSockets
 from target.replication.link.rpc import RpcHandler
 from target.replication.link.tls import LinkTls
 from target.replication.witness.store import NoWitness, ReplaceableWitness, WitnessClient
@@ -31,8 +32,14 @@ class RemoteSites:
     """
 
     def __init__(
-        self, volumes: ServedVolumes, metadata: MetadataStore, server: DeviceServer, execute_call: RpcHandler
+        self,
+        volumes: ServedVolumes,
+        metadata: MetadataStore,
+        server: DeviceServer,
+        execute_call: RpcHandler,
+        sockets: ListeningSockets,
     ) -> None:
+        self.sockets = sockets
         self._volumes = volumes
         self._metadata = metadata
         self._server = server
@@ -101,6 +108,7 @@ class RemoteSites:
             self.has_connected.set,
             self._apply_holds,
             self._volumes.on_state_rolled_back,
+            self.sockets,
         )
         return self.peer
 

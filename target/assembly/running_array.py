@@ -122,7 +122,7 @@ async def _serve_api(running: RunningArray, management: ManagementService) -> As
     server = ApiServer(management)
     try:
         await server.listen_on_admin_socket(state_dir / ADMIN_SOCKET)
-        await server.start_tls_listener(running.reloader.config.api)
+        await server.follow(running.reloader.config)
         with running.reloader.following(server.follow):
             yield
     finally:

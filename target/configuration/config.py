@@ -43,6 +43,7 @@ from target.configuration.schema import (
     read_keys,
     write_table,
 )
+from target.configuration.site_record import Setup
 from target.configuration.volumes import NAME, VolumeConfig
 from target.configuration.witness import WitnessConfig
 from target.model.backup.periods import format_interval, parse_interval
@@ -142,6 +143,8 @@ class ArrayConfig(ArraySection, frozen=True, kw_only=True):
     login_section: LoginSection = field(name="login", default=LoginSection())
     events: EventsConfig = EventsConfig()
     http: Annotated[WebConfig, RELOADABLE] = WebConfig()
+    setup: Annotated[Setup | None, NOT_A_KEY] = None
+    """The result of ``init`` or ``join``, from which the identity, the portals and the link are derived."""
     api: Annotated[ApiListener | None, NOT_A_KEY] = None
     trace: Annotated[tuple[str, ...], NOT_A_KEY] = ()
     """The ``--trace`` destinations: ``cdb`` logs each SCSI command; any other value is the path of a pcapng file."""
@@ -166,6 +169,12 @@ class ArrayConfig(ArraySection, frozen=True, kw_only=True):
     def web(self) -> WebConfig | None:
         """The settings of the web UI and the metrics endpoint, or None if they are disabled."""
         return None if self.http.listen is None else self.http
+
+    @property
+    def tagged_portals(self) -> list[tuple[Address, int]]:
+        """Each portal, with the tag of its portal group."""
+        groups = all_portal_groups(self.portals, self.portal_groups)
+        return [(address, group.tag) for group in groups for address in group.portals]
 
     @property
     def site_name(self) -> str:

@@ -88,7 +88,7 @@ def _add_setup(config: ArrayConfig, setup: Setup) -> ArrayConfig:
         problem = f"{config.source}: [remote_copy] is not possible at a site from pairvol init or join"
         raise UserError(problem, fix="remove it from the file, and use pairvol site set --link-address")
     config = replace(config, site=setup.site, serial=setup.serial, iqn=setup.iqn, remote_copy=_derive_link(setup))
-    return _add_portals(config, setup)
+    return _add_portals(replace(config, setup=setup), setup)
 
 
 def _add_portals(config: ArrayConfig, setup: Setup) -> ArrayConfig:

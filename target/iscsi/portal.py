@@ -2,18 +2,16 @@
 
 import asyncio
 import logging
-import os
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
-from storage_model.errors import UserError, fix_for_listening
+from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
-from storage_model.options.address import split_address
+from storage_model.options.address import Address, split_address
 from storage_model.process.connection_limits import ConnectionLimits, PortalLimits
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, SESSION_LOG_BURSTS, RateLimitedLog
-from storage_model.process.tcp import listen
 from storage_model.protocol.pair_cdb import is_shim_name
 from target.checks.scsi import DiskProperties, FindDisk
 from target.faults.injector import FaultInjector
@@ -23,6 +21,7 @@ from target.iscsi.outstanding_commands import BufferUsage
 from target.iscsi.portal_groups import PortalGroup, target_addresses
 from target.iscsi.session import SessionKey, SessionTable
 from target.iscsi.transport import PortalConnection, ReceiveBuffers, socket_address
+from target.network.listening_sockets import ListeningSocket, ListeningSockets, Purpose
 from target.network.unix_socket import bind_private_socket, find_peer_user, remove_socket
 from target.runtime.background_tasks import RunningTasks
 from target.scsi.unit.lun_mask import LunMask, Role
@@ -62,15 +61,6 @@ class AdminConnection(PortalConnection):
         return address, target, AccessControl([AccessRule(mask=LunMask(role=Role.ADMIN))])
 
 
-class _Listener(NamedTuple):
-    """A listening server. ``address`` is the configured ``host:port``, and ``bound`` has those of its sockets."""
-
-    address: str
-    tag: int
-    server: asyncio.Server
-    bound: list[str]
-
-
 class IscsiPortal:
     """The server for one iSCSI target node, listening on one or more addresses, each in a portal group.
 
@@ -91,7 +81,9 @@ class IscsiPortal:
         checks: "CheckResults | None" = None,
         find_disk: FindDisk = lambda lun: DiskProperties(),
         on_session_changed: Callable[[LunMask], None] = lambda mask: None,
+        sockets: ListeningSockets | None = None,
     ) -> None:
+        self._sockets = sockets or ListeningSockets()
         self._on_session_changed = on_session_changed
         self.faults = faults or FaultInjector()
         is_traced = trace or checks is not None or self.faults.history is not None
@@ -111,7 +103,7 @@ class IscsiPortal:
         """The group tags of this target's portals at another array, by address. SendTargets reports them last."""
         self.sessions: SessionTable[PortalConnection] = SessionTable()
         self._servers: list[asyncio.Server] = []
-        self._listeners: list[_Listener] = []
+        self._listeners: dict[ListeningSocket, int] = {}  # the portal group tag of each
         self._unix_socket: Path | None = None
         self._connections: set[PortalConnection] = set()
         self.logged_in: set[PortalConnection] = set()
@@ -165,34 +157,37 @@ class IscsiPortal:
             host, port = split_address(address)
         except ValueError:
             raise UserError(f"portal {address}: invalid address", fix="use host:port") from None
-        try:
-            factory = PortalConnection if self._trace is None else self._trace.create_connection
-            server = await listen(lambda: factory(self, tag), host, port)
-        except OSError as error:
-            # asyncio's message repeats the address, so use the plain OS message. Resolver errors have a negative errno.
-            number = error.errno or 0
-            reason = os.strerror(number) if number > 0 else error.strerror or str(error)
-            raise UserError(f"portal {address}: cannot listen: {reason}", fix=fix_for_listening(error)) from None
-        self._servers.append(server)
-        bound = [socket_address(socket.getsockname()) for socket in server.sockets]
-        self.groups.setdefault(tag, PortalGroup(tag)).addresses += bound
-        self._listeners.append(_Listener(address, tag, server, bound))
-        return bound[0]
+        listener = await self._listen(Address(host, port), tag)
+        return socket_address(listener.bound[0]) if listener.bound else address
 
-    async def set_listeners(self, wanted: Iterable[tuple[str, int]]) -> None:
-        """Listen on exactly these (``host:port``, tag). Established connections stay open. Raises UserError."""
+    async def set_listeners(self, wanted: Iterable[tuple[Address, int]]) -> None:
+        """Listen on exactly these (address, tag). Established connections stay open. Raises UserError."""
         missing = list(wanted)
-        for listener in list(self._listeners):  # close first, because a new address may overlap an old one
-            if (listener.address, listener.tag) in missing:
-                missing.remove((listener.address, listener.tag))
-                continue
-            listener.server.close()
-            self._listeners.remove(listener)
-            self._servers.remove(listener.server)
-            for bound in listener.bound:
-                self.groups[listener.tag].addresses.remove(bound)
+        for listener, tag in list(self._listeners.items()):  # close first, because a new address may overlap an old one
+            if (listener.address, tag) in missing:
+                missing.remove((listener.address, tag))
+            else:
+                listener.close()
+                del self._listeners[listener]
+        self._update_addresses()
+
         for address, tag in missing:
-            await self.start(address, tag)
+            await self._listen(address, tag)
+
+    async def _listen(self, address: Address, tag: int) -> ListeningSocket:
+        factory = PortalConnection if self._trace is None else self._trace.create_connection
+        listener = await self._sockets.open(
+            Purpose.PORTAL, address, lambda: factory(self, tag), on_bound_late=self._update_addresses
+        )
+        self._listeners[listener] = tag
+        self.groups.setdefault(tag, PortalGroup(tag))
+        self._update_addresses()
+        return listener
+
+    def _update_addresses(self) -> None:
+        for group in self.groups.values():
+            listeners = (listener for listener, tag in self._listeners.items() if tag == group.tag)
+            group.addresses = [socket_address(address) for listener in listeners for address in listener.bound]
 
     async def start_unix_socket(self, path: Path) -> None:
         """Listen on the Unix socket at ``path``, as part of the first portal group. A failure is only logged."""
@@ -243,9 +238,7 @@ class IscsiPortal:
 
         With ``gracefully``, first request a logout from each initiator and allow one second for it.
         """
-        self._is_stopping = True
-        for server in self._servers:
-            server.close()
+        self._stop_listening()
         if self._unix_socket is not None:
             remove_socket(self._unix_socket)
         logout_seconds, command_seconds, abort_seconds = GRACEFUL_STOP_SECONDS if gracefully else IMMEDIATE_STOP_SECONDS
@@ -265,11 +258,16 @@ class IscsiPortal:
 
     def abort(self) -> None:
         """Stop listening, and close all connections without another PDU. Call :meth:`stop` afterwards."""
-        self._is_stopping = True
-        for server in self._servers:
-            server.close()
+        self._stop_listening()
         for connection in list(self._connections):
             connection.abort()
+
+    def _stop_listening(self) -> None:
+        self._is_stopping = True
+        for listener in self._listeners:
+            listener.close()
+        for server in self._servers:
+            server.close()
 
     async def _wait_closed(self, seconds: float) -> None:
         closings = [asyncio.ensure_future(connection.closed.wait()) for connection in self._connections]

@@ -18,6 +18,7 @@ from storage_model.process.connection_limits import EvictingPool
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, RateLimitedLog
 from storage_model.process.tcp import HTTP_CONNECTION_LIMITS, listen
 from target.network.dialer import describe_network_error
+from target.network.listening_sockets import ListeningSocket, ListeningSockets, Purpose
 from target.runtime.background_tasks import RunningTasks
 
 log = logging.getLogger("pairvol.network")
@@ -79,7 +80,7 @@ class Listener:
         self._get_context = get_context
         self._preamble = preamble
         self._buffer_bytes = buffer_bytes
-        self._server: asyncio.Server | None = None
+        self._server: asyncio.Server | ListeningSocket | None = None
         self._tasks = RunningTasks()
         self._connections: set[_Connection] = set()
         self._unauthenticated = EvictingPool[_Connection](*HTTP_CONNECTION_LIMITS)
@@ -91,6 +92,14 @@ class Listener:
         self.stop_listening()
         self._server = await listen(lambda: _Detach(self._accept_if_listening), *address)
         return Address(address.host, self._server.sockets[0].getsockname()[1])
+
+    async def follow(self, sockets: ListeningSockets, purpose: Purpose, address: Address | None) -> None:
+        """Listen only at ``address``, if any, with one of an array's ``sockets``. Raises UserError."""
+        if isinstance(self._server, ListeningSocket) and self._server.address == address:
+            return
+        self.stop_listening()
+        if address is not None:
+            self._server = await sockets.open(purpose, address, lambda: _Detach(self._accept_if_listening))
 
     async def listen_on_socket(self, bound: socket.socket) -> None:
         """Listen on a bound Unix socket."""

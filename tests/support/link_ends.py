@@ -58,9 +58,8 @@ class End:
 async def two_ends(tls: tuple[LinkTls, LinkTls] | None = None) -> AsyncIterator[tuple[End, End]]:
     a, b = (End(serial, tls and tls[index]) for index, serial in enumerate(ENDS))
     await b.transport.start(("127.0.0.1", 0), ("127.0.0.1", 1))
-    assert b.transport._server is not None
     try:
-        await a.transport.start(("127.0.0.1", 0), b.transport._server.sockets[0].getsockname()[:2])
+        await a.transport.start(("127.0.0.1", 0), b.transport.listen_address)
         await wait_until(lambda: a.transport.is_up and b.transport.is_up, what="both ends up")
         yield a, b
     finally:

@@ -20,7 +20,7 @@ from storage_model.faults.syntax import parse_faults, parse_seconds
 from storage_model.options.address import Address, format_address, is_loopback
 from storage_model.options.secret import Secret, has_token
 from storage_model.options.sizes import parse_size
-from storage_model.process.tcp import listen_http
+from storage_model.process.tcp import limit_http_connections, listen
 from storage_model.volume import VolumeError
 from target.array.fault_control.control import Testbed
 from target.array.fault_control.lookup import find_unit
@@ -74,7 +74,7 @@ async def serving_http_control(
     assert runner.server is not None
     try:
         try:
-            listener = await listen_http(runner.server, *address)
+            listener = await listen(limit_http_connections(runner.server), *address)
         except OSError as error:
             raise UserError(
                 f"--fault-control {format_address(address)}: cannot listen: {error.strerror}",

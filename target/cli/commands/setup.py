@@ -1,6 +1,7 @@
 """The commands ``pairvol init`` and ``pairvol join``. [IO]"""
 
 import argparse
+import asyncio
 import json
 import os
 import shlex
@@ -174,6 +175,17 @@ def _run_with_grants(args: argparse.Namespace, *, is_service: bool) -> JsonObjec
         return run_command(args)
 
 
+def _check_ports_are_free() -> None:
+    """Raise UserError if another program, such as another iSCSI target, has a port. The service would wait for it."""
+    from target.network.listening_sockets import check_not_all_in_use  # slow to import
+    from target.state.site_files import SiteFiles
+
+    setup = SiteFiles(ARRAY_SERVICE.state_dir).load_record().setup
+    assert setup is not None
+    for address in (*map(setup.localize, setup.portals), setup.local_link_address):
+        asyncio.run(check_not_all_in_use([address]))
+
+
 def run_setup(args: argparse.Namespace) -> int:
     """Run ``init``, ``join`` or ``site token``."""
     check_store_arguments(args)
@@ -182,6 +194,8 @@ def run_setup(args: argparse.Namespace) -> int:
         ARRAY_SERVICE.create_user()
     result = _run_with_grants(args, is_service=is_service)
     if is_service:
+        if not result["is_running"]:
+            _check_ports_are_free()
         ARRAY_SERVICE.start()
         result["is_changed"] |= not result["is_running"]
         result |= {"is_running": True, "service": ARRAY_SERVICE.name}

@@ -133,6 +133,8 @@ def _format_trust(result: LinkTrustResult) -> str:
 
 def _format_move(result: LinkMoveResult) -> str:
     text = f"the link address of {result.site} is {result.address}"
+    if not result.command:
+        return text
     if peer := result.pending_at:
         return f"{text}, but {peer} is not connected; run this there too: {result.command}"
     return f"{text}\nThe established connection is unchanged. Before you remove the old address: pairvol site reconnect"
@@ -165,7 +167,7 @@ def _format_api(result: ApiSetResult) -> str:
 def _add_set_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", nargs="?", metavar="SITE", help="the site to change (default: this one)")
     setting = parser.add_mutually_exclusive_group(required=True)
-    setting.add_argument("--link-address", metavar="ADDRESS[:PORT]", help="its address for replication")
+    setting.add_argument("--link-address", metavar="ADDRESS[:PORT]", help="its address for replication and backups")
     setting.add_argument(
         "--portal", action="extend", nargs="+", metavar="ADDRESS[:PORT]", help="all addresses at which hosts log in"
     )

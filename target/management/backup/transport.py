@@ -21,7 +21,7 @@ from typing import Any, Self, TypeVar
 
 from msgspec import Raw, msgpack
 
-from storage_model.errors import UserError, fix_for_listening
+from storage_model.errors import UserError
 from storage_model.options.address import Address
 from storage_model.options.token import VaultToken
 from storage_model.pair.dirty_bitmap import REGION_BYTES
@@ -33,6 +33,7 @@ from target.model.management.command import CommandSpec, RequestT, ResultT
 from target.model.management.events import make_printable
 from target.network.dialer import CONNECT_TIMEOUT_SECONDS, WrongServer, describe_network_error, dial
 from target.network.listener import Client, Listener
+from target.network.listening_sockets import ListeningSockets, Purpose
 
 log = logging.getLogger("pairvol.backup")
 
@@ -243,13 +244,9 @@ class VaultServer:
         self._listener = Listener("vault", self._serve, lambda: tls, buffer_bytes=_MAX_REQUEST_BYTES)
         self._refusals = RateLimitedLog(log, *PRE_LOGIN_LOG_BURSTS)
 
-    async def start(self, address: Address) -> None:
-        """Listen at ``address``. Raises UserError."""
-        try:
-            await self._listener.listen(address)
-        except OSError as error:
-            problem = f"vault: cannot listen on {address}: {error.strerror}"
-            raise UserError(problem, fix=fix_for_listening(error)) from None
+    async def listen(self, sockets: ListeningSockets, address: Address) -> None:
+        """Listen at ``address`` instead of any previous one. Raises UserError."""
+        await self._listener.follow(sockets, Purpose.VAULT, address)
 
     async def stop(self) -> None:
         await self._listener.stop()

@@ -5,6 +5,7 @@ import logging
 import secrets
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
 
 from storage_model.errors import UserError
@@ -95,7 +96,7 @@ class VaultService:
             raise UserError(f"vault: {error}", fix="correct that, and start again") from None
         self.vault.resume_deletions()
         self._tasks.add(asyncio.create_task(self.scrubber.run()))
-        await self._server.start(self.settings.listen)
+        await self._server.listen(self._array.sockets, self.settings.listen)
         log.info("vault: listening at %s; keeping %s", self.settings.address, self.settings.rules.keep)
 
     async def stop(self) -> None:
@@ -118,6 +119,13 @@ class VaultService:
             hold = min(self.vault.get_policy(name).restores.values(), key=lambda each: each.since, default=None)
             if hold is not None and time.time() > hold.since + self.vault.rules.hold_seconds:
                 yield AbandonedRestore(name, hold.point, hold.site, hold.since)
+
+    async def move(self, host: str) -> None:
+        """Receive backups at ``host``, which the tokens name from now on. The certificate and the secrets stay."""
+        settings = replace(self.settings, host=host)
+        await asyncio.to_thread(save_settings, self._store, settings)
+        self.settings = settings
+        await self._server.listen(self._array.sockets, settings.listen)
 
     async def change(self, settings: VaultSettings) -> None:
         """Store and apply new rules or sources."""

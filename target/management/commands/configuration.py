@@ -37,6 +37,7 @@ from target.model.management.configuration import (
     WebSetResult,
 )
 from target.model.management.plan import Loss, LossKind, Plan
+from target.network.listening_sockets import Purpose
 from target.volumes.store_access import access_store
 
 
@@ -120,7 +121,8 @@ def _list_portal_losses(context: Context, old: Setup, new: Setup) -> tuple[Loss,
 
     Behind NAT, a session does not show which public address its host uses, so it counts for each possible portal.
     """
-    removed = [portal for portal in old.portals if portal not in new.portals]
+    unavailable = context.array.sockets.list_unavailable(Purpose.PORTAL)  # their sessions only wait for a timeout
+    removed = [each for each in old.portals if each not in new.portals and old.localize(each) not in unavailable]
     losses = []
     for host, connections in sorted(list_sessions(context).items()):
         used = {split_address(connection.local_address) for connection in connections}

@@ -21,6 +21,7 @@ from storage_model.pair.states import FenceLevel, PairState
 from target.array.peer import Peer
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.site_record import Setup
+from target.management.commands.configuration import check_is_this_site
 from target.management.commands.listener_probe import probe_listener
 from target.management.execution.context import (
     Context,
@@ -47,6 +48,7 @@ from target.model.management.link import (
     LinkTrustResult,
 )
 from target.model.management.plan import Plan
+from target.network.listening_sockets import Purpose
 from target.replication.control.first_contact import Hold
 from target.replication.link.tls import LinkTls, generate_certificate
 
@@ -89,6 +91,11 @@ def require_setup(context: Context, fix: str = "edit it there at both sites, and
     return setup
 
 
+def _require_own_setup(context: Context) -> Setup:
+    """Like :func:`require_setup`, but the site needs no peer."""
+    return context.record.setup or require_setup(context)
+
+
 async def _probe_link(context: Context, peer: PeerSession) -> _Probe:
     """Have the connecting array open a test connection."""
     dialer: Site = context if require_link(context)[0].link.is_dialer else peer
@@ -118,20 +125,19 @@ async def wait_until(condition: Callable[[], bool], seconds: float) -> bool:
 @handles(LINK_MOVE)
 async def move(context: Context, request: LinkMoveRequest) -> LinkMoveResult:
     """Change the link address of a site at both arrays or, if the link is down, at this one."""
-    peer, _ = require_link(context)
+    peer = context.array.peer
+    if peer is None:
+        return await _move_single_site(context, request)
+
     is_here = request.name is None or is_this_site(context, request.name)
     require_setup(context)
     other = context.array.config.peer_site_name
     site = context.site if is_here else other
     if peer.rpc is None:
-        async with context.this_site():
-            address = _parse_new_address(context, request.address, is_here=is_here)
-            is_set = await context.run(has_address, _SiteAddressRequest(site, str(address)))
-            action = f"set the link address of {site} to {address}, at {context.site} only"
-            await context.present(Plan(() if is_set else (action,)))
-            await context.run(set_listen if is_here else set_peer, _AddressRequest(str(address)))
+        address = await _move_at_this_site(context, site, request.address)
         context.progress(f"changed at {context.site}; waiting for {other} to connect")
         await wait_until(lambda: peer.rpc is not None, CONNECT_WAIT_SECONDS)
+
     if is_complete := peer.rpc is not None:
         async with context.both_sites() as session:
             address = _parse_new_address(context, request.address, is_here=is_here)
@@ -141,9 +147,32 @@ async def move(context: Context, request: LinkMoveRequest) -> LinkMoveResult:
             await context.present(Plan(() if is_set else (f"set the link address of {site} to {address}",)))
             if not is_set:
                 await _move_at_both_sites(context, session, str(address), is_here=is_here)
+
     name = request.name or context.array.config.site or context.array.config.serial
     command = f"pairvol site set {name} --link-address {address}"
     return LinkMoveResult(site, str(address), None if is_complete else other, command)
+
+
+async def _move_single_site(context: Context, request: LinkMoveRequest) -> LinkMoveResult:
+    """Change the address at which a site without a peer receives joins, and backups if it is a vault."""
+    check_is_this_site(context, request.name)
+    address = await _move_at_this_site(context, context.site, request.address)
+    return LinkMoveResult(context.site, str(address), pending_at=None, command="")
+
+
+async def _move_at_this_site(context: Context, site: str, text: str) -> Address:
+    """Store the link address of ``site`` at this array only, and return it."""
+    is_here = site == context.site
+    async with context.this_site():
+        address = _parse_new_address(context, text, is_here=is_here)
+        if is_here:
+            await context.run(check_address, _AddressRequest(str(address)))
+
+        is_set = await context.run(has_address, _SiteAddressRequest(site, str(address)))
+        action = f"set the link address of {site} to {address}, at {context.site} only"
+        await context.present(Plan(() if is_set else (action,)))
+        await context.run(set_listen if is_here else set_peer, _AddressRequest(str(address)))
+    return address
 
 
 def is_this_site(context: Context, name: str) -> bool:
@@ -160,11 +189,17 @@ def is_this_site(context: Context, name: str) -> bool:
 def _parse_new_address(context: Context, text: str, *, is_here: bool) -> Address:
     """Return the new address of the moving site, which keeps its port by default. Raises UserError."""
     config = context.array.config
-    _, link = require_link(context)
-    own = require_setup(context).link_address
+    own = _require_own_setup(context).link_address
+    if context.array.peer is None:
+        return _parse(text, own.port)
+
+    peer, link = require_link(context)
     current, taken = (own, link.peer) if is_here else (link.peer, own)
     address = _parse(text, current.port)
-    if address == taken:
+
+    # If both sites have moved, one may now have the address that is still stored for the other.
+    may_be_outdated = peer.rpc is None and context.array.sockets.list_unavailable(Purpose.LINK)
+    if address == taken and not may_be_outdated:
         other = config.peer_site_name if is_here else config.site_name
         raise UserError(f"{address} is the link address of {other}", fix="choose another address or port")
     return address
@@ -212,10 +247,11 @@ class _SiteAddressRequest(Request, frozen=True):
 @step("link.has_address", is_read_only=True)
 async def has_address(context: Context, request: _SiteAddressRequest) -> bool:
     """Return True if this array knows the address as the only one of the site, which may be itself or its peer."""
-    setup = require_setup(context)
+    setup = _require_own_setup(context)
     address = _parse(request.address)
     if request.site == context.site:
-        return setup.link_address == address
+        vault = context.scheduler.vault_service
+        return setup.link_address == address and (vault is None or vault.settings.host == address.host)
     return setup.peer is not None and (setup.peer.address, setup.peer.second_address) == (address, None)
 
 
@@ -223,7 +259,7 @@ async def has_address(context: Context, request: _SiteAddressRequest) -> bool:
 async def check_address(context: Context, request: _AddressRequest) -> None:
     """Raise UserError unless this machine has the address, or is behind NAT."""
     address = _parse(request.address)
-    if not require_setup(context).listen_host:
+    if not _require_own_setup(context).listen_host:
         try:
             await asyncio.to_thread(check_is_local, address.host)
         except UserError:
@@ -236,12 +272,21 @@ async def check_address(context: Context, request: _AddressRequest) -> None:
 @step("link.set_listen")
 async def set_listen(context: Context, request: _AddressRequest) -> str:
     """Make the address that of this site, and return the previous one. Behind NAT, the local address stays."""
-    old = require_setup(context)
+    old = _require_own_setup(context)
     new = replace(old, link_address=split_address(request.address))
-    if require_link(context)[0].link.is_dialer and new.local_link_address.port != old.local_link_address.port:
-        # The connecting array needs the port only later, for the join of a replacement.
+    peer = context.array.peer
+    if (peer is None or peer.link.is_dialer) and new.local_link_address.port != old.local_link_address.port:
+        # This array needs the port only for joins, so the reload would not notice that it is in use.
         await probe_listener("--link-address", new.local_link_address, ())
     await context.change_record(lambda record: replace(record, setup=new))
+
+    vault = context.scheduler.vault_service
+    if vault is not None and vault.settings.host != new.link_address.host:
+        await vault.move(new.link_address.host)
+        context.note(f"the vault is now at {vault.settings.address}; pairvol backup vault prints its new token")
+
+    # The join listener follows in the background, and health would report its old address until then.
+    await wait_until(lambda: not context.array.sockets.list_unavailable(Purpose.LINK), CONNECT_WAIT_SECONDS)
     return str(old.link_address)
 
 

@@ -34,6 +34,7 @@ from target.management.setup.greeting import build_greeting, watch_peer
 from target.management.setup.site_directory import IssuedToken, Joins, Outage, SiteDirectory, digest, is_certificate_for
 from target.model.api import JsonObject
 from target.network.listener import Client
+from target.network.listening_sockets import Purpose
 from target.runtime.background_tasks import RunningTasks
 
 log = logging.getLogger("pairvol.join")
@@ -57,7 +58,6 @@ class JoinService:
         self._joins = Joins()
         self._retry_at = 0.0
         self._tasks = RunningTasks()
-        self._listen_problem = ""
         self._listening = asyncio.Lock()
 
     async def start(self) -> None:
@@ -89,13 +89,7 @@ class JoinService:
             peer.link.on_other_protocol = self._server.listener.accept
         elif peer is not None or not self._joins.pending_token:
             address = self._setup.local_link_address
-        try:
-            await self._server.listen_on(address)
-            self._listen_problem = ""
-        except OSError as error:
-            if (problem := f"cannot listen at {address}: {error.strerror}") != self._listen_problem:
-                log.error("join: %s; no site can join until the address is available", problem)
-                self._listen_problem = problem
+        await self._server.listener.follow(self._context.array.sockets, Purpose.LINK, address)
 
     async def _try_pending_join(self) -> None:
         """Try to complete this site's join, with the latest token that ``pairvol join`` has stored."""
@@ -219,7 +213,7 @@ class JoinService:
         peer = PeerRecord(request.site, split_address(request.address), (request.certificate,))
         async with self._listening:
             if config.remote_copy is None:  # the new link may need the address
-                await self._server.listen_on(None)
+                self._server.listener.stop_listening()
             try:
                 await context.change_record(lambda record: record.with_setup(lambda setup: replace(setup, peer=peer)))
             finally:

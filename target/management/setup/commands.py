@@ -177,7 +177,7 @@ def _check_joined_site_is_unchanged(old: Setup, new: Setup) -> None:
         raise UserError(problem, fix="omit --target-name")
     if new.link_address != old.link_address:
         problem = f"{old.site} has its link at {old.link_address}"
-        raise UserError(problem, fix="to change that, run pairvol site set --link-address")
+        raise UserError(problem, fix="to change that, start its array, and run pairvol site set --link-address")
 
 
 def _check_options(state_dir: Path, options: SiteOptions) -> None:

@@ -97,23 +97,12 @@ class JoinServer:
         self, get_key_pair: Callable[[], KeyPair], handle: Callable[[JsonObject, Client], Awaitable[JsonObject]]
     ) -> None:
         self._handle = handle
-        self._address: Address | None = None
         self._last_refusal = ("", "")  # a joining array repeats its request
         self._log_limit = LogRateLimit(10, 0.1)
         make_context = lru_cache(maxsize=1)(lambda own: create_context(is_server=True, own=own))
         self.listener = Listener(
             "join", self._serve, lambda: make_context(get_key_pair()), preamble=PREAMBLE, buffer_bytes=MAX_REQUEST_BYTES
         )
-
-    async def listen_on(self, address: Address | None) -> None:
-        """Move the server's own listening socket to ``address``, or close it if None. Raises OSError."""
-        if address == self._address:
-            return
-        self.listener.stop_listening()
-        self._address = None
-        if address is not None:
-            await self.listener.listen(address)
-            self._address = address
 
     async def _serve(self, client: Client) -> None:
         request = await _read_message(client.reader)

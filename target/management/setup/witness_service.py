@@ -115,12 +115,13 @@ class WitnessDirectory:
                 rotations.cancel()
 
     def _plan(self, old: _Identity | None, host: str | None, port: int | None, listen: str | None) -> _Identity:
+        if old is not None and host and host != old.settings.host:
+            # The certificate names the address, so the sites need a new token in any case.
+            is_behind_nat = old.settings.listen != old.settings.host
+            listen = listen or (old.settings.listen if is_behind_nat else host)
+            _check_listen(listen, host)
+            return _Identity.generate(host, listen, port or old.settings.port)
         if old is not None:
-            if host not in (None, old.settings.host):
-                raise UserError(
-                    f"--address {host}: {self.path} belongs to the witness at {old.settings.host}",
-                    fix="to move it, stop it, delete that directory, and give the new token to pairvol witness set",
-                )
             settings = replace(old.settings, listen=listen or old.settings.listen, port=port or old.settings.port)
             _check_listen(settings.listen, settings.host)
             return replace(old, settings=settings)

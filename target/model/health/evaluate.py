@@ -23,6 +23,7 @@ from target.model.health.schedule_findings import (
 )
 from target.model.health.service_findings import check_disks, check_service
 from target.model.health.site_findings import (
+    check_addresses,
     check_certificates,
     check_conflicts,
     check_link,
@@ -53,6 +54,7 @@ def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str
     found += (finding for site in sites for finding in (*check_site(site), *check_snapshots(site)))
     found += _merge(finding for view in (*views, *_peer_only_views(peer)) for finding in _check_volume(view))
     found += _merge(check_missing_backups(sites))
+    found += check_addresses(sites)
     found += check_unfinished_points(sites)
     found += _merge(check_hosts(views, local, peer))
     found += _merge(finding for _, findings in clusters for finding in findings)

@@ -371,6 +371,16 @@ class Conflict(Message, frozen=True):
     """The amount by which a limit is exceeded."""
 
 
+class UnavailableAddress(Message, frozen=True):
+    """An address on which the array cannot listen. Each of ``choices`` is a condition and its command."""
+
+    name: str
+    problem: str
+    choices: tuple[tuple[str, str], ...] = ()
+    blocks_logins: bool = False
+    """True for a portal if the array has no other that works."""
+
+
 class SiteFacts(Message, frozen=True):
     """One array. ``site`` is its configured name, or "". ``link`` is None if the array has no peer."""
 
@@ -399,6 +409,7 @@ class SiteFacts(Message, frozen=True):
     release: Release | None = None
     schedules: tuple[ScheduleStatus, ...] = ()
     vault: VaultFacts | None = None
+    unavailable_addresses: tuple[UnavailableAddress, ...] = ()
 
     @property
     def name(self) -> str:

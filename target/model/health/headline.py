@@ -43,6 +43,8 @@ def _describe_cause(health: Health, effect: Finding) -> str:
     """Return the reason why the volumes of ``effect`` are not served, or "" if it is another kind of finding."""
     if effect.kind is Kind.OFFLINE:
         return effect.detail
+    if effect.kind is Kind.NOT_LISTENING and effect.volumes:
+        return effect.text
     if effect.kind is not Kind.NOT_SERVED:
         return ""
     names = set(effect.volumes)

@@ -46,6 +46,7 @@ class Kind(StrEnum):
     SPLIT_BRAIN = "split_brain"
     RETIRED = "retired"
     PEER_LOST_STATE = "peer_lost_state"
+    NOT_LISTENING = "not_listening"
     NOT_JOINED = "not_joined"
     LINK_REFUSED = "link_refused"
     INCOMPATIBLE = "incompatible"
@@ -113,6 +114,7 @@ _CAUSES = frozenset(
         Kind.OFFLINE,
         Kind.RETIRED,
         Kind.PEER_LOST_STATE,
+        Kind.NOT_LISTENING,
         Kind.NOT_JOINED,
         Kind.LINK_REFUSED,
         Kind.INCOMPATIBLE,

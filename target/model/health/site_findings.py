@@ -63,6 +63,23 @@ def check_site(site: SiteFacts) -> Iterator[Finding]:
         yield Finding(Kind.LINK_SETTINGS, name, site.link.settings_problem, site=name)
 
 
+def check_addresses(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
+    """Yield a finding for each address on which a site cannot listen. The local site is the first."""
+    for site in sites:
+        for each in site.unavailable_addresses:
+            refused = tuple(volume.name for volume in site.volumes) if each.blocks_logins and site is sites[0] else ()
+            yield Finding(
+                Kind.NOT_LISTENING,
+                site.name,
+                f"cannot listen on its {each.name}",
+                f"{each.problem}; the array keeps trying",
+                level=Level.NO_SERVICE if refused else Level.AT_RISK,
+                site=site.name,
+                volumes=refused,
+                fixes=tuple(Fix(f"{condition}, at {site.name}", command) for condition, command in each.choices),
+            )
+
+
 def check_conflicts(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
     """Yield the broken rules of the catalog, and its overridden values. The local site's list has precedence."""
     local, *others = sites

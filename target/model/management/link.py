@@ -12,7 +12,10 @@ class LinkMoveRequest(Request, frozen=True):
 
 
 class LinkMoveResult(Message, frozen=True):
-    """``pending_at`` is the disconnected site at which the operator must still run ``command``, if any."""
+    """``pending_at`` is the disconnected site at which the operator must still run ``command``, if any.
+
+    ``command`` is "" for a site without a peer.
+    """
 
     site: str
     address: str

@@ -15,8 +15,8 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
-from storage_model.errors import RemoteProtocolError, UserError, fix_for_listening
-from storage_model.options.address import format_address, is_loopback
+from storage_model.errors import RemoteProtocolError
+from storage_model.options.address import Address, format_address, is_loopback
 from storage_model.pair.generation import Generation
 from storage_model.pair.timeouts import (
     DISPENSABLE_REQUEST_STALL_SECONDS,
@@ -25,7 +25,7 @@ from storage_model.pair.timeouts import (
     LINK_STABLE_SECONDS,
     PEER_REQUEST_STALL_SECONDS,
 )
-from storage_model.process.tcp import ACCEPT_BATCH_SIZE, disable_loopback_pacing, disable_tcp_pacing, start_accepting
+from storage_model.process.tcp import disable_tcp_pacing
 from storage_model.protocol.hello_frames import (
     ACTIVE_ACTIVE_FEATURE,
     PROBE_FEATURE,
@@ -37,6 +37,7 @@ from storage_model.protocol.link_frames import MAX_READ_LENGTH, Answer, Frame, F
 from storage_model.release import Release
 from storage_model.site_names import SiteNames
 from storage_model.volume import VolumeError
+from target.network.listening_sockets import ListeningSocket, ListeningSockets, Purpose
 from target.replication.link.connection import (
     MAX_INFLIGHT_READS,
     RECEIVE_BUFFER_BYTES,
@@ -164,6 +165,7 @@ class LinkTransport:
         on_identity_refused: Callable[[Hello], None] = lambda hello: None,
         on_release_announced: Callable[[Release], None] = lambda release: None,
         tls: LinkTls | None = None,
+        sockets: ListeningSockets | None = None,
     ) -> None:
         self.hello = hello
         self.sites = sites or SiteNames()
@@ -174,7 +176,6 @@ class LinkTransport:
         self._peer_addresses: Sequence[tuple[str, int]] = ()
         self.reached_address = ("", 0)
         """The address at which the connecting array has last completed a handshake with its peer."""
-        self._bound_address: tuple[str, int] | None = None
         self._is_started = False
         self._outdated: set[LinkConnection] = set()  # opened before the settings last changed
         self.on_connected = on_connected
@@ -192,7 +193,8 @@ class LinkTransport:
         self.scheduler = LinkScheduler()
         self.traffic = LinkTraffic()
         self._connection: LinkConnection | None = None
-        self._server: asyncio.Server | None = None
+        self._sockets = sockets or ListeningSockets()
+        self._server: ListeningSocket | None = None
         self._dialer: asyncio.Task[None] | None = None
         self._disconnect_task: asyncio.Task[None] | None = None
         self._rejections = _RejectionLog()
@@ -243,8 +245,7 @@ class LinkTransport:
     def listen_address(self) -> tuple[str, int]:
         """The bound host and port. Valid only on the listening array, after :meth:`start`."""
         assert self._server is not None
-        host, port = self._server.sockets[0].getsockname()[:2]
-        return host, port
+        return self._server.bound[0]
 
     def advertise_pairs(self, changed: Iterable[str]) -> None:
         """Send the current pair list, and the names of the added, removed or modified pairs, if the link is up."""
@@ -255,49 +256,32 @@ class LinkTransport:
 
     async def start(self, listen: tuple[str, int], *peers: tuple[str, int]) -> None:
         """Start listening on ``listen``, or connecting to each of ``peers`` in turn. Raises UserError."""
-        await self.bind(listen)
+        await self.listen(listen)
         self._peer_addresses = peers
         self._is_started = True
         self._warn_if_unauthenticated()
         if self._server is not None:
-            await start_accepting(self._server)
+            await self._server.accept()
         else:
             log.info("connecting to %s at %s:%d", self._peer_name, *peers[0])
             self._dialer = asyncio.create_task(self._dial())
-
-    async def bind(self, listen: tuple[str, int]) -> None:
-        """Bind the listening array to ``listen``, instead of any previous address. Raises UserError.
-
-        The socket does not accept connections yet.
-        """
-        if self.is_dialer or listen == self._bound_address:
-            return
-        if self._server is not None:
-            self._server.close()  # first, because the addresses may overlap; accepted connections stay open
-        self._server = self._bound_address = None
-        try:
-            self._server = await asyncio.get_running_loop().create_server(
-                lambda: LinkConnection(self),
-                *listen,
-                reuse_address=True,
-                backlog=ACCEPT_BATCH_SIZE,
-                start_serving=False,
-            )
-        except OSError as error:
-            raise UserError(
-                f"remote_copy.listen {listen[0]}:{listen[1]}: {error.strerror}", fix=fix_for_listening(error)
-            ) from None
-        self._bound_address = listen
-        disable_loopback_pacing(self._server)
 
     async def listen(self, address: tuple[str, int]) -> None:
         """Move the listener to ``address``. Raises UserError, and then does not listen at all.
 
         Connections are accepted only after :meth:`start`, which a restarted array delays for the peer's takeover.
         """
-        await self.bind(address)
-        if self._server is not None and self._is_started:
-            await start_accepting(self._server)
+        if self.is_dialer or (self._server is not None and self._server.address == address):
+            return
+
+        if self._server is not None:
+            self._server.close()  # first, because the addresses may overlap; accepted connections stay open
+            self._server = None
+        self._server = await self._sockets.open(
+            Purpose.LINK, Address(*address), lambda: LinkConnection(self), should_accept=False
+        )
+        if self._is_started:
+            await self._server.accept()
 
     def reconfigure(self, peers: Sequence[tuple[str, int]], tls: LinkTls | None) -> None:
         """Use these settings for all further connections, and test them. The established connection stays up."""
@@ -317,7 +301,7 @@ class LinkTransport:
             self._connection.reject(reason)
 
     def _warn_if_unauthenticated(self) -> None:
-        host, _ = self._bound_address or self._peer_addresses[0]
+        host, _ = self._peer_addresses[0] if self._server is None else self._server.address
         if self.tls is None and host != "localhost" and not is_loopback(host):
             log.warning(
                 "replication link: not authenticated: any client that can reach %s can impersonate %s; set"

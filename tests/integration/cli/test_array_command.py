@@ -416,8 +416,8 @@ def test_volume_option_with_a_configuration_file_is_rejected(site: Site) -> None
     assert_user_error([*site.arguments(site.text), "--volume", "1MiB"], "--volume", "--config")
 
 
-def test_replication_port_in_use_is_a_user_error(site: Site, taken_port: int) -> None:
-    text = re.sub(r"(?m)^listen = .*", f'listen = "127.0.0.1:{taken_port}"', site.text)
+def test_only_portal_in_use_is_a_user_error(site: Site, taken_port: int) -> None:
+    text = re.sub(r"(?m)^portals = .*", f'portals = ["127.0.0.1:{taken_port}"]', site.text)
     assert_user_error(site.arguments(text), f"127.0.0.1:{taken_port}", "in use")
 
 

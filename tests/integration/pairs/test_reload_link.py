@@ -38,7 +38,7 @@ async def test_reload_adds_the_link_and_then_replaces_the_contents_of_its_certif
             array.config.write_text(text)
         assert arrays.cable.target is not None
         with socket.create_server(arrays.cable.target):
-            assert "not reloaded (the old one remains in effect): remote_copy.listen" in await reload(b)
+            assert "not reloaded (the old one remains in effect): link address" in await reload(b)
         assert "configuration reloaded" in await reload(a)
         assert (await a.write(0, 1, b"a" * BLOCK)).status == 0, "a served volume does not wait for the first contact"
         assert "configuration reloaded" in await reload(b)

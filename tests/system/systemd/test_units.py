@@ -146,7 +146,7 @@ def test_systemd_option_is_refused_before_anything_changes(machine: Machine, por
 def test_failed_start_names_its_cause_and_can_be_corrected(machine: Machine) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other_target:
         line = refusal(machine, f"sudo {init_command(other_target.getsockname()[1])}")
-    assert "pairvol.service did not start" in line and "in use" in line
+    assert "cannot listen: Address already in use" in line
     machine.run(init_command(free_port()))
 
 

@@ -30,6 +30,7 @@ from target.model.backup.protocol import (
 )
 from target.network import listener as shared_listener
 from target.network.certificates import generate_service_certificate
+from target.network.listening_sockets import ListeningSockets
 from target.network.tls import create_context
 from tests.support.vault_bench import VaultBench
 
@@ -86,7 +87,7 @@ async def listener(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Listener]:
     monkeypatch.setattr(shared_listener, "AUTHENTICATION_SECONDS", 60)
     listener = Listener(bench := await VaultBench().start())
     point = await bench.back_up()
-    await listener.server.start(listener.token.address)
+    await listener.server.listen(ListeningSockets(), listener.token.address)
     with listener.client:
         yield listener
         assert (await listener.client.call(LIST, ListRequest("v"))).points == (point,)
@@ -148,7 +149,7 @@ async def test_request_to_a_stalled_disk_times_out(listener: Listener) -> None:
 async def test_read_is_repeated_after_a_disconnection_and_commit_is_not(listener: Listener) -> None:
     async def restart() -> None:
         await listener.server.stop()
-        await listener.server.start(listener.token.address)
+        await listener.server.listen(ListeningSockets(), listener.token.address)
 
     data = await listener.client.call(READ, READ_REQUEST)
     await restart()

@@ -11,7 +11,7 @@ from functools import partial
 from http import HTTPStatus
 from pathlib import Path
 
-from storage_model.errors import ErrorCode, UserError, fix_for_listening
+from storage_model.errors import ErrorCode, UserError
 from storage_model.formats import decode_json, encode_json
 from target.configuration.api_listener import ApiListener
 from target.configuration.config import ArrayConfig
@@ -34,6 +34,7 @@ from target.model.management.catalog import ApiToken
 from target.model.management.progress import Progress
 from target.network.http import HttpError, HttpServerStream, RequestHead
 from target.network.listener import Client, Listener
+from target.network.listening_sockets import Purpose
 from target.network.tls import create_context
 from target.network.unix_socket import bind_private_socket, find_peer_user, remove_socket
 
@@ -57,38 +58,16 @@ class ApiServer:
         self._socket_path: Path | None = None
         self._tls = create_context(is_server=True)
         self._remote = Listener("API", self._serve, lambda: self._tls)
-        self._configured: ApiListener | None = None
-        self._listening: ApiListener | None = None
-
-    async def start_tls_listener(self, settings: ApiListener | None) -> None:
-        """Listen as ``settings`` say. A failure is only logged, and each reload tries again."""
-        self._configured = settings
-        try:
-            await self._listen_with_tls(settings)
-        except UserError as error:
-            log.error("%s; then run pairvol config reload", error)
+        self._settings: ApiListener | None = None
 
     async def follow(self, config: ArrayConfig) -> None:
-        """Make the TLS listener match a reloaded configuration. Raises UserError only if its settings are new."""
-        if config.api != self._configured:
-            await self._listen_with_tls(config.api)
-        await self.start_tls_listener(config.api)
-
-    async def _listen_with_tls(self, settings: ApiListener | None) -> None:
-        if settings == self._listening:
-            return
-        self._remote.stop_listening()
-        self._listening = None
-        if settings is None:
-            return
-        try:
+        """Make the TLS listener match a configuration. Raises UserError."""
+        settings = config.api
+        await self._remote.follow(self._array.sockets, Purpose.API, None if settings is None else settings.listen)
+        if settings is not None and settings != self._settings:
             self._tls = create_context(is_server=True, own=settings.key_pair)
-            await self._remote.listen(settings.listen)
-        except OSError as error:
-            problem = f"API: cannot listen at {settings.listen}: {error.strerror or error}"
-            raise UserError(problem, fix=fix_for_listening(error)) from None
-        self._listening = settings
-        log.info("API: listening at https://%s", settings.listen)
+            log.info("API: serving https://%s", settings.listen)
+        self._settings = settings
 
     async def listen_on_admin_socket(self, path: Path) -> None:
         """Serve the local administrators at ``path``. A failure is only logged, because hosts do not depend on it."""
@@ -145,7 +124,7 @@ class ApiServer:
         """Return the sender of a request. Raises UserError if it is remote, and has no valid token."""
         if not client.host:
             return Caller(find_peer_user(client.writer.get_extra_info("socket")), is_local=True)
-        if self._listening is None:
+        if self._settings is None:
             raise EOFError  # the connection has outlived its listener
         scheme, _, secret = head.headers.get("authorization", "").partition(" ")
         digest = ApiToken.hash_secret(secret.strip() if scheme.lower() == "bearer" else "")

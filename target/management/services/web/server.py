@@ -11,15 +11,16 @@ from typing import Any
 import aiohttp
 from aiohttp import web
 
-from storage_model.errors import UserError, fix_for_listening
+from storage_model.errors import UserError
 from storage_model.options.address import Address, is_loopback, split_address
 from storage_model.options.secret import Secret, has_token
-from storage_model.process.tcp import listen_http
+from storage_model.process.tcp import limit_http_connections
 from target.array.array import Array
 from target.array.report import enable_statistics
 from target.management.commands.status_document import build_status
 from target.management.services.web import load_history
 from target.management.services.web.metrics import render_metrics
+from target.network.listening_sockets import ListeningSocket, Purpose
 from target.runtime.background_tasks import BackgroundTasks
 from target.scsi.unit.io_statistics import IoStatistics
 
@@ -64,7 +65,7 @@ class WebServer:
         self._peer_url = peer_url.rstrip("/")
         self._client: aiohttp.ClientSession | None = None
         self._runner: web.AppRunner | None = None
-        self._listener: asyncio.Server | None = None
+        self._listener: ListeningSocket | None = None
         self._needs_token = True
         self._load = load_history.LoadHistory(time.monotonic())
         self._tasks = BackgroundTasks("web UI")
@@ -86,18 +87,11 @@ class WebServer:
         self._runner = web.AppRunner(app, access_log=None, handle_signals=False)
         await self._runner.setup()
         assert self._runner.server is not None
-        try:
-            self._listener = await listen_http(self._runner.server, *address)
-        except OSError as error:
-            await self.stop()
-            raise UserError(
-                f"web UI at {address} (http.listen, --http): cannot listen: {error.strerror}",
-                fix=fix_for_listening(error),
-            ) from None
-        host, port = self._listener.sockets[0].getsockname()[:2]
+        new_protocol = limit_http_connections(self._runner.server)
+        self._listener = await self._array.sockets.open(Purpose.WEB, address, new_protocol)
         self._client = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(_PEER_TIMEOUT_SECONDS))
         self._tasks.add(asyncio.create_task(self._sample_load_forever()))
-        return f"http://{Address(host, port)}/"
+        return f"http://{next(iter(self._listener.bound), address)}/"
 
     def _list_statistics(self) -> dict[str, IoStatistics]:
         return {name: enable_statistics(volume.unit) for name, volume in self._array.volumes.items()}

@@ -15,6 +15,7 @@ from target.array.peer import Peer
 from target.array.shared_target import SharedTarget
 from target.cli.commands.serve import load_configuration
 from target.configuration.remote_copy import RemoteCopyConfig
+from target.network.listening_sockets import ListeningSockets
 from target.replication.link.rpc import reject_call
 from target.replication.witness.store import NoWitness
 from target.scsi.unit.alua import TargetPortGroups
@@ -58,6 +59,7 @@ async def peer(store: HeldStore) -> AsyncIterator[Peer]:
         lambda: None,
         lambda: None,
         AsyncMock(),
+        ListeningSockets(),
     )
     peer.link.on_connected(NEW_PEER)
     yield peer

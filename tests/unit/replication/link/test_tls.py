@@ -39,8 +39,7 @@ class End:
 
     @property
     def port(self) -> int:
-        assert self.transport._server is not None
-        return int(self.transport._server.sockets[0].getsockname()[1])
+        return self.transport.listen_address[1]
 
 
 @contextlib.asynccontextmanager

@@ -285,8 +285,7 @@ async def two_ends() -> AsyncIterator[tuple[End, End, int]]:
     a = End(HELLO_A)
     b = End(HELLO_B)
     await b.transport.start(("127.0.0.1", 0), ("127.0.0.1", 1))
-    assert b.transport._server is not None
-    port = b.transport._server.sockets[0].getsockname()[1]
+    port = b.transport.listen_address[1]
     await a.transport.start(("127.0.0.1", 0), ("127.0.0.1", port))
     async with asyncio.timeout(20):
         await asyncio.gather(a.up.wait(), b.up.wait())

@@ -1,0 +1,91 @@
+"""A site runs although addresses are missing or in use, and the commands that health shows give it new ones."""
+
+import asyncio
+import shlex
+import shutil
+import socket
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from scripts.harness.managed_sites import ManagedSite, ManagedSites
+from storage_model.options.address import Address
+from target.harness.processes import ProcessFailed, free_port
+from target.harness.waiting import wait_until
+from target.model.health.report import Kind, Level
+from target.state.site_files import SiteFiles
+
+pytestmark = pytest.mark.slow
+
+_FORMER_HOSTS = {"berlin": "198.51.100.1", "paris": "198.51.100.2"}
+
+
+def store_former_addresses(site: ManagedSite) -> None:
+    """Make the record of a stopped site that of two machines that had other addresses."""
+    files = SiteFiles(site.state)
+    record = files.load_record()
+    setup = record.setup
+    assert setup is not None and setup.peer is not None
+
+    def former(address: Address, owner: str = site.site) -> Address:
+        return Address(_FORMER_HOSTS[owner], address.port)
+
+    peer = replace(setup.peer, address=former(setup.peer.address, setup.peer.site))
+    setup = replace(setup, portals=(former(setup.portals[0]),), link_address=former(setup.link_address), peer=peer)
+    api = record.api and replace(record.api, listen=former(record.api.listen))
+    web_address = record.web_address and former(record.web_address)
+    files.save_record(replace(record, setup=setup, api=api, web_address=web_address))
+
+
+async def until_healthy(site: ManagedSite) -> None:
+    async def is_healthy() -> bool:
+        return (await site.fetch_health()).level is Level.HEALTHY
+
+    await wait_until(is_healthy, within=60, interval=0.2, what=f"the health of {site.site}")
+
+
+async def test_both_sites_start_without_any_address_and_the_advice_reconnects_them(tmp_path: Path) -> None:
+    async with ManagedSites(tmp_path, has_witness=False) as sites:
+        both = sites.berlin, sites.paris
+        await sites.berlin.manage("volume add", name="db", size="1MiB", mode="active/passive")
+        await sites.berlin.manage("site set --api", address=f"127.0.0.1:{free_port()}")
+        await sites.berlin.manage("site set --http", address=f"0.0.0.0:{free_port()}")
+        for site in both:
+            await site.stop()
+            store_former_addresses(site)
+
+        async def follow_advice(site: ManagedSite) -> int:
+            await site.start()
+            findings = [each for each in (await site.fetch_health()).findings if each.kind is Kind.NOT_LISTENING]
+            assert findings[0].level is Level.NO_SERVICE
+            await site.manage("config reload")  # a missing address blocks no other change
+            for finding in findings:
+                _, *words = shlex.split(finding.fixes[0].command.replace("ADDRESS", "127.0.0.1"))
+                result = await site.cli(*words)
+                assert result.status == 0, result
+            return len(findings)
+
+        assert list(await asyncio.gather(*map(follow_advice, both))) == [4, 2]
+        await sites.berlin.manage("site set --link-address", name="paris", address="127.0.0.1")
+        await until_healthy(sites.berlin)
+
+
+async def test_site_waits_for_a_port_but_a_copy_of_a_running_site_does_not_start(tmp_path: Path) -> None:
+    site = ManagedSite(tmp_path, "berlin")
+    site.init()
+    copy = ManagedSite(tmp_path, "berlin", machine="copy")
+    shutil.copytree(site.state, copy.state)
+    portal = Address("127.0.0.1", site.options.iscsi_port or 0)
+
+    async with AsyncExitStack() as cleanup:
+        with socket.create_server(portal):
+            cleanup.push_async_callback((await site.start()).stop)
+            (finding,) = (await site.fetch_health()).findings
+            assert finding.describe().startswith(f"cannot listen on its portal {portal}; Address already in use; stop")
+        await until_healthy(site)
+        socket.create_connection(portal).close()
+
+        with pytest.raises(ProcessFailed, match="cannot listen: Address already in use"):
+            cleanup.push_async_callback((await copy.start()).stop)
