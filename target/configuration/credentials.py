@@ -118,7 +118,7 @@ def load_link_tls(link: RemoteCopyConfig, serial: str) -> LinkTls | None:
     """Load the link's credentials at the array ``serial``, or return None if it has none. Raises UserError."""
     if link.key_pair is not None:
         try:
-            return LinkTls.from_pem(link.key_pair, link.trusted)
+            return LinkTls.from_pem(link.key_pair, link.trusted, is_pinned=True)
         except (OSError, ValueError) as error:
             problem = f"the link's certificates in the site record are unusable: {error}"
             raise UserError(problem, fix="restore the state directory from a backup") from None

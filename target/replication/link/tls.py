@@ -5,7 +5,8 @@ because the peer is configured by serial number and its address may change.
 
 With generated certificates, each site has its own key and certificate, and lists the peer's certificate in
 ``remote_copy.ca_file``. There is no CA key to protect or lose, a private key never leaves its site, and removing a
-certificate from that file revokes it.
+certificate from that file revokes it. The dates of such a *pinned* certificate are not checked, as with an SSH host key.
+Otherwise an expiry or a wrong clock would take down the link, over which the certificates are renewed.
 """
 
 import asyncio
@@ -23,6 +24,8 @@ from target.network.tls import create_context, read_key_pair, read_pem
 ARRAY_URI_PREFIX = "urn:pairvol:array:"
 _MAX_JOINED_BYTES = 32 << 10
 """Up to this size, copying the buffers into one costs less than a TLS record for each."""
+_NO_CHECK_TIME = 0x200000
+"""OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which the ssl module has no name."""
 _URI_TAG = 0x86
 """The DER tag of a URI in a subjectAltName (RFC 5280 §4.2.1.6)."""
 _HANDSHAKE_RECORD = b"\x16"
@@ -39,10 +42,14 @@ class LinkTls:
     trusted: tuple[bytes, ...]
 
     @classmethod
-    def from_pem(cls, own: KeyPair, trusted: str) -> "LinkTls":
+    def from_pem(cls, own: KeyPair, trusted: str, *, is_pinned: bool = False) -> "LinkTls":
         """Load an array's credentials, and the certificates that it accepts. Raises ssl.SSLError or ValueError."""
         client_context = create_context(is_server=False, own=own, trusted=trusted)
         server_context = create_context(is_server=True, own=own, trusted=trusted)
+        if is_pinned:
+            client_context.verify_flags |= _NO_CHECK_TIME
+            server_context.verify_flags |= _NO_CHECK_TIME
+
         certificate, *_ = parse_certificates(own.certificate)
         return cls(client_context, server_context, certificate, parse_certificates(trusted))
 

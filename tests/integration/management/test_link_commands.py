@@ -6,6 +6,7 @@ import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import replace
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 
@@ -23,6 +24,8 @@ from target.configuration.site_record import Setup
 from target.harness.processes import free_port
 from target.harness.waiting import wait_until
 from target.model.api import JsonObject
+from target.model.health.report import Kind
+from target.network import certificates
 from target.state.site_files import SiteFiles
 from tests.support.link_certificates import Authority
 from tests.support.management import local_cli, manage
@@ -131,6 +134,18 @@ async def test_commands_do_not_disturb_hosts(tmp_path: Path, witnesses: tuple[Wi
         await until_in_sync(sites, Protection.PROTECTED)
         await berlin.kill()
         await wait_until(lambda: "won the tiebreak at the witness" in paris.log, within=60, what="the takeover")
+
+
+async def test_expired_certificates_connect_and_can_be_renewed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(certificates, "LIFETIME", timedelta(days=-3650))  # for init and join, but not for the arrays
+    async with ManagedSites(tmp_path, has_witness=False) as sites:
+
+        async def is_renewed() -> bool:
+            return all(each.kind is not Kind.CERTIFICATE for each in (await sites.berlin.fetch_health()).findings)
+
+        assert not await is_renewed()
+        await sites.berlin.manage("site rekey link")
+        await wait_until(is_renewed, within=30, interval=0.2, what="the new certificates")
 
 
 async def test_rekey_revokes_the_old_credentials(tmp_path: Path) -> None:
