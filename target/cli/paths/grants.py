@@ -16,8 +16,9 @@ import asyncio
 import fcntl
 import os
 import re
+import subprocess
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import partial
@@ -47,6 +48,7 @@ ACCESS_TIMEOUT_SECONDS = 10.0
 LOCK_TIMEOUT_SECONDS = 60.0
 _LOCK_POLL_SECONDS = 0.05
 _UDEV_HEADER = "# Written by pairvol. Gives its service the devices of pairvol path list when they appear.\n"
+_DROP_IN_HEADER = "# Written by pairvol. Starts its service after the mounts of pairvol path list, if any.\n[Unit]\n"
 _UDEV_RUN = 'RUN+="/bin/systemctl --no-block restart pairvol-paths.service"'
 
 
@@ -104,6 +106,7 @@ class Installation:
     grant_file: Path = Path("/etc/pairvol/paths.json")
     udev_rules: Path = Path("/etc/udev/rules.d/99-pairvol.rules")
     lock_file: Path = Path("/run/pairvol-paths.lock")
+    mount_order: Path = Path("/etc/systemd/system/pairvol.service.d/50-pairvol-mounts.conf")
 
 
 class Grants:
@@ -281,7 +284,9 @@ async def open_grants(installation: Installation) -> AsyncIterator[Grants]:
                 await asyncio.sleep(_LOCK_POLL_SECONDS)
             else:
                 raise UserError("another command is changing the granted paths", fix="repeat the command")
-            yield Grants(installation)
+            grants = Grants(installation)
+            yield grants
+            await asyncio.to_thread(_install_drop_in, installation.mount_order, format_mount_order(grants.grants))
     except OSError as error:
         raise UserError(
             f"{error.filename or installation.grant_file}: {error.strerror}", fix=fix_for_file(error)
@@ -357,6 +362,44 @@ def format_udev_rules(grants: Iterable[PathGrant]) -> str:
         if key == "SYMLINK" or "/" not in name
     ]
     return "".join([_UDEV_HEADER, *rules]) if rules else ""
+
+
+def format_mount_order(grants: Iterable[PathGrant]) -> str:
+    """Return a drop-in that orders the service after the mounts of the stores in ``grants``, or "".
+
+    It names every directory above a store, because systemd ignores a unit that does not exist. RequiresMountsFor= would
+    stop all volumes if one mount fails, and WantsMountsFor= needs systemd 256.
+    """
+    directories: set[Path] = set()
+    for grant in grants:
+        if grant.holder not in (Holder.SITE, Holder.CONFIG) or grant.is_device:
+            continue
+        if grant.use is PathUse.DIRECTORY:
+            directories.add(Path(grant.path))
+        if grant.use is PathUse.DIRECTORY or grant.use in VOLUME_USES:
+            # The changes have the paths without symbolic links.
+            directories.update(parent for path in (grant.path, *grant.changes) for parent in Path(path).parents)
+
+    lines = [f"After={_name_mount_unit(each)}\n" for each in sorted(directories) if each.name]
+    return "".join([_DROP_IN_HEADER, *lines]) if lines else ""
+
+
+def _name_mount_unit(directory: Path) -> str:
+    """Return the result of ``systemd-escape --path --suffix=mount``."""
+    relative = os.fsencode(directory).strip(b"/")
+    escaped = re.sub(rb"^\.|[^A-Za-z0-9:_./]", lambda match: b"\\x%02x" % match[0][0], relative)
+    return f"{escaped.decode().replace('/', '-')}.mount"
+
+
+def _install_drop_in(path: Path, text: str) -> None:
+    """Write a drop-in if it has changed, or delete it if ``text`` is empty. Blocks; raises OSError."""
+    if text == (path.read_text(encoding="utf-8") if path.exists() else ""):
+        return
+
+    _replace_file(path, text, 0o644)
+    if path.is_relative_to("/etc/systemd"):
+        with suppress(OSError, subprocess.TimeoutExpired):  # the next boot reads it in any case
+            subprocess.run(["/bin/systemctl", "daemon-reload"], capture_output=True, timeout=ACCESS_TIMEOUT_SECONDS)
 
 
 def _combine(grants: Iterable[PathGrant]) -> dict[str, AccessChange]:

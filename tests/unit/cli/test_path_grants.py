@@ -16,6 +16,7 @@ from target.cli.paths.grants import (
     Holder,
     Installation,
     PathGrant,
+    format_mount_order,
     format_udev_rules,
     granted_for_command,
     granted_for_reload,
@@ -38,6 +39,19 @@ def test_wider_mask_gives_other_users_nothing() -> None:
     assert get_user_permissions(granted, 0o660, ACCOUNT.uid) == READ | WRITE
     assert get_user_permissions(granted, 0o660, 1000) == READ
     assert struct.pack("<HHI", 4, READ, no_id) in granted
+
+
+def test_service_is_ordered_after_every_possible_mount_of_a_store() -> None:
+    grants = (
+        PathGrant("/srv/my-data/db.img", PathUse.VOLUME, Holder.SITE, {}),
+        PathGrant("/.a b\n%", PathUse.DIRECTORY, Holder.SITE, {}),
+        PathGrant("/dev/vg0/db", PathUse.VOLUME, Holder.SITE, {}),
+        PathGrant("/mnt/dry-run.img", PathUse.VOLUME, Holder.COMMAND, {}),
+        PathGrant("/etc/pairvol/array.toml", PathUse.INPUT, Holder.CONFIG, {}),
+    )
+    units = r"\x2ea\x20b\x0a\x25", "srv", r"srv-my\x2ddata"
+    assert format_mount_order(grants).splitlines()[1:] == ["[Unit]", *(f"After={each}.mount" for each in units)]
+    assert not format_mount_order(grants[2:])
 
 
 def test_udev_rules_name_only_devices_and_cannot_be_injected() -> None:
@@ -63,7 +77,7 @@ class Machine:
 
     def __init__(self, root: Path) -> None:
         root.chmod(0o755)
-        files = (root / name for name in ("state", "array.toml", "paths.json", "udev.rules", "lock"))
+        files = (root / name for name in ("state", "array.toml", "paths.json", "udev.rules", "lock", "mounts.conf"))
         self.installation = Installation(ACCOUNT, *files)
         self.private = root / "private"
         self.private.mkdir(0o700)
