@@ -126,7 +126,8 @@ class Storage:
         if self.state_dir is None:
             return TemporarySideFiles(Path(tempfile.gettempdir()) if beside is None else beside.parent)
         directory = beside or self.state_dir / "snapshots" / backend.volume_id
-        return SideFileDirectory(directory, f"{self.metadata.file_tag}-{backend.volume_id}")
+        owner = f"{self.metadata.file_tag}-{backend.volume_id}"
+        return SideFileDirectory(directory, owner, self.metadata.last_deleted_snapshot)
 
     async def open_region_map(self, backend: Backend, size_bytes: int, *, is_new: bool) -> Volume | None:
         """Open or create the map of a promoted volume. Return None if nothing will read it. Raises OSError."""
@@ -176,4 +177,5 @@ class Storage:
         self.metadata.close()
         if self._directory is not None:
             fill_reserve(self._directory.path)  # with the space of SQLite's log, before another program takes it
+            self._directory.prepare_for_copy()
             self._directory.close()

@@ -15,6 +15,7 @@ from typing import TypeVar
 
 from storage_model.snapshot import compute_reserve_bytes
 from storage_model.volume import Buffer, MediumFailure, SpaceExhausted
+from target.backup.deleted_files import DeletedFiles
 from target.backup.files import TEMPORARY, Place
 from target.runtime.worker_threads import WorkerThreads
 from target.volumes.file_system import PAGE_BYTES, FileExtents, count_allocated_bytes, punch_hole, sync_parent_directory
@@ -37,6 +38,7 @@ class VaultDirectory:
         self.path = path
         self._is_writable = is_writable
         self._workers = WorkerThreads(_THREADS, "vault")
+        self.deleted = DeletedFiles(path)
 
     def close(self) -> None:
         self._workers.abandon()
@@ -58,16 +60,16 @@ class VaultDirectory:
         await self._change(path, partial(_replace, self.path / path, [(0, data)], len(data)))
 
     async def rename(self, path: str, new_path: str) -> None:
-        await self._change(path, partial(os.rename, self.path / path, self.path / new_path))
+        await self._change(path, partial(os.rename, self.path / path, self.path / new_path), may_delete=[path])
 
     async def remove(self, paths: Sequence[str]) -> None:
-        await self._change("", partial(_remove, [self.path / each for each in paths]))
+        await self._change("", partial(_remove, [self.path / each for each in paths]), may_delete=paths)
 
     async def sync(self, path: str) -> None:
         await self._change(path, partial(_sync, self.path / path))
 
     async def free(self, path: str, ranges: Sequence[tuple[int, int]]) -> None:
-        await self._change(path, partial(_free, self.path / path, ranges))
+        await self._change(path, partial(_free, self.path / path, ranges), may_delete=[path])
 
     async def check_space(self, length_bytes: int) -> None:
         await self._change("", partial(_check_space, self.path, length_bytes))
@@ -78,10 +80,15 @@ class VaultDirectory:
     async def compute(self, work: Callable[[], _T]) -> _T:
         return await self._run("", work)
 
-    async def _change(self, path: str, work: Callable[[], None]) -> None:
+    async def _change(self, path: str, work: Callable[[], None], may_delete: Sequence[str] = ()) -> None:
+        def change() -> None:
+            work()
+            for each in may_delete:
+                self.deleted.add(each)
+
         if not self._is_writable:
             raise MediumFailure(f"{self.path} is opened only for reading")
-        await self._run(path, work)
+        await self._run(path, change)
 
     async def _run(self, path: str, work: Callable[[], _T]) -> _T:
         try:

@@ -40,6 +40,7 @@ from target.volumes.content_samples import ContentRecord
 from target.volumes.file_opening import probe_file
 from target.volumes.store_access import access_store
 from target.volumes.system_modules import import_system_module
+from target.volumes.two_pass_copy import has_log
 
 
 async def check_start(config: ArrayConfig) -> None:
@@ -91,7 +92,7 @@ def _copy_metadata(state_dir: Path | None, serial: str) -> Iterator[MetadataStor
     with TemporaryDirectory(prefix="pairvol-check-") as directory:
         copy = Path(directory, METADATA_FILE)
         try:
-            if original is not None and original.with_suffix(".sqlite-wal").exists():
+            if original is not None and has_log(original):
                 source = sqlite3.connect(f"{original.absolute().as_uri()}?mode=ro", uri=True)
                 with closing(source), closing(sqlite3.connect(copy)) as destination:
                     source.backup(destination)

@@ -67,11 +67,12 @@ class ArraySnapshots:
         free_space: Callable[[str, int], Awaitable[bool]] | None = None,
         is_overwritten: Callable[[str], bool] = lambda volume: False,
         measure_room: Callable[[str], Awaitable[int]] = _assume_room,
+        last_deleted: int = 0,
     ) -> None:
         self._clock = clock
         self._sleep = sleep
         self.table = SnapshotTable(catalog, on_changed)
-        self._last_number = max((record.number for record in self.table.list_records()), default=0)
+        self._last_number = max([last_deleted, *(record.number for record in self.table.list_records())])
         self.volumes: dict[str, SnapshotVolume] = {}
         """The attached volumes, by name."""
         self._creation_locks: defaultdict[str, Lock] = defaultdict(Lock)  # by volume name

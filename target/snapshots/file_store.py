@@ -70,10 +70,12 @@ def _list_side_files(directory: Path) -> list[re.Match[str]]:
 class SideFileDirectory:
     """A ``SideFileStore`` in ``directory``, which exists only while it has files.
 
-    The file names start with ``owner``, which is ``CATALOG-VOLUME``, the IDs of both.
+    The file names start with ``owner``, which is ``CATALOG-VOLUME``, the IDs of both. ``last_deleted`` is the
+    highest number of a snapshot that the catalog has deleted.
     """
 
-    def __init__(self, directory: Path, owner: str) -> None:
+    def __init__(self, directory: Path, owner: str, last_deleted: int = 0) -> None:
+        self._last_deleted = last_deleted
         self.directory = directory
         self._owner = owner
         self._found: list[int] = []
@@ -111,6 +113,8 @@ class SideFileDirectory:
                     fix=f"use that state directory, make the volume write-protected, or run rm -r {self.directory}",
                 )
         known = {each.number: each for each in records}
+        if known:
+            self._set_aside_deleted(known)
         needed = [each for each in records if each.state not in (SnapshotState.INVALID, SnapshotState.REMOVING)]
         unknown = {number for number in self._found if number not in known}  # they may have copies for older ones
         for number in sorted(unknown.union(each.number for each in needed), reverse=True):
@@ -128,6 +132,15 @@ class SideFileDirectory:
                     problem = f"the side file {self._path(number)} is unavailable: {error.strerror}"
                     raise SnapshotsUnavailable(problem, dependent) from None
 
+    def _set_aside_deleted(self, known: Collection[int]) -> None:
+        """Treat the files of deleted snapshots as obsolete. A copy in two passes leaves them behind.
+
+        Only a file with a higher number shows that the catalog is older than the side files.
+        """
+        for number in [each for each in self._found if 0 < each <= self._last_deleted and each not in known]:
+            self._found.remove(number)
+            self._obsolete.append(self._path(number))
+
     def _open_early(self, number: int, length_bytes: int) -> None:
         """Open a file for :meth:`open`, and check that its first ``length_bytes`` can be read. Blocks."""
         descriptor = os.open(self._path(number), _OPEN_FLAGS)
@@ -142,9 +155,9 @@ class SideFileDirectory:
             self._unclaimed.popitem()[1].close_now()
 
     async def delete_obsolete(self) -> None:
-        """Delete the side files of an earlier file with the volume's path, whose snapshots are no longer valid."""
+        """Delete the side files of deleted snapshots, and those of an earlier file with the volume's path."""
         while self._obsolete:
-            log.warning("side file %s: belongs to an earlier volume file; deleting it", path := self._obsolete.pop())
+            log.warning("side file %s: its snapshot no longer exists; deleting it", path := self._obsolete.pop())
             with suppress(VolumeError):  # it only wastes space
                 await self._run(partial(_delete_file, path))
                 await self._run(self._remove_directory)

@@ -17,6 +17,7 @@ stored in the metadata, so a file with a lower one is an earlier copy, whatever 
 import asyncio
 import logging
 import os
+import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
@@ -29,7 +30,9 @@ from storage_model.errors import UserError
 from storage_model.volume import VolumeError
 from target.model.store_verdict import FileMatch
 from target.state.metadata_store import ClosedTracker, ClosedVolume, MetadataStore
+from target.volumes.companion_files import SIDE_DIRECTORY_SUFFIX
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, StoreUnresponsive, access_store
+from target.volumes.two_pass_copy import advance_mtimes
 from target.volumes.volume_identity import advance_stamp, read_stamp, read_volume_id
 
 log = logging.getLogger("pairvol.array")
@@ -61,6 +64,7 @@ class ClosedVolumes:
 
     def __init__(self, store: MetadataStore) -> None:
         self._store = store
+        self._started_at = time.time()
         self._closed = store.load_closed_volumes()
         self._stamps = store.load_stamps()
         self._stamp_locks: defaultdict[str, Lock] = defaultdict(Lock)  # an overdue thread must not lower a stamp
@@ -173,12 +177,18 @@ class ClosedVolumes:
         stat = self._closed[volume_id].stat if volume_id in self._closed else None
         if stat is None and path is not None:
             with suppress(StoreUnresponsive):
-                stat = await access_store(path, partial(_sync_and_stat, path), CHANGE_TIMEOUT_SECONDS)
+                stat = await access_store(path, partial(self._set_final_mtime, path), CHANGE_TIMEOUT_SECONDS)
         closed = self._closed[volume_id] = ClosedVolume(name, stat)
         try:
             await self._store.save_closed_volumes({volume_id: closed})
         except VolumeError as error:
             log.warning("volume %s: %s; the next start cannot detect a modified or restored file", name, error)
+
+    def _set_final_mtime(self, path: Path) -> tuple[int, int] | None:
+        """Make rsync notice the last writes to a closed file and its side files. Return its size and mtime. Blocks."""
+        advance_mtimes(Path(f"{os.path.realpath(path)}{SIDE_DIRECTORY_SUFFIX}").glob("*"), self._started_at)
+        advance_mtimes([path], self._started_at)
+        return _sync_and_stat(path)
 
     async def add_tracker(self, volume_id: str, path: Path, tracker: str) -> None:
         """Add an encoded tracker to the result of :meth:`record`. That is stored first, because it needs less space."""

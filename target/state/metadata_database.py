@@ -19,6 +19,7 @@ from storage_model.volume import MediumFailure
 from target.runtime.state_watchdog import StateWatchdog
 from target.runtime.worker_threads import WorkerThreads
 from target.state.reserve import RESERVE_BYTES, fill_reserve, write_with_reserve
+from target.volumes.two_pass_copy import leave_empty_log
 
 log = logging.getLogger("pairvol.array")
 
@@ -98,6 +99,7 @@ class MetadataDatabase:
         self._transaction_lock = Lock()
         """Held for each transaction, because a reload uses the connection concurrently with the worker thread."""
         self._path = shown_path
+        self._file = path
         self._directory = None if path is None else path.parent
         try:
             if path is not None:
@@ -195,3 +197,5 @@ class MetadataDatabase:
         self._thread.shut_down()
         self._reader.close()
         self.connection.close()
+        if self._file is not None:
+            leave_empty_log(self._file)

@@ -34,6 +34,7 @@ from target.scsi.unit.attachments import Attachment
 from target.scsi.unit.sanitize_state import MediumOperation
 from target.state.metadata_database import RECREATE_HINT, MetadataDatabase, SqlStatement
 from target.volumes.content_samples import ContentRecord
+from target.volumes.two_pass_copy import has_log
 from target.volumes.unflushed_writes import Range
 
 _APPLICATION_ID = 0x70766F6C
@@ -119,6 +120,8 @@ CREATE TABLE IF NOT EXISTS data_generation (volume_id TEXT PRIMARY KEY, number I
 CREATE TABLE IF NOT EXISTS content (volume_id TEXT PRIMARY KEY, record TEXT NOT NULL) STRICT;
 -- The offset and length of the ranges that a volume file has lost to writeback errors, as JSON.
 CREATE TABLE IF NOT EXISTS lost_write (volume_id TEXT PRIMARY KEY, ranges TEXT NOT NULL) STRICT;
+-- The highest number that a deleted snapshot has had. There is at most one row.
+CREATE TABLE IF NOT EXISTS deleted_snapshot (id INTEGER PRIMARY KEY, number INTEGER NOT NULL) STRICT;
 -- The Verification of each pair, as JSON.
 CREATE TABLE IF NOT EXISTS verification (name TEXT PRIMARY KEY, record TEXT NOT NULL) STRICT;
 -- Data that is never read: it tests the disk, and reserves space.
@@ -161,7 +164,7 @@ def check_state_format(state_dir: Path) -> None:
     """
     path = state_dir.absolute() / METADATA_FILE
     with suppress(sqlite3.Error, OSError):  # MetadataStore reports these
-        mode = "mode=ro" if path.with_suffix(".sqlite-wal").exists() else "immutable=1"  # neither creates a log
+        mode = "mode=ro" if has_log(path) else "immutable=1"  # neither creates a log
         if path.with_suffix(".sqlite-shm").exists():  # SQLite would rebuild this index, and get SIGBUS on a full disk
             mode += "&readonly_shm=1"
         if path.is_file():
@@ -243,6 +246,9 @@ class MetadataStore:
         self.serial: str = known[0]
         self._secret: bytes = known[1]
         self._wwids.update(database.execute("SELECT volume_id, wwid FROM retained_wwid"))
+        (deleted,) = database.execute("SELECT max(number) FROM deleted_snapshot").fetchone()
+        self.last_deleted_snapshot: int = deleted or 0
+        """The highest number of a snapshot that was deleted before the database was opened. None is used again."""
 
     @cached_property
     def signer(self) -> Signer:
@@ -545,6 +551,9 @@ class MetadataStore:
         delete = "DELETE FROM snapshot WHERE (volume, number) = (?, ?)"
         statements: list[SqlStatement] = [(store, (each.volume, each.number, each.encode())) for each in changed]
         statements += [(delete, (each.volume, each.number)) for each in removed]
+        if removed:
+            note = "REPLACE INTO deleted_snapshot SELECT 0, max(?, ifnull(max(number), 0)) FROM deleted_snapshot"
+            statements.append((note, (max(each.number for each in removed),)))
         await self._database.execute_all("the list of snapshots", statements)
 
     def load_point_restores(self) -> dict[str, PointRestore]:

@@ -10,6 +10,10 @@ from typing import NoReturn
 
 from storage_model.errors import UserError
 from storage_model.process.locations import LOCK_FILE, VAULT_DIRECTORY
+from target.volumes.two_pass_copy import advance_mtimes
+
+_REWRITTEN_FILES = "*.bitmap", "*.key", "*.regions", "luns.json", "secrets/*", "snapshots/*/*", "vault/*/*.[ab]"
+"""The files in a state directory that can change at the same size, apart from the database and the volumes."""
 
 
 class StateDirectory:
@@ -45,6 +49,11 @@ class StateDirectory:
         path = os.path.abspath(source) if os.path.isfile(source) else ""
         with suppress(OSError):  # the disk is full
             os.ftruncate(self._lock, os.pwrite(self._lock, os.fsencode(path), 0))
+
+    def prepare_for_copy(self) -> None:
+        """Make rsync notice the last changes. Call this when all files are closed."""
+        for pattern in _REWRITTEN_FILES:
+            advance_mtimes(self.path.glob(pattern))
 
     def close(self) -> None:
         os.close(self._lock)

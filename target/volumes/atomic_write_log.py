@@ -2,7 +2,8 @@
 
 File systems do not prevent torn writes: the kernel can stop between pages when the process is killed, and the disk
 between sectors on power loss. An atomic write is therefore made durable in a small log beside the volume before it is
-applied. A complete record found at startup is replayed.
+applied. A complete record found at startup is replayed. A log is emptied, and not deleted, so that the second pass of
+a copy overwrites a record that the first has caught.
 
 A block device or an NBD export has no place for that log, and does not offer WRITE ATOMIC to hosts. As a secondary it
 still receives the atomic writes of its peer, which ``MirroredWriteLog`` logs in the state directory.
@@ -67,6 +68,8 @@ class AtomicWriteLog:
             flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
             can_create_beside = os.access(self._paths[0].parent, os.W_OK, effective_ids=True)
             self._path = self._paths[0 if can_create_beside else 1]
+            if _is_empty(self._path):  # any other file with that name is not ours
+                self._path.unlink()
             self._descriptor = os.open(self._path, flags, 0o600)
             sync_parent_directory(self._path)
         try:
@@ -96,16 +99,16 @@ class AtomicWriteLog:
             _write_durably(self._descriptor, 0, bytes(os.fstat(self._descriptor).st_size))
 
     def close(self) -> None:
-        """Wait for the write in flight, then delete the log file."""
+        """Wait for the write in flight, then empty the log file."""
         self.thread.shut_down()
         if self._descriptor >= 0:
-            self._path.unlink(missing_ok=True)
+            os.ftruncate(self._descriptor, 0)
             os.close(self._descriptor)
             self._descriptor = -1
 
 
 class MirroredWriteLog:
-    """The log of one mirrored write, in the file ``path``, which exists only until the volume has that write.
+    """The log of one mirrored write, in the file ``path``, which is emptied once the volume has that write.
 
     A write that fails leaves its record behind, and suspends the pair. Every later write belongs to a later epoch, so
     a record is valid only in its own. The methods raise VolumeError.
@@ -125,7 +128,7 @@ class MirroredWriteLog:
 
     async def replay(self, volume: Volume, epoch: int | None) -> None:
         """Complete the write that was interrupted in ``epoch``, and delete any record. Call before the first read."""
-        if not self._path.exists():
+        if not self._path.exists() or _is_empty(self._path):
             return
         if (found := await self._run(partial(self._load, epoch))) is not None:
             await volume.write(*found, fua=True)
@@ -152,8 +155,16 @@ class MirroredWriteLog:
             return _decode_record(file.read(_HEADER.size), file)
 
     def _delete(self) -> None:
-        self._path.unlink()
-        sync_parent_directory(self._path)
+        _empty(self._path)
+
+
+def _is_empty(log: Path) -> bool:
+    return log.exists() and not log.stat().st_size
+
+
+def _empty(log: Path) -> None:
+    with open(os.open(log, os.O_WRONLY | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC), "wb") as file:
+        os.fsync(file.fileno())
 
 
 def replay_atomic_write(volume: int, path: Path, size_bytes: int, *, read_only: bool) -> None:
@@ -180,9 +191,8 @@ def _replay(volume: int, path: Path, log: Path, size_bytes: int, *, read_only: b
                     fix="serve it writable once so that the write is replayed",
                 )
             _write_durably(volume, *found)
-        if not read_only:
-            log.unlink()
-            sync_parent_directory(log)
+        if header and not read_only:
+            _empty(log)
     except FileNotFoundError:
         return
     except OSError as error:

@@ -54,6 +54,7 @@ class SnapshotServices:
             free_space=self._free_snapshot_space,
             measure_room=self._measure_snapshot_room,
             is_overwritten=lambda volume: volume in storage.point_restores.by_volume,
+            last_deleted=storage.metadata.last_deleted_snapshot,
         )
         self.exports: SnapshotExports = SnapshotExports(volumes, units, self.snapshots, server, visible_units)
         self.eviction = Eviction(self.snapshots, time.monotonic, self.exports.shares_space)

@@ -90,6 +90,7 @@ class VaultService:
         self._server.set_sources({secret: _PacedAccess(access, pacer) for secret, access in admitted.items()})
 
     async def start(self) -> None:
+        await asyncio.to_thread(self._files.deleted.delete_leftovers)
         try:
             await self.vault.load()
         except VolumeError as error:
@@ -103,6 +104,7 @@ class VaultService:
         await self._server.stop()
         await self._tasks.stop()
         await self.vault.stop()
+        await asyncio.to_thread(self._files.deleted.save)
         self._files.close()
 
     def gather_facts(self) -> VaultFacts:

@@ -5,7 +5,7 @@ because the peer is configured by serial number and its address may change.
 
 With generated certificates, each site has its own key and certificate, and lists the peer's certificate in
 ``remote_copy.ca_file``. There is no CA key to protect or lose, a private key never leaves its site, and removing a
-certificate from that file revokes it. The dates of such a *pinned* certificate are not checked, as with an SSH host key.
+certificate from that file revokes it. The dates of such a *pinned* certificate are not checked, as for SSH host keys.
 Otherwise an expiry or a wrong clock would take down the link, over which the certificates are renewed.
 """
 

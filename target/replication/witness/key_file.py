@@ -20,6 +20,7 @@ from pathlib import Path
 
 from storage_model.errors import UserError
 from target.replication.witness.transactions import Code, RequestError
+from target.volumes.two_pass_copy import leave_empty_log
 
 log = logging.getLogger("pairvol.witness")
 
@@ -86,6 +87,7 @@ class KeyDatabase:
     def close(self) -> None:
         with closing(self._database), suppress(sqlite3.Error):
             self._commit({})  # because closing writes to the main file
+        leave_empty_log(self._path)
 
     def _commit(self, changes: dict[bytes, bytes]) -> None:
         # After a restore over the open file, the keys in memory are still right, but the next start must discard these.

@@ -71,7 +71,7 @@ async def contents(path):
     volume = open_volume(path)
     data = bytes(await volume.read(0, SIZE))
     await volume.close()
-    assert not log_path(path).exists()
+    assert not (log_path(path).exists() and log_path(path).read_bytes())
     return data
 
 
@@ -85,7 +85,7 @@ async def test_atomic_write_is_applied_and_close_removes_the_log(path):
     assert log_path(path).exists()
     assert await volume.read(OFFSET, len(NEW)) == NEW
     await volume.close()
-    assert not log_path(path).exists()
+    assert not log_path(path).read_bytes()
     assert await contents(path) == image_with(NEW)
 
 
@@ -145,9 +145,9 @@ async def test_log_of_a_volume_in_a_read_only_directory_is_replayed_from_its_sid
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(os, "access", lambda directory, mode, effective_ids: False)
         await crash(path, monkeypatch, length - 24 - 1000)
-    assert not log_path(path).exists() and path.read_bytes() not in (image_with(OLD), image_with(NEW))
+    assert not log_path(path).read_bytes() and path.read_bytes() not in (image_with(OLD), image_with(NEW))
     assert await contents(path) == image_with(NEW)
-    assert not any(side_directory.iterdir())
+    assert not any(each.read_bytes() for each in side_directory.iterdir())
 
 
 async def test_replay_does_not_undo_a_later_write(path):
@@ -306,7 +306,7 @@ async def test_log_is_found_through_a_symlink(path, monkeypatch):
     link = path.with_name("link.img")
     link.symlink_to(path)
     assert await contents(link) == image_with(NEW)
-    assert not log_path(path).exists()
+    assert not log_path(path).read_bytes()
 
 
 @pytest.mark.parametrize(
@@ -323,4 +323,4 @@ async def test_mirrored_write_is_replayed_only_if_it_was_interrupted_in_the_curr
     volume = MemoryVolume(4096)
     await MirroredWriteLog(tmp_path / "log").replay(volume, epoch)
     assert await volume.read(512, len(data)) == (data if is_replayed else bytes(len(data)))
-    assert not list(tmp_path.iterdir())
+    assert not (tmp_path / "log").read_bytes()

@@ -1,0 +1,47 @@
+"""The steps of a clean stop that let a second pass of ``rsync -a`` or ``cp -a`` complete an earlier copy. [IO]
+
+Neither program deletes the first pass's copy of a file that no longer exists, so a log is emptied instead of deleted.
+rsync also skips a file that has the same size, and an mtime in the same second. It would miss a write that has followed
+the first pass within that second, so the mtime is advanced. The functions block, and ignore errors.
+"""
+
+import os
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+_NS_PER_SECOND = 10**9
+_RECENT_SECONDS = 600
+"""An older mtime stays, so that the second pass need not copy an idle volume again."""
+
+
+def advance_mtimes(paths: Iterable[Path], changed_since: float = 0.0) -> None:
+    """Add a second to the mtime of each file that has changed recently, and after the Unix time ``changed_since``."""
+    with suppress(OSError):  # a directory cannot be listed
+        for path in paths:
+            with suppress(OSError):  # only the owner can set the time
+                status = path.stat()
+                # An mtime after the ctime is not that of a write. Another array may have advanced and recorded it.
+                was_written = changed_since <= status.st_mtime <= status.st_ctime
+                if was_written and time.time() - status.st_mtime < _RECENT_SECONDS:
+                    os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns + _NS_PER_SECOND))
+
+
+def leave_empty_log(database: Path) -> None:
+    """Recreate the write-ahead log that SQLite has deleted. An older one would roll the closed ``database`` back."""
+    advance_mtimes([database])
+    with suppress(OSError):
+        _locate_log(database).touch(mode=0o600)
+
+
+def has_log(database: Path) -> bool:
+    """Return True if the write-ahead log of ``database`` may have transactions."""
+    try:
+        return _locate_log(database).stat().st_size > 0
+    except OSError:
+        return False
+
+
+def _locate_log(database: Path) -> Path:
+    return Path(f"{database}-wal")
