@@ -49,6 +49,7 @@ _SYSTEM_PAGES = (
     "target/docs/backup.md",
     "target/docs/decommissioning.md",
     "target/docs/migrating.md",
+    "target/docs/moving.md",
     "target/docs/pacemaker.md",
     "target/docs/recovery.md",
     "target/docs/installation.md",

@@ -1,6 +1,7 @@
 """The procedures of the guides that need no Linux host, by the commands of the pages. QEMU checks the data."""
 
 import re
+import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -9,6 +10,7 @@ import pytest
 
 from target.harness.processes import ChildProcess
 from target.harness.waiting import wait_until
+from target.management.setup.witness_service import WitnessDirectory
 from tests.system.linux.guide_machines import PLACEHOLDERS, ArrayMachine, Command, list_commands, start_witness
 from tests.system.linux.network import Network
 
@@ -197,3 +199,66 @@ async def test_takeover_split_brain_and_failback(sites: Sites) -> None:
     await sites.follow("recovery", "Fail back")
     await sites.run_io("berlin", 0, "read -P 6 0 1M")
     await sites.run_io("berlin", 0, "write -P 7 0 1M")
+
+
+async def change_address(machine: ArrayMachine, address: str) -> None:
+    await machine.namespace.run("ip", "-4", "address", "flush", "dev", "eth0")
+    await machine.namespace.run("ip", "address", "add", f"{address}/24", "dev", "eth0")
+
+
+async def test_site_moves_to_a_new_machine_address_and_disk(sites: Sites, require_tool: Callable[[str], str]) -> None:
+    require_tool("rsync")
+    new = sites.machines["new"] = sites.machines["oslo"]
+    await change_address(new, "192.0.2.22")
+    for command in list_commands("running-two-sites", "Set up two sites"):
+        await sites.run(Command(command.machine, command.text.replace("100G", "8M")))  # rsync reads the holes too
+    wwid = sites.values["WWID"]
+
+    _create_user, *commands = list_commands("moving", "Move to a new machine")  # these arrays run as root
+    for command in commands:
+        if "disable" in command.text:
+            await sites.run(Command("paris", "pairvol snapshot create shop late"))
+            await sites.run_io("paris", 0, "write -P 5 0 1M")
+        text = command.text.replace("disable --now", "stop").replace("enable --now", "start")
+        await sites.run(command._replace(text=text.replace("new:/var/lib/pairvol", str(new.state))))
+    await sites.until_health("new", "cannot listen on its link address 192.0.2.2:3262; not an address of this machine")
+    await sites.follow("moving", "Set a new address")
+    await sites.until_health("new", "HEALTHY")
+
+    for command in list_commands("moving", "Move to a new disk"):
+        await sites.run(command._replace(text=command.text.replace("mount --bind", "mv -T")))  # leaves no mount behind
+    await sites.until_health("berlin", "HEALTHY")
+    for machine in ("berlin", "new"):
+        await sites.run_io(machine, 0, "read -P 5 0 1M")
+    assert set(PLACEHOLDERS["WWID"].findall(await sites.run(Command("new", "pairvol volume list")))) == {wwid}
+    assert re.search(r"late .*\bvalid", await sites.run(Command("new", "pairvol snapshot list")))
+
+
+async def test_backups_continue_at_the_new_address_of_a_vault(sites: Sites) -> None:
+    await sites.run(Command("berlin", "pairvol init --systemd berlin --address 192.0.2.1"))
+    await sites.run(Command("berlin", "pairvol volume add db 1M --local --group shop"))
+    await sites.follow("backup", "Back up to a vault")
+
+    await change_address(sites.machines["oslo"], "192.0.2.77")
+    await sites.until_health("oslo", "pairvol site set oslo --link-address ADDRESS")
+    await sites.run(Command("oslo", "systemctl restart pairvol"))
+    await sites.follow("moving", "Move a vault")
+    await sites.run(Command("berlin", "pairvol backup run shop"))
+    for site in ("oslo", "berlin"):
+        await sites.until_health(site, "HEALTHY")
+
+
+async def test_witness_moves_to_a_new_address(sites: Sites) -> None:
+    await sites.follow("running-two-sites", "Set up two sites")
+    await sites.witness.end()
+    await sites.run(Command("oslo", "cp -a witness-192.0.2.9 moved"))
+
+    serve = "witness", "serve", "--address=192.0.2.7", f"--state-dir={sites.directory}/moved"
+    command = sites.machines["oslo"].namespace.inside(sys.executable, "-m", "target", *serve)
+    async with AsyncExitStack() as cleanup:
+        witness = await ChildProcess.start("moved", command, sites.directory)
+        cleanup.push_async_callback(witness.kill)
+        assert b"The witness is running" in await witness.read_line(), witness.log_tail()
+        token = WitnessDirectory(sites.directory / "moved").read_token().encode()
+        await sites.run(Command("berlin", f"pairvol witness set {token}"))
+        await sites.until_health("berlin", "HEALTHY")
