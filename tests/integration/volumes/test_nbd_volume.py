@@ -184,17 +184,18 @@ async def test_volume_add_serves_an_export_and_replicates_one(server: Server, tm
         assert (b.state / "db.img").read_bytes() == server.file.read_bytes() == X.ljust(1 << 20, b"\0")
 
 
-async def test_export_that_comes_back_empty_is_not_read_until_the_original_is_back(
-    server: Server, tmp_path: Path, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize(("plugin", "state"), [("memory", "empty"), ("pattern", "with older or other data")])
+async def test_export_that_comes_back_changed_is_not_read_until_the_original_is_back(
+    server: Server, tmp_path: Path, caplog: pytest.LogCaptureFixture, plugin: str, state: str
 ) -> None:
     await server.start("nbdkit", "file", server.file)
     async with running(tmp_path, f'[[volumes]]\nname = "v"\nnbd = "{server.uri}"\n') as array:
         volume = array.units[0].volume
         await volume.write(0, X, fua=True)
         await array.volumes["v"].flush_and_stamp(should_flush=False)
-        await server.start("nbdkit", "memory", "64M")
+        await server.start("nbdkit", "--filter=cow", plugin, "64M")
         read = asyncio.create_task(volume.read(0, len(X)))
-        await wait_until(lambda: "has come back empty" in caplog.text, what="the refusal")
+        await wait_until(lambda: f"has come back {state}" in caplog.text, what="the refusal")
         await server.start("nbdkit", "file", server.file)
         assert await read == X
 
