@@ -315,13 +315,20 @@ class _SnapshotJob(_Job[SnapshotSchedule]):
         snapshots = self._array.snapshots
         listed = snapshots.table.list_snapshots(SnapshotKind.SCHEDULED).get(self.name, [])
         own = [(each[0].created_at, each[0].number) for each in listed if all(part.is_usable for part in each)]
-        valid = list(heapq.merge(own, [(each, 0) for each in sorted(peer_times)]))
-        kept = {valid[index][1] for index in self.schedule.keep.select([each for each, _ in valid])}
+
+        # A snapshot from the future would otherwise outlast all that the peer takes.
+        now = max([time.time(), *peer_times])
+        at_peer = [(each, 0) for each in sorted(peer_times)]
+        valid = list(heapq.merge(own, at_peer, key=lambda each: each[0] if each[0] <= now else 0))
+        selected = self.schedule.keep.select([each for each, _ in valid], self.schedule.every_seconds)
+        kept = {valid[index][1] for index in selected}
         newest_at = valid[-1][0] if valid else None
         self._status = replace(self._status, count=len(kept - {0}), newest_at=newest_at)
+
         for records in listed:
             number = records[0].number
-            has_successor = any(other > number or (not other and at > records[0].created_at) for at, other in valid)
+            is_older_than_peers = bool(peer_times) and not max(peer_times) <= records[0].created_at <= now
+            has_successor = is_older_than_peers or any(other > number for _, other in own)
             is_in_use = number in self._array.restores.running or any(each.restore or each.export for each in records)
             if number not in kept and has_successor and not is_in_use and self._may_delete:
                 await snapshots.delete(number)
@@ -447,7 +454,10 @@ class BackupJob(_Job[BackupSchedule]):
 
     async def _compare(self, vault: VaultClient) -> Provenance:
         """Update the status from the vault's points, and return the provenance that a transfer would have now."""
-        self.inventory = inventory = await vault.call(LIST, ListRequest(self.name))
+        inventory = await vault.call(LIST, ListRequest(self.name))
+        if self._has_vault_clock_jumped(inventory):
+            self._done_period = None  # only a new point shows the vault that the backup is not overdue
+        self.inventory = inventory
         self._compared_at = time.monotonic()
         points = inventory.points
         self._note_damage(points)
@@ -468,6 +478,12 @@ class BackupJob(_Job[BackupSchedule]):
             promotion=Promotion.of(inventory) if inventory.promoted else None,
         )
         return provenance
+
+    def _has_vault_clock_jumped(self, inventory: Inventory) -> bool:
+        if self.inventory is None:
+            return False
+        expected = self.inventory.now + time.monotonic() - self._compared_at
+        return abs(inventory.now - expected) > self.schedule.every_seconds
 
     def _find_reported_newer(self) -> NewerPoint | None:
         is_responsible = self._status.is_active or self._is_alone

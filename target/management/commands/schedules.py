@@ -153,10 +153,10 @@ async def _plan_schedule(context: Context, name: str, new: SnapshotSchedule, old
     listed = await list_snapshots.function(context, SnapshotListRequest(name))
     scheduled = (each for each in listed.snapshots if (each.name, each.kind) == (name, SnapshotKind.SCHEDULED.value))
     times = sorted(each.created_at for each in scheduled)
-    kept_now = range(len(times)) if old is None or is_held else old.keep.select(times)
+    kept_now = range(len(times)) if old is None or is_held else old.keep.select(times, old.every_seconds)
     is_replicated = any(each.pair for each in context.array.volumes.groups.select(name))
     losses = []
-    if set(kept_now).difference(kept := new.keep.select(times)):
+    if set(kept_now).difference(kept := new.keep.select(times, new.every_seconds)):
         losses.append(f"all but {len(kept)} of the {len(times)} scheduled snapshots of {name} are deleted")
     elif old is None and is_replicated and listed.notes:  # the peer's snapshots cannot be counted
         peer = context.array.config.peer_site_name

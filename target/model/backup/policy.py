@@ -5,11 +5,12 @@ vault itself holds manual points, the points that are being restored, and the en
 (``target.model.backup.lineage``). A source can cause those, so their number is limited, and an earlier one always has
 precedence.
 
-Times are compared with those of the two newest points, so no hold lapses while no backup arrives.
+Holds end by the steady times of the retention, so none lapses because the clock jumps, or while no backup arrives.
 """
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from itertools import pairwise
 
 from msgspec import field
 
@@ -19,7 +20,16 @@ from storage_model.snapshot import MAX_RETAINED_SNAPSHOTS
 from target.model.backup.lineage import End, find_ends
 from target.model.backup.periods import DAY_SECONDS
 from target.model.backup.protocol import RecoveryPoint
-from target.model.backup.retention import MAX_YOUNG, YOUNG_SLOTS, Reason, Retention, choose_longest, find_confirmed_time
+from target.model.backup.retention import (
+    MAX_YOUNG,
+    YOUNG_SLOTS,
+    Gap,
+    Reason,
+    Retention,
+    choose_longest,
+    discount_jumps,
+    find_confirmed_time,
+)
 
 DEFAULT_HOLD_SECONDS = 30 * DAY_SECONDS
 MAX_HOLDS = 64
@@ -85,7 +95,7 @@ class Policy(Stored, frozen=True):
             if end.generation in self.resolved:
                 resolved[end.generation] = self.resolved[end.generation]
             elif not end.is_unresolved and end.volume in readable[-1].provenance.wwids:  # else it may return
-                resolved[end.generation] = _find_hold_start(end, readable)
+                resolved[end.generation] = _find_hold_start(end, readable, _list_steady_times(readable))
         return replace(
             self,
             shortest_seconds=self._find_shortest(readable),
@@ -135,8 +145,9 @@ class Policy(Stored, frozen=True):
         reasons = [(index, Reason("unreadable", None)) for index, each in enumerate(points) if not each.volumes]
         every_seconds = readable[-1].every_seconds if readable else 0
         for subset in [readable] if len(intact) == len(readable) else [readable, intact]:
-            retained = rules.keep.select([each.created_at for each in subset], every_seconds).items()
-            for position, reason in (*retained, *self._list_holds(subset, rules.hold_seconds)):
+            steady = _list_steady_times(subset)
+            retained = rules.keep.select([each.created_at for each in subset], every_seconds, steady).items()
+            for position, reason in (*retained, *self._list_holds(subset, steady, rules.hold_seconds)):
                 reasons.append((indexes[subset[position].id], reason))
         unresolved: dict[str, tuple[str, ...]] = {}
         for end in filter(self._is_unresolved, find_ends(readable)):
@@ -152,7 +163,9 @@ class Policy(Stored, frozen=True):
     def _is_unresolved(self, end: End) -> bool:
         return end.is_unresolved and end.generation not in self.resolved
 
-    def _list_holds(self, points: Sequence[RecoveryPoint], hold_seconds: int) -> Iterator[tuple[int, Reason]]:
+    def _list_holds(
+        self, points: Sequence[RecoveryPoint], steady: Sequence[float], hold_seconds: int
+    ) -> Iterator[tuple[int, Reason]]:
         manual = {}
         unresolved = {}
         resolved = {}
@@ -164,27 +177,42 @@ class Policy(Stored, frozen=True):
             if point.point in self.held:
                 yield position, Reason("held by the administrator", None)
             if point.provenance.is_manual and point.point not in self.released:
-                manual[position] = Reason("held as a manual point", point.created_at + hold_seconds)
+                manual[position] = Reason("held as a manual point", steady[position] + hold_seconds)
         for end in find_ends(points):
-            since = self.resolved.get(end.generation, _find_hold_start(end, points))
+            since = self.resolved.get(end.generation, _find_hold_start(end, points, steady))
             if self._is_unresolved(end):
                 unresolved[end.position] = Reason("held as the last point before a break", None)
             elif since and points[end.position].contents.get(end.volume) != "":
+                delay_seconds = since - points[end.position].created_at
                 resolved[end.position] = Reason(
                     f"held as the last point before {end.volume} was restored, replaced or removed",
-                    since + hold_seconds,
+                    steady[end.position] + delay_seconds + hold_seconds,
                 )
-        now = find_confirmed_time([each.created_at for each in points]) if points else 0
+        now = find_confirmed_time(steady) if points else 0
         for holds in (manual, unresolved, resolved, restored):
             in_force = [each for each in holds.items() if each[1].until is None or each[1].until > now]
             yield from in_force[:MAX_HOLDS]
 
 
-def _find_hold_start(end: End, points: Sequence[RecoveryPoint]) -> float:
-    """Return the Unix time from which the hold counts on a resolved ``end`` that no policy has recorded."""
-    if end.volume in points[-1].provenance.wwids:  # it has just been resolved, possibly long after the break
-        return max(each.created_at for each in points[-2:])
-    return points[end.position + 1].created_at
+def _find_hold_start(end: End, points: Sequence[RecoveryPoint], steady: Sequence[float]) -> float:
+    """Return the time from which the hold counts on a resolved ``end`` that no policy has recorded.
+
+    It is a Unix time by the clock that has dated the point of ``end``.
+    """
+    is_just_resolved = end.volume in points[-1].provenance.wwids  # possibly long after the break
+    resolved_at = steady[-1 if is_just_resolved else end.position + 1]
+    return points[end.position].created_at + (resolved_at - steady[end.position])
+
+
+def _list_steady_times(points: Sequence[RecoveryPoint]) -> list[float]:
+    """Return the times of ``points`` without jumps. A source that lies cannot age them faster than the clock does."""
+    gaps = []
+    for old, new in pairwise(points):
+        runs = new.provenance.number
+        if runs > old.provenance.number:  # otherwise a new line has restarted the count
+            runs -= old.provenance.number
+        gaps.append(Gap(runs, new.every_seconds))
+    return discount_jumps([each.created_at for each in points], gaps)
 
 
 def _list_readable(points: Sequence[RecoveryPoint]) -> list[RecoveryPoint]:

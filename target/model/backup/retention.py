@@ -2,10 +2,14 @@
 
 An item is a snapshot or a point, and stays as long as any rule keeps it. No rule reads a clock, and only periods that
 have an item count, so nothing expires during an outage. Only the last N can be displaced by a flood of new items.
+
+The times of the items are not trusted either: an item ages only as far as the runs of its schedule confirm
+(:func:`discount_jumps`). A jump of the clock and an outage cannot be told apart, and need not be.
 """
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate, pairwise
 from typing import NamedTuple
 
 from storage_model.errors import UserError
@@ -17,6 +21,8 @@ MAX_YOUNG = 1500
 """The most items that the minimum age keeps without a gap: a day of one per minute."""
 YOUNG_SLOTS = 300
 """Beyond ``MAX_YOUNG``, the minimum age is divided into this many slots, and keeps the first item of each."""
+MAX_AGING_SECONDS = 7 * DAY_SECONDS
+"""A longer interval counts as this one, or it would confirm nearly any jump of the clock."""
 _MIN_AGE_PREFIX = "all:"
 _COUNT = re.compile(r"([1-9][0-9]{0,8})([a-z]*)")
 _EXAMPLE = "give a list such as 12,all:1d,48h,30d,12w: the last 12, all of one day, and one per hour, day and week"
@@ -44,6 +50,18 @@ class Reason(NamedTuple):
 
     text: str
     until: float | None
+
+
+class Gap(NamedTuple):
+    """The number of ``runs`` of a schedule from one item to the next that still exists, and their interval."""
+
+    runs: int
+    every_seconds: int
+
+    @property
+    def max_seconds(self) -> int:
+        """The longest time that the runs explain. The last one may be late by an interval."""
+        return (self.runs + 1) * min(self.every_seconds, MAX_AGING_SECONDS)
 
 
 class Retention(Stored, frozen=True):
@@ -76,24 +94,28 @@ class Retention(Stored, frozen=True):
         young = self.min_age_seconds // every_seconds + 1 if self.min_age_seconds else 0
         return self.last + young + sum(count for _, count in self._list_periods())
 
-    def select(self, times: Sequence[float], every_seconds: int = 0) -> dict[int, Reason]:
+    def select(self, times: Sequence[float], every_seconds: int, steady: Sequence[float] = ()) -> dict[int, Reason]:
         """Return the longest lasting reason for each item to keep, by its index in ``times``.
 
-        ``times`` are Unix times in order of arrival. ``every_seconds`` only serves to estimate ``Reason.until``.
+        ``times`` are Unix times in order of arrival. ``steady`` is the result of :func:`discount_jumps` for them. By
+        default, one run lies between two items, which is true of all that the minimum age has kept so far.
         """
-        return choose_longest(self._list_reasons(times, every_seconds)) if times else {}
+        steady = steady or discount_jumps(times, [Gap(1, every_seconds) for _ in times[1:]])
+        return choose_longest(self._list_reasons(times, steady, every_seconds)) if times else {}
 
-    def _list_reasons(self, times: Sequence[float], every_seconds: int) -> Iterator[tuple[int, Reason]]:
+    def _list_reasons(
+        self, times: Sequence[float], steady: Sequence[float], every_seconds: int
+    ) -> Iterator[tuple[int, Reason]]:
         indexes = range(len(times))
         for index in indexes[-max(self.last, 1) :]:
             text = f"one of the last {self.last}" if self.last > 1 else "the newest"
             yield index, Reason(text, times[index] + max(self.last, 1) * every_seconds)
         if age := self.min_age_seconds:
-            now = find_confirmed_time(times)
-            young = [index for index in indexes if times[index] > now - age]
+            now = find_confirmed_time(steady)
+            young = [index for index in indexes if steady[index] > now - age]
             spread = _list_firsts(times, young, max(1, age // YOUNG_SLOTS))[-2 * YOUNG_SLOTS :]
             for index in (*young[:MAX_YOUNG], *spread):
-                yield index, Reason(f"younger than {format_interval(age)}", times[index] + age)
+                yield index, Reason(f"younger than {format_interval(age)}", steady[index] + age)
         for period, count in self._list_periods():
             for index in _list_firsts(times, indexes, period.length_seconds)[-count:]:
                 until = times[index] + count * max(period.length_seconds, every_seconds)
@@ -119,6 +141,18 @@ class Retention(Stored, frozen=True):
             if not is_covered:
                 return f"one per {format_interval(gap_seconds)} for {format_interval(reach_seconds)}"
         return ""
+
+
+def discount_jumps(times: Sequence[float], gaps: Sequence[Gap]) -> list[float]:
+    """Return the *steady* times: ``times`` as they would be if the clock of the newest item had never jumped.
+
+    They ascend, so an item from the future expires in its turn. With a right clock and no outage, they equal ``times``.
+    """
+    if not times:
+        return []
+    steps = [min(abs(new - old), gap.max_seconds) for (old, new), gap in zip(pairwise(times), gaps, strict=True)]
+    ages = list(accumulate(reversed(steps), initial=0.0))
+    return [times[-1] - age for age in reversed(ages)]
 
 
 def find_confirmed_time(times: Sequence[float]) -> float:

@@ -140,7 +140,9 @@ def _is_overdue(status: ScheduleStatus, now: float) -> bool:
     """A recovery point dates from the start of its transfer, so the next transfer gets a second interval to finish."""
     allowed_seconds = status.every_seconds * (1 if status.kind is ScheduleKind.SNAPSHOT else 2)
     if status.newest_at is not None:
-        return now > max(status.newest_at + allowed_seconds, status.since) + GRACE_SECONDS
+        # A time from before the clock was set back must not silence the alarm. At a site, it may be the peer's.
+        age_seconds = abs(now - status.newest_at) if status.kind is ScheduleKind.VAULT else now - status.newest_at
+        return age_seconds > allowed_seconds + GRACE_SECONDS and abs(now - status.since) > GRACE_SECONDS
     is_first_transfer = status.total_bytes is not None or status.kind is ScheduleKind.VAULT  # it sends all data
     return not is_first_transfer and now > status.since + allowed_seconds + GRACE_SECONDS
 
@@ -148,6 +150,8 @@ def _is_overdue(status: ScheduleStatus, now: float) -> bool:
 def _describe_age(status: ScheduleStatus, now: float) -> str:
     if status.newest_at is None:
         return f"no {status.kind.product} is known"
+    if status.newest_at > now + GRACE_SECONDS:
+        return f"the newest {status.kind.product} is dated {format_age(status.newest_at - now)} ahead of this clock"
     return f"the newest {status.kind.product} is {format_age(now - status.newest_at)} old"
 
 

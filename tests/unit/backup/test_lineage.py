@@ -54,6 +54,12 @@ class History:
             )
             self.expire()
 
+    def pass_days(self, days: int) -> None:
+        """Let time pass in which a point has arrived and expired each minute."""
+        self.now += days * DAY_SECONDS
+        for site in (self.berlin, self.paris):
+            site.mark = replace(site.mark, number=site.mark.number + days * DAY_SECONDS // 60)
+
     def expire(self) -> None:
         self.policy = self.policy.update(self.points)
         self.points = [each for each in self.policy.explain(self.points, Rules(Retention(1))) if each.kept]
@@ -77,7 +83,7 @@ class History:
         """Check that ``site`` is warned, and that its points neither displace ``last`` nor become ``latest``."""
         assert self.list_newer(site) == [last]
         self.send(site, "x", "y")
-        self.now += 400 * DAY_SECONDS
+        self.pass_days(400)
         self.send(site, "z")
         assert self.kept == [last, "z"] and self.list_newer(site) == [last]
         with pytest.raises(UserError, match=f"give {last} from site or z from site"):
@@ -193,7 +199,7 @@ def test_restore_resolves_a_break_and_holds_the_replaced_data_for_a_time(history
     assert not history.list_newer(history.berlin)
     history.send(history.berlin, "x", "y")
     assert history.kept == ["good", "wrong", "y"] and history.latest == "y"
-    history.now += 30 * DAY_SECONDS
+    history.pass_days(30)
     history.expect_no_break(history.berlin)
 
 
@@ -201,11 +207,11 @@ def test_hold_counts_from_the_restore_and_not_from_the_break(history: History) -
     history.berlin.wwid = "new"
     history.send(history.berlin, "first")
     history.policy = history.policy.with_hold(history.points[-1])
-    history.now += 35 * DAY_SECONDS
+    history.pass_days(35)
     history.send(history.berlin, "x", "wrong")
     history.berlin.wwid = RESTORED
     history.send(history.berlin, "restored")
-    history.now += 29 * DAY_SECONDS
+    history.pass_days(29)
     history.send(history.berlin, "x", "y")
     assert history.kept == ["good", "first", "wrong", "y"]
 
@@ -245,10 +251,10 @@ def test_flood_of_breaks_and_of_manual_points_displaces_no_earlier_hold(history:
 def test_manual_point_is_held_for_a_time_and_a_held_one_until_its_release(history: History) -> None:
     history.policy = history.policy.with_hold(history.points[-1])
     history.send(history.berlin, "manual", is_manual=True)
-    history.now += 29 * DAY_SECONDS
+    history.pass_days(29)
     history.send(history.berlin, "x")
     assert history.kept == ["good", "manual", "x"]
-    history.now += DAY_SECONDS
+    history.pass_days(1)
     history.send(history.berlin, "x", "y")
     assert history.kept == ["good", "y"]
     history.release("good")
@@ -262,6 +268,24 @@ def test_one_wrong_reading_of_the_clock_ends_no_hold(history: History) -> None:
         history.now += days * DAY_SECONDS
         history.send(history.berlin, data)
     assert history.kept == ["manual", "y"]
+
+
+@pytest.mark.parametrize("offsets", [(0, 400, 400), (0, -400, -400), (0, 400, 0), (0, -400, 0), (400, 0, 0)], ids=str)
+def test_holds_last_their_time_whatever_the_clock_shows(history: History, offsets: tuple[int, int, int]) -> None:
+    first, second, third = (history.now + 2e9 + days * DAY_SECONDS for days in offsets)
+    history.now = first
+    history.send(history.berlin, "manual", is_manual=True)
+    history.send(history.berlin, "replaced")
+    history.now = second + 120
+    history.berlin.wwid = RESTORED
+    history.send(history.berlin, "x", "y", "z")
+    history.now = third + 300
+
+    history.pass_days(29)
+    history.send(history.berlin, "x", "y")
+    assert history.kept == ["manual", "replaced", "y"]
+    history.pass_days(2)
+    history.expect_no_break(history.berlin)
 
 
 @pytest.mark.parametrize(("announced", "expected"), [(0, 60), (366 * DAY_SECONDS, 60), (10, 10)])

@@ -24,7 +24,7 @@ def receive(times: Iterable[float], retention: dict[int, int]) -> set[int]:
     points: list[tuple[int, float]] = []
     for point in enumerate(times):
         points.append(point)
-        points = [points[index] for index in sorted(rules.select([time for _, time in points]))]
+        points = [points[index] for index in sorted(rules.select([time for _, time in points], 1))]
     return {index for index, _ in points}
 
 
@@ -91,7 +91,7 @@ def test_retention_is_printed_as_it_is_written(text: str) -> None:
 
 
 def test_plain_number_keeps_the_last_ones() -> None:
-    assert set(parse_retention("2", "--keep").select([1, 2, 3, 4])) == {2, 3}
+    assert set(parse_retention("2", "--keep").select([1, 2, 3, 4], 1)) == {2, 3}
 
 
 def test_default_keeps_every_five_minute_point_of_a_day() -> None:
@@ -102,12 +102,24 @@ def test_default_keeps_every_five_minute_point_of_a_day() -> None:
 
 
 def test_one_time_from_the_future_does_not_end_the_minimum_age() -> None:
-    assert len(parse_retention("all:1d", "--keep").select([1, 2, 3, 40 * 86400])) == 4
+    assert len(parse_retention("all:1d", "--keep").select([1, 2, 3, 40 * 86400], 86400)) == 4
+
+
+@pytest.mark.parametrize("jump_seconds", [-1e9, -3000, 3000, 1e9])
+@pytest.mark.parametrize("wrong", [range(70, 75), range(70, 200), range(70)], ids=["briefly", "lasting", "corrected"])
+def test_minimum_age_neither_ends_early_nor_lasts_after_a_clock_jump(jump_seconds: float, wrong: range) -> None:
+    rules = parse_retention("all:1h", "--keep")
+    minutes: list[int] = []
+    for now in range(200):
+        minutes.append(now)
+        times = [60 * each + jump_seconds * (each in wrong) for each in minutes]
+        minutes = [minutes[index] for index in sorted(rules.select(times, 60))]
+        assert set(range(max(0, now - 58), now)) <= set(minutes) and minutes[0] >= now - 60
 
 
 def test_flood_displaces_nothing_within_the_minimum_age_and_is_limited() -> None:
     good = [300.0 * each for each in range(200)]
-    kept = DEFAULT.select([*good, *(good[-1] + each / 10 for each in range(1, 50_000))])
+    kept = DEFAULT.select([*good, *(good[-1] + each / 10 for each in range(1, 50_000))], 300)
     assert kept.keys() >= set(range(len(good))) and len(kept) < MAX_YOUNG + YOUNG_SLOTS
 
 

@@ -176,3 +176,12 @@ async def test_damage_is_reported_between_transfers_and_adds_no_point(site: Site
     assert await site.count_runs(REFRESH_SECONDS + 2) == 0
     assert site.scheduler.update()[0].damaged_point == damaged.point
     assert await site.count_runs(2 * MAX_RETRY_SECONDS) == 0
+
+
+@pytest.mark.parametrize("site", ["backup"], indirect=True)
+@pytest.mark.parametrize("periods", [-100, 100])
+async def test_clock_jump_at_the_vault_adds_one_point_so_that_none_is_overdue(site: Site, periods: int) -> None:
+    site.bench.clock = lambda: site.monotonic() + 1000 * EVERY
+    await asyncio.sleep(EVERY // 2)
+    site.bench.clock = lambda: site.monotonic() + (1000 + periods) * EVERY
+    assert [await site.count_runs(REFRESH_SECONDS + 2) for _ in range(3)] == [1, 0, 0]
