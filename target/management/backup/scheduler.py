@@ -180,7 +180,7 @@ class _Job(ABC, Generic[_ScheduleT]):
         """Follow a change of the primary site, and start an attempt if one is due."""
         if (is_active := self._is_active(members)) != self._status.is_active:
             self.cancel()  # a resync must not find the snapshot of a transfer
-            self._status = replace(self._status, is_active=is_active)
+            self._status = replace(self._status, is_active=is_active, newer=None)
             self._look_again()
             self._error = None
         is_wanted = self._needs_refresh() or not self._is_period_done()
@@ -394,6 +394,8 @@ class BackupJob(_Job[BackupSchedule]):
     @property
     def status(self) -> ScheduleStatus:
         status = super().status
+        if status.newer and not (status.is_active or self._is_alone):  # the resync brings that data
+            status = replace(status, newer=None)
         if (copier := self._copier) is None:
             return status
         speed = copier.measure_speed()

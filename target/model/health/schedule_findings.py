@@ -176,12 +176,16 @@ def _report_newer(site: str, status: ScheduleStatus) -> Finding:
         detail = f"{site} holds that point; see pairvol health at its source"
         fixes = [Fix(f"If the later data is the one to keep, run at {site}", release)]
         return Finding(Kind.BACKUP_NEWER, status.name, text, detail, site=site, fixes=tuple(fixes))
+    if not status.is_active:  # a restore would also revert the other site, whose data is newer still
+        detail = "this matters only if the other site is lost, because a resync brings the newest data"
+        return Finding(Kind.BACKUP_NEWER, status.name, newer.describe(site), detail, site=site)
+
     restore = f"{newer.restore_command} {format_accept(LossKind.DATA, newer.name)}"
     fixes = [Fix(f"If {site} lacks data that the point has, run at {site}", restore)]
     keep = f"If the data at {site} is the one to keep"
     if newer.is_held:
         fixes.append(Fix(f"{keep}, run at {newer.vault}", release))
-    elif status.is_active:
+    else:
         fixes.append(Fix(f"{keep}, first back it up", f"pairvol backup run {status.name}"))
         fixes.append(Fix(f"{keep}, then run at {newer.vault}", release))
     return Finding(Kind.BACKUP_NEWER, status.name, newer.describe(site), site=site, fixes=tuple(fixes))

@@ -27,6 +27,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer, MediumFailure, SpaceExhausted
 from target.array.snapshots import point_source
 from target.backup import transfer
+from target.management.backup.scheduler import REFRESH_SECONDS
 from target.management.commands import backup_in_place, restored_volumes
 from target.management.commands.damaged_volumes import take_over
 from target.management.execution import space
@@ -967,3 +968,22 @@ async def restore_continues_if_a_link_loss_suspends_the_pair_first(world: World)
     with patch.object(control, "request", execute_after_link_loss):
         await world.must("snapshot restore log good --force")
     assert await _has(world, "log", _GOOD)
+
+
+@scenario
+async def site_that_waits_for_its_resync_is_not_advised_to_restore(world: World) -> None:
+    await _back_up(world, "db")
+    world.set_connected("berlin", "paris", is_connected=False)
+    await asyncio.sleep(_SETTLE_SECONDS)
+    await _fill(world, "db", _NEW)
+    await world.must("backup run db")
+    await asyncio.sleep(REFRESH_SECONDS)
+    assert "backup_newer" in await _list_kinds(world, "paris")
+    assert not [each for each in await _list_advice(world, "paris") if "backup" in each]
+
+    world.set_connected("berlin", "paris", is_connected=True)
+    await world.must("pair wait db protected")
+    await world.must("pair swap db", "paris")
+    for _ in range(3):
+        await asyncio.sleep(1)
+        assert "backup_newer" not in await _list_kinds(world, "paris")
