@@ -168,7 +168,8 @@ def _format_schedule(result: ScheduleResult) -> str:
 def _format_point(point: RecoveryPoint) -> str:
     created = f"recovery point {point.point} of {point.name} created: {format_bytes(point.sent_bytes)} sent"
     lacks = f"; it LACKS {', '.join(point.provenance.lacks)}" if point.provenance.lacks else ""
-    return f"{created}{lacks}; kept {_format_kept(point)}"
+    damage = f"\nDAMAGED: {point.problem}; rewrite or restore those blocks, and back up again" if point.problem else ""
+    return f"{created}{lacks}; kept {_format_kept(point)}{damage}"
 
 
 def _format_kept(point: RecoveryPoint) -> str:
@@ -283,7 +284,12 @@ COMMANDS = [
         epilog=_ADD_EPILOG,
     ),
     array_command(
-        BACKUP_RUN, "add a recovery point now, and wait for it", _format_point, _add_name, sites=SiteRule.ANY
+        BACKUP_RUN,
+        "add a recovery point now, and wait for it",
+        _format_point,
+        _add_name,
+        exit_status=lambda point: NOT_REACHED if point.problem else OK,
+        sites=SiteRule.ANY,
     ),
     array_command(
         BACKUP_LIST,

@@ -987,3 +987,18 @@ async def site_that_waits_for_its_resync_is_not_advised_to_restore(world: World)
     for _ in range(3):
         await asyncio.sleep(1)
         assert "backup_newer" not in await _list_kinds(world, "paris")
+
+
+@scenario
+async def backup_run_reports_the_blocks_that_it_cannot_read(world: World) -> None:
+    async def read_with_bad_block(store: FileVolume, offset_bytes: int, length_bytes: int) -> Buffer:
+        if offset_bytes <= REGION_BYTES < offset_bytes + length_bytes:
+            raise MediumFailure("bad block")
+        return await read(store, offset_bytes, length_bytes)
+
+    await _back_up(world, "solo")
+    read = FileVolume.read
+    with patch.object(FileVolume, "read", read_with_bad_block):
+        reply = await world.pairvol("backup run solo")
+    assert reply.status == 1 and "blocks 128-255, which berlin could not read" in reply.output, reply
+    assert "DAMAGED" not in await world.must("backup run solo")
