@@ -128,7 +128,13 @@ class VerifySchedule:
             return False
         if seen.verify is not replica.copy.verify_progress or time.monotonic() < seen.paused_until:
             return False
-        return is_verify_due(own.last, _list_doubts(own, at_peer), self._volumes.config.verify_every, time.time())
+
+        every_seconds = self._volumes.config.verify_every
+        if own.last.outcome is Outcome.COPIED:
+            # Pairs are often created together, so their first verifies are spread over the interval's second half.
+            rank = list(self._seen).index(replica.identity.name)
+            every_seconds -= every_seconds * rank // (2 * len(self._seen))
+        return is_verify_due(own.last, _list_doubts(own, at_peer), every_seconds, time.time())
 
 
 def _can_verify(replica: Replica) -> bool:

@@ -34,6 +34,7 @@ class Scrubber:
                 points = self._vault.list_points().get(name)  # an earlier scrub may have taken hours
                 if points and abs(self._clock() - self._vault.find_last_scrub(name)) >= SCRUB_SECONDS:
                     await self._scrub(name, points)
+                    await asyncio.sleep(POLL_SECONDS)  # spreads the backups that were added together
 
     async def _scrub(self, name: str, points: Sequence[RecoveryPoint]) -> None:
         self.running[name] = Copier()

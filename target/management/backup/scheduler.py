@@ -4,6 +4,9 @@ Both sites follow every schedule, but only the primary site of its volumes is *a
 without any coordination. Work is due if the newest snapshot or recovery point is not from the current period. Missed
 periods and a jump of the clock in either direction therefore cause exactly one run. The only other scheduled run is
 the full comparison that follows the first transfer of a new primary site.
+
+The periods of different schedules begin at different times (``choose_time_of_day``). After a restart or a failover all
+are due at once, and take turns.
 """
 
 import asyncio
@@ -13,8 +16,8 @@ import math
 import secrets
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, Generic, TypeAlias, TypeVar
@@ -83,6 +86,10 @@ REFRESH_SECONDS = 60.0
 COMPARISON_DELAY_SECONDS = 300.0
 """The longest pause between the first transfer of a new primary site and its full comparison. Hosts recover in it."""
 MAX_TRANSFERS_PER_VAULT = 4
+MAX_TURNS = 4
+"""The most schedules that take snapshots at once, and the most that query one vault."""
+TURN_SECONDS = 5.0
+"""A longer turn no longer counts, so that a hung disk or vault cannot stop the other schedules."""
 EVICTION_REPORT_SECONDS = 86400.0
 """How long health reports that a snapshot was deleted for space, unless the schedule changes."""
 SCHEDULED_PREFIX = "auto-"
@@ -152,6 +159,17 @@ def describe_source(volume: ServedVolume) -> VolumeShape:
         reads="lease" if settings.uses_leases else "confirmed",
         has_auto_failover=settings.has_auto_failover,
     )
+
+
+@asynccontextmanager
+async def _take_turn(turns: asyncio.Semaphore) -> AsyncIterator[None]:
+    """Hold one of ``turns`` during the block, for at most ``TURN_SECONDS``."""
+    await turns.acquire()
+    with ExitStack() as turn:
+        turn.callback(turns.release)
+        timer = asyncio.get_running_loop().call_later(TURN_SECONDS, turn.close)
+        turn.callback(timer.cancel)
+        yield
 
 
 class _Job(ABC, Generic[_ScheduleT]):
@@ -266,10 +284,17 @@ class _SnapshotJob(_Job[SnapshotSchedule]):
     kind = ScheduleKind.SNAPSHOT
 
     def __init__(
-        self, array: Array, tasks: RunningTasks, name: str, schedule: SnapshotSchedule, list_snapshots: ListSnapshots
+        self,
+        array: Array,
+        tasks: RunningTasks,
+        name: str,
+        schedule: SnapshotSchedule,
+        turns: asyncio.Semaphore,
+        list_snapshots: ListSnapshots,
     ) -> None:
         super().__init__(array, tasks, name, schedule)
         self._status = replace(self._status, keep=schedule.keep.argument)
+        self._turns = turns
         self._list_snapshots = list_snapshots
         self._evicted_at = 0.0  # monotonic
 
@@ -282,6 +307,10 @@ class _SnapshotJob(_Job[SnapshotSchedule]):
         super().tick(members)
 
     async def _work(self) -> None:
+        async with _take_turn(self._turns):
+            await self._rotate()
+
+    async def _rotate(self) -> None:
         array = self._array
         peer_times = await self._list_peer_times()
         await self._expire(peer_times)  # first, because the new snapshot may need the space
@@ -335,7 +364,7 @@ class _SnapshotJob(_Job[SnapshotSchedule]):
 
 
 class BackupJob(_Job[BackupSchedule]):
-    """The backups of one group. ``slots`` limits the transfers to its vault."""
+    """The backups of one group. ``turns`` limits the queries of its vault, and ``slots`` the transfers."""
 
     kind = ScheduleKind.BACKUP
 
@@ -345,12 +374,14 @@ class BackupJob(_Job[BackupSchedule]):
         tasks: RunningTasks,
         name: str,
         schedule: BackupSchedule,
+        turns: asyncio.Semaphore,
         slots: asyncio.Semaphore,
         marks: Marks,
         peer_trackers: PeerTrackers,
     ) -> None:
         super().__init__(array, tasks, name, schedule)
         self._status = replace(self._status, vault=schedule.vault)
+        self.turns = turns
         self.slots = slots
         self._marks = marks
         self._peer_trackers = peer_trackers
@@ -435,8 +466,10 @@ class BackupJob(_Job[BackupSchedule]):
     async def _work(self) -> None:
         is_requested = self._is_requested
         self._is_requested = False
-        with self.connect() as vault:
-            provenance = await self._compare(vault)
+        async with _take_turn(self.turns):
+            with self.connect() as vault:
+                provenance = await self._compare(vault)
+
         # A refresh adds no point, because that would change what `latest` means while an operator prepares a restore.
         is_due = self._is_due() and not self._is_period_done()
         if is_requested or is_due or self._is_history_outdated(provenance):
@@ -597,6 +630,7 @@ class Scheduler:
         self._peer_trackers = peer_trackers
         self._tasks = RunningTasks()
         self._snapshots: dict[str, _SnapshotJob] = {}
+        self._snapshot_turns = asyncio.Semaphore(MAX_TURNS)
         self._backups: dict[str, BackupJob] = {}
         self._marks = Marks(reloader.files)
         settings = load_settings(reloader.files)
@@ -655,12 +689,12 @@ class Scheduler:
         return array.remote.schedules
 
     def _make_snapshot_job(self, name: str, schedule: SnapshotSchedule) -> _SnapshotJob:
-        return _SnapshotJob(self._array, self._tasks, name, schedule, self._list_snapshots)
+        return _SnapshotJob(self._array, self._tasks, name, schedule, self._snapshot_turns, self._list_snapshots)
 
     def _make_backup_job(self, name: str, schedule: BackupSchedule) -> BackupJob:
-        shared = (job.slots for job in self._backups.values() if job.schedule.token == schedule.token)
-        slots = next(shared, asyncio.Semaphore(MAX_TRANSFERS_PER_VAULT))
-        return BackupJob(self._array, self._tasks, name, schedule, slots, self._marks, self._peer_trackers)
+        shared = ((job.turns, job.slots) for job in self._backups.values() if job.schedule.token == schedule.token)
+        turns, slots = next(shared, (asyncio.Semaphore(MAX_TURNS), asyncio.Semaphore(MAX_TRANSFERS_PER_VAULT)))
+        return BackupJob(self._array, self._tasks, name, schedule, turns, slots, self._marks, self._peer_trackers)
 
 
 def _match_jobs(

@@ -1,7 +1,7 @@
 """The commands that change and list schedules: ``snapshot schedule``, and most of ``backup``. [IO]"""
 
 import asyncio
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from pathlib import Path
@@ -25,7 +25,14 @@ from target.management.commands.recovery_points import list_named
 from target.management.commands.snapshots import list_snapshots, report_while
 from target.management.commands.volume.facts import open_volume
 from target.management.execution.context import Context, handles, step
-from target.model.backup.periods import DAY_SECONDS, format_interval, format_timing, parse_interval, parse_time_of_day
+from target.model.backup.periods import (
+    DAY_SECONDS,
+    choose_time_of_day,
+    format_interval,
+    format_timing,
+    parse_interval,
+    parse_time_of_day,
+)
 from target.model.backup.protocol import LIST, ListRequest, RecoveryPoint, VaultAccess
 from target.model.backup.retention import parse_retention
 from target.model.health.report import list_names
@@ -118,11 +125,13 @@ def _plan_schedule_end(context: Context, name: str, catalog: Catalog) -> Plan:
 
 
 def _parse_timing(
-    request: ScheduleRequest | BackupAddRequest, old: SnapshotSchedule | BackupSchedule | None
+    request: ScheduleRequest | BackupAddRequest,
+    old: SnapshotSchedule | BackupSchedule | None,
+    others: Iterable[SnapshotSchedule | BackupSchedule],
 ) -> tuple[int, int]:
     """Return the interval, or 0 if it is missing, and the time of day. Both are in seconds."""
     every_seconds = old.every_seconds if old else 0
-    at_seconds = old.at_seconds if old else 0
+    at_seconds = old.at_seconds if old else choose_time_of_day({each.at_seconds for each in others})
     if request.at is not None:
         at_seconds = parse_time_of_day(request.at, "--at")
         every_seconds = every_seconds or DAY_SECONDS
@@ -132,7 +141,7 @@ def _parse_timing(
 
 
 def _parse_schedule(context: Context, request: ScheduleRequest, old: SnapshotSchedule | None) -> SnapshotSchedule:
-    every_seconds, at_seconds = _parse_timing(request, old)
+    every_seconds, at_seconds = _parse_timing(request, old, context.catalog.version.catalog.schedules.values())
     if str(request.keep) == "0":
         raise UserError("--keep 0 keeps no snapshot", fix="to end the schedule, use --off")
     keep = (old.keep if old else None) if request.keep is None else parse_retention(str(request.keep), "--keep")
@@ -271,7 +280,7 @@ def _is_own_vault(context: Context, token: str) -> bool:
 def _parse_backup(context: Context, request: BackupAddRequest, old: BackupSchedule | None) -> BackupSchedule:
     if old is None and request.token is None:
         raise UserError("the vault's token is missing", fix="add it after NAME; pairvol backup vault prints it there")
-    every_seconds, at_seconds = _parse_timing(request, old)
+    every_seconds, at_seconds = _parse_timing(request, old, context.catalog.version.catalog.backups.values())
     old = old or BackupSchedule("", parse_interval(DEFAULT_INTERVAL, "--every"), "", "")
     return BackupSchedule(
         context.array.config.serial,

@@ -1,5 +1,6 @@
 """Intervals, and the retention of recovery points under any sequence of clock readings."""
 
+from collections import Counter
 from collections.abc import Iterable
 from datetime import UTC, datetime
 
@@ -9,7 +10,13 @@ from hypothesis import strategies as st
 
 from storage_model.errors import UserError
 from target.management.setup.options import DEFAULT_RETENTION
-from target.model.backup.periods import find_period, format_interval, parse_interval, parse_time_of_day
+from target.model.backup.periods import (
+    choose_time_of_day,
+    find_period,
+    format_interval,
+    parse_interval,
+    parse_time_of_day,
+)
 from target.model.backup.retention import MAX_YOUNG, YOUNG_SLOTS, Retention, parse_retention
 
 DEFAULT = parse_retention(DEFAULT_RETENTION, "--keep")
@@ -148,3 +155,13 @@ def test_change_that_gives_up_coverage_names_it(old: str, new: str, lost: str) -
 def test_bad_time_of_day_gets_an_example(text: str) -> None:
     with pytest.raises(UserError, match=r"--at .*such as 02:30"):
         parse_time_of_day(text, "--at")
+
+
+@pytest.mark.parametrize("interval", ["1min", "5min", "15min", "1h", "6h", "1d"])
+def test_fifty_schedules_are_spread_over_their_interval(interval: str) -> None:
+    seconds = parse_interval(interval, "--every")
+    times: list[int] = []
+    for _ in range(50):
+        times.append(choose_time_of_day(times))
+    per_tenth = Counter(10 * (each % seconds) // seconds for each in times)
+    assert len(per_tenth) == 10 and max(per_tenth.values()) <= 7

@@ -185,3 +185,20 @@ async def test_clock_jump_at_the_vault_adds_one_point_so_that_none_is_overdue(si
     await asyncio.sleep(EVERY // 2)
     site.bench.clock = lambda: site.monotonic() + (1000 + periods) * EVERY
     assert [await site.count_runs(REFRESH_SECONDS + 2) for _ in range(3)] == [1, 0, 0]
+
+
+async def test_due_schedules_take_turns_and_hung_ones_do_not_stop_the_others(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def hang(*_: object) -> None:
+        await asyncio.Event().wait()
+
+    work = AsyncMock(side_effect=hang)
+    monkeypatch.setattr(scheduler._SnapshotJob, "_expire", work)
+    monkeypatch.setattr(scheduler.BackupJob, "_compare", work)
+    schedules = site.catalog.backups or site.catalog.schedules
+    schedules |= {str(number): schedules["v"] for number in range(3 * scheduler.MAX_TURNS)}
+
+    for turn in (1, 2, 3):
+        await asyncio.sleep(scheduler.TURN_SECONDS - 1)
+        assert work.call_count == turn * scheduler.MAX_TURNS
