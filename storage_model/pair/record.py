@@ -133,6 +133,13 @@ class PairEpoch(Stored, frozen=True):
     """True from a takeover that has changed the WWID until the next resync."""
     settings: PairSettings | None = None
     """The settings in force, or None in SMPL. ``fence`` differs from theirs only if the CREATE named another level."""
+    is_half_copied: bool = False
+    """True if the pair's data descends from the target of an unfinished copy, which an operator has forced into use."""
+
+    @property
+    def promotes_half_copy(self) -> bool:
+        """True from the takeover of a half-copied replica until the next resync. The superseded one may be complete."""
+        return self.is_half_copied and self.has_new_wwid
 
     @property
     def effective_fence(self) -> FenceLevel:
@@ -282,6 +289,8 @@ class PairRecord(Stored, frozen=True):
     """The size to which one array has enlarged the suspended pair alone, until an epoch has that size; otherwise 0."""
     forced_at: Unsigned = 0
     """The Unix time of this array's last forced takeover or delete, until a resync (see ``precedence``), or 0."""
+    is_half_copy_resolved: bool = False
+    """True if an operator has accepted or restored the data here, although the epoch ``is_half_copied``."""
 
     def validate(self) -> None:
         force_setattr(self, "mismatches", check_extents(self.mismatches))
@@ -369,6 +378,15 @@ class PairRecord(Stored, frozen=True):
     def is_complete(self, serial: str) -> bool:
         """Return False if the replica at the array ``serial`` is the target of a copy that has not reached PAIR."""
         return self.was_in_sync or (self.committed.source is Side.P_VOL) is (serial == self.committed.p_serial)
+
+    @property
+    def is_half_copied(self) -> bool:
+        """True if the pair's data is of no point in time, so that it must become no snapshot or recovery point."""
+        return self.committed.is_half_copied and not self.is_half_copy_resolved
+
+    def has_half_copy(self, serial: str) -> bool:
+        """Return True if the pair ``is_half_copied``, and the replica at the array ``serial`` has that data."""
+        return self.is_half_copied and not (self.committed.promotes_half_copy and self.committed.p_serial != serial)
 
     def has_restored(self, serial: str) -> bool:
         """Return True if the local array ``serial`` has taken over, and has finished restoring its resync image."""
@@ -551,6 +569,7 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
         pending_restore=pending and replace(pending, wwid=""),
         grown_bytes=record.grown_bytes if stays_larger else 0,
         forced_at=0 if value.state in MIRRORED_STATES else record.forced_at,
+        is_half_copy_resolved=record.is_half_copy_resolved and value.wwid == record.basis.wwid,
     )
 
 
@@ -590,9 +609,9 @@ def _starts_in_sync(record: PairRecord, value: PairEpoch) -> bool:
     """Return True if the replicas count as having reached PAIR when the epoch ``value`` begins.
 
     An epoch that begins in PAIR does. A split, RELEASE or takeover keeps the previous answer, and a new copy resets it.
-    After a takeover that restores the resync image, the source of the interrupted copy is still complete.
+    After a takeover that restores the resync image or promotes a half copy, the source of that copy is still complete.
     """
-    if value.is_restored and value.superseded:
+    if (value.is_restored or value.promotes_half_copy) and value.superseded:
         return record.state is not PairState.SMPL and record.is_complete(value.superseded)
     return value.state is PairState.PAIR or (value.state in SUSPENDED_STATES and record.was_in_sync)
 

@@ -40,6 +40,7 @@ def with_empty_peer(record: PairRecord, serials: tuple[str, str], *, rebuild: bo
         group="",
         is_forced=False,
         is_restored=False,  # an empty P-VOL would wait for the restore of an image
+        is_half_copied=record.has_half_copy(serial),
         arbiter="",
         empty_at=peer_serial,
         should_rebuild=rebuild,

@@ -23,6 +23,7 @@ from storage_model.pair.record import (
     next_unused_epoch,
     with_rolled_back,
 )
+from storage_model.pair.resync_image import is_partly_overwritten
 from storage_model.pair.states import TRANSITIONS, FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
 
 _RESYNC_VERBS = (PairVerb.RESYNC, PairVerb.SWAP_RESYNC, PairVerb.RECOVER, PairVerb.SWAP_RECOVER)
@@ -368,6 +369,7 @@ def _resync_epoch(
         raise PairRefused(Refusal.RECORD_LOST)
     if not request.force:
         _check_resync_source(record, request, good, p_vol_written)
+    base = replace(base, is_half_copied=_spreads_half_copy(record, request, good))
     if swapped:
         good = Side.S_VOL if good is Side.P_VOL else Side.P_VOL  # convert from the old roles to the new ones
     owner = committed.owner if request.claim is None else Owner(request.serial, request.claim)
@@ -376,6 +378,18 @@ def _resync_epoch(
     base = replace(base, is_restored=False, has_new_wwid=False, is_survivor_stale=False, size_bytes=record.size_bytes)
     base = replace(base, superseded="")
     return replace(base, s_vol_writable=False, is_repair=request.is_repair, empty_at="", should_rebuild=False)
+
+
+def _spreads_half_copy(record: PairRecord, request: PairRequest, good: Side) -> bool:
+    """Return True if the resync source ``good`` has half-copied data."""
+    if request.force and not record.was_in_sync and good is not record.committed.source:
+        return True
+    return record.is_half_copied and not (record.committed.promotes_half_copy and good is Side.S_VOL)
+
+
+def _is_unfinished_copy(record: PairRecord, serial: str) -> bool:
+    """Return True if a copy to the replica at the array ``serial`` was interrupted, or has yet to fill a new store."""
+    return is_partly_overwritten(record, serial) or (record.has_new_store and serial in record.rolled_back)
 
 
 def _check_resync_source(record: PairRecord, request: PairRequest, good: Side, p_vol_written: bool) -> None:
@@ -437,6 +451,8 @@ def make_takeover_epoch(
         is_restored=restores or record.has_restored(request.serial),
         has_new_wwid=not keeps_wwid or committed.has_new_wwid,
         settings=committed.settings,
+        is_half_copied=record.has_half_copy(request.serial)
+        or (_is_unfinished_copy(record, request.serial) and not restores),
     )
     return value if keeps_wwid else _with_new_wwid(value)
 

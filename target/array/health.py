@@ -468,6 +468,7 @@ class HealthMonitor:
             unfinished_command=None
             if config.pending in (None, Pending.RESTORE) or has_catalog_problem
             else config.pending.command,
+            is_half_copied=control is not None and control.replica.is_half_copied and restore is None,
             image_problem="" if control is None else control.replica.record.image_problem,
             is_resync_held=control is not None and control.replica.peer.lacks_image_room,
             has_snapshots=has_snapshots,

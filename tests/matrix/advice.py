@@ -77,7 +77,7 @@ def _holds(installation: Installation, condition: str, is_only_choice: bool, los
         return site[1] == lost_site
     if re.match(r"If \w+ lacks data that the point has", condition):
         return installation.is_vault_best
-    if re.match(r"If the (later data|data at \w+) is the one to keep", condition):
+    if re.match(r"If the (later data|data at \w+) is the one to keep|If no better copy exists", condition):
         return not installation.is_vault_best
     if condition == "If it is no longer needed":  # a damaged snapshot
         return True

@@ -268,9 +268,10 @@ def check_snapshot_point(replicas: Sequence[Replica]) -> None:
     """Raise UserError unless each replica is consistent, and either all are current or all were suspended together."""
     for replica in replicas:
         if reason := describe_inconsistency(replica):
+            wait = "wait until it is in sync, or take the snapshot at the other site with --site"
             raise UserError(
                 f"the replica of pair {replica.identity.name} at this site is inconsistent: {reason}",
-                fix="wait until it is in sync, or take the snapshot at the other site with --site",
+                fix="restore or accept it (see pairvol health)" if replica.is_half_copied else wait,
             )
     # A quorum disk is armed without its group, and no data volume depends on the order of its writes.
     replicas = [each for each in replicas if not build_pair_status(each).is_armed]

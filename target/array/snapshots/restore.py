@@ -337,6 +337,8 @@ class Restores:
         for name, wwid in wwids.items():
             if name in changed:
                 await self._volumes.require(name).set_wwid(wwid)
+        for control in self._volumes.list_controls(changed if is_complete else ()):
+            await control.replica.resolve_half_copy()
         await restore.subject.end()
         self._update_readiness(restore.volumes)
 

@@ -88,7 +88,8 @@ def list_source_epochs(members: Sequence[ServedVolume]) -> dict[str, list[int]]:
         if volume.control is None or (replica := volume.control.replica).role is not PairRole.P_VOL:
             continue
         epoch = replica.record.committed
-        if epoch.source is Side.P_VOL and (replica.record.was_in_sync or not epoch.superseded):
+        was_complete = replica.record.was_in_sync or not epoch.superseded
+        if epoch.source is Side.P_VOL and was_complete and not epoch.is_half_copied:
             # The selection of an arbiter follows a resync at once.
             has_arbiter = replica.has_auto_failover and epoch.arbiter
             epochs[volume.shared_name] = [epoch.epoch, epoch.epoch - 1] if has_arbiter else [epoch.epoch]

@@ -132,6 +132,8 @@ class VolumeFacts(Message, frozen=True):
     """The hosts that have tried to use the LUN, and are rejected because they are attached to an earlier disk."""
     unfinished_command: VolumeVerb | None = None
     """The command that hides the volume from hosts."""
+    is_half_copied: bool = False
+    """True if the data of an unfinished copy was forced into use, and has not been restored or accepted since."""
     image_problem: str = ""
     """The reason why the replica, which a resync has made inconsistent, has no resync image."""
     is_resync_held: bool = False

@@ -42,6 +42,7 @@ def check_pair(view: VolumeView) -> Iterator[Finding]:
         is_restoring = CauseKind.RESTORE in (view.volume.cause_kind, view.remote and view.remote.cause_kind)
         damage += _check_held_resync(view, status)
         yield from damage or (() if is_restoring else _check_suspension(view, status))  # a resync follows a restore
+    yield from _check_half_copies(view)
     yield from check_resync_image(view)
     yield from _check_blocks(view, status)
     yield from _check_only_replica(view, status)
@@ -155,6 +156,16 @@ def _check_split_brain(view: VolumeView, status: PairStatus) -> Iterator[Finding
         )
     detail += " (see recovery.md#split-brain)"
     yield view.report(Kind.SPLIT_BRAIN, "SPLIT BRAIN: each replica has data that the other lacks", detail, *fixes)
+
+
+def _check_half_copies(view: VolumeView) -> Iterator[Finding]:
+    for site, volume in ((view.site, view.volume), (view.peer, view.remote)):
+        if volume is not None and volume.is_half_copied:
+            text = f"inconsistent: the data at {site} is from a copy that never finished"
+            detail = "it gets no snapshot or backup; for better data, see recovery.md#site-loss-during-a-resync"
+            condition = f"If no better copy exists, and you have checked the data, at {site}"
+            fixes = () if view.is_split_brain else (Fix(condition, f"pairvol volume accept {volume.name}"),)
+            yield view.report(Kind.INCONSISTENT, text, detail, *fixes, site=site)
 
 
 def _may_have_yielded(view: VolumeView) -> bool:

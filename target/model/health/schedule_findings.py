@@ -181,7 +181,12 @@ def _report_newer(site: str, status: ScheduleStatus) -> Finding:
         return Finding(Kind.BACKUP_NEWER, status.name, newer.describe(site), detail, site=site)
 
     restore = f"{newer.restore_command} {format_accept(LossKind.DATA, newer.name)}"
-    fixes = [Fix(f"If {site} lacks data that the point has, run at {site}", restore)]
+    fixes = [
+        Fix(
+            f"If {site} lacks data that the point has, and you give up all writes after that point, run at {site}",
+            restore,
+        )
+    ]
     keep = f"If the data at {site} is the one to keep"
     if newer.is_held:
         fixes.append(Fix(f"{keep}, run at {newer.vault}", release))

@@ -591,11 +591,17 @@ class Replica:
         """
         if self.record.committed.empty_at == self.identity.serial:
             return False
-        if self.record.committed.is_restored and self.record.committed.superseded == self.identity.serial:
-            return True  # the peer has discarded the writes since its resync image
+        committed = self.record.committed
+        if (committed.is_restored or committed.promotes_half_copy) and committed.superseded == self.identity.serial:
+            return True  # the peer has returned to its resync image, or has never received all data
         if (self.state is PairState.PSUE and self.record.was_in_sync) or self.is_failover_ready or self.is_rolled_back:
             return self.identity.serial in self.record.ahead
         return self.has_unsynced_data
+
+    @property
+    def is_half_copied(self) -> bool:
+        """True if an operator has forced the data of an unfinished copy into use, and this replica has that data."""
+        return self.record.has_half_copy(self.identity.serial)
 
     @property
     def has_dirty_mismatch(self) -> bool:
@@ -736,6 +742,11 @@ class Replica:
         if not self.is_rolled_back:
             await self.hooks.on_data_lost("the array was rolled back to a backup from a time when it was running", True)
         await self.save_rolled_back({self.identity.serial}, equal=equal)
+
+    async def resolve_half_copy(self) -> None:
+        """Durably allow snapshots and backups again, because an operator has accepted or restored the data."""
+        if self.record.is_half_copied:
+            await self._save(lambda record: replace(record, is_half_copy_resolved=True))
 
     async def save_pending_restore(self, pending: PendingRestore) -> None:
         """Durably set ``PairRecord.pending_restore`` of a suspended P-VOL. The caller holds ``change_lock``."""

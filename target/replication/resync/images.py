@@ -155,6 +155,12 @@ def _as_restored(records: RecordsByPair) -> RecordsByPair:
 
 def describe_inconsistency(replica: Replica) -> str:
     """Return the reason why no snapshot may be taken of ``replica`` now, or "" if it is an image of a point in time."""
+    half_copy = "its data is from a copy that never finished" if replica.is_half_copied else ""
+    return _describe_unfit_for_image(replica) or half_copy
+
+
+def _describe_unfit_for_image(replica: Replica) -> str:
+    """Like :func:`describe_inconsistency`, but allow a promoted half copy, which may have writes of hosts."""
     if replica.record.is_restoring:
         return "the restore of its resync image has not finished"
     if is_partly_overwritten(replica.record, replica.identity.serial):
@@ -169,7 +175,7 @@ def _describe_damage(replica: Replica) -> str:
 
 def _overwrites_mismatch(target: Replica, value: PairEpoch) -> bool:
     """Return True if a resync overwrites data that may be the correct version. The bitmaps must be merged."""
-    return value.state is PairState.COPY and target.has_dirty_mismatch and not describe_inconsistency(target)
+    return value.state is PairState.COPY and target.has_dirty_mismatch and not _describe_unfit_for_image(target)
 
 
 class ResyncImages:
@@ -230,7 +236,7 @@ class ResyncImages:
 
         The result is UNLIMITED_BYTES if that is unknown, or if the replica has no consistent data to lose.
         """
-        has_good_data = self.is_restorable(replica.record.image) or not describe_inconsistency(replica)
+        has_good_data = self.is_restorable(replica.record.image) or not _describe_unfit_for_image(replica)
         if not (has_good_data and replica.is_connected and replica.state in SUSPENDED_STATES):
             return UNLIMITED_BYTES
 
@@ -373,7 +379,7 @@ class ResyncImages:
 
         def lacks_image(replica: Replica) -> bool:
             has_image = replica.record.image and replica.identity.name not in assigned
-            return replica.role is not PairRole.SMPL and not has_image and not describe_inconsistency(replica)
+            return replica.role is not PairRole.SMPL and not has_image and not _describe_unfit_for_image(replica)
 
         def belongs_with(replica: Replica, target: Replica) -> bool:
             if (value := epochs.get(replica.identity.name)) is not None:

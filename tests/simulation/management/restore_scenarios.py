@@ -1002,3 +1002,66 @@ async def backup_run_reports_the_blocks_that_it_cannot_read(world: World) -> Non
         reply = await world.pairvol("backup run solo")
     assert reply.status == 1 and "blocks 128-255, which berlin could not read" in reply.output, reply
     assert "DAMAGED" not in await world.must("backup run solo")
+
+
+async def _take_over_half_copy(world: World, mode: str) -> None:
+    """Back up solo, lose berlin during the copy to a new store at paris, and take over there."""
+    await _back_up(world, "solo")
+    await _fill(world, "solo", _NEW)
+    await world.must(f"volume set solo {mode}")
+    await world.must("pair throttle solo 64K")
+    await world.must("volume move solo --site paris --no-wait --force")
+    await asyncio.sleep(START_SECONDS)
+    await _kill(world, "berlin")
+    await world.must("pair takeover solo --force --incomplete", "paris")
+    await world.sites["paris"].stop()
+    await world.sites["paris"].start_and_wait()
+    await asyncio.sleep(_SETTLE_SECONDS)
+    await _expect_half_copy(world, "paris")
+
+
+async def _expect_half_copy(world: World, *sites: str) -> None:
+    """Check that health names exactly ``sites``, and that the first of them preserves no data."""
+    findings = (await _query(world, "health", sites[0]))["findings"]
+    assert {each["site"] for each in findings if each["kind"] == "inconsistent"} == set(sites), findings
+    for line in ("backup run solo", "snapshot create solo now"):
+        reply = await world.pairvol(line, sites[0])
+        assert "a copy that never finished" in reply.error, reply
+    assert len(await _list_points(world, "solo")) == 1
+
+
+@scenario
+async def half_copy_is_backed_up_only_after_its_restore(world: World) -> None:
+    await _take_over_half_copy(world, "--active-active")
+    await world.must("backup restore solo latest --force", "paris")
+    await world.must("backup run solo", "paris")
+    assert await _has(world, "solo", _GOOD, "paris") and "inconsistent" not in await _list_kinds(world, "paris")
+
+
+@scenario
+async def half_copy_does_not_overwrite_the_complete_replica_that_returns(world: World) -> None:
+    await _take_over_half_copy(world, "--active-active")
+    await world.sites["berlin"].start_and_wait()
+    await asyncio.sleep(_SETTLE_SECONDS)
+    await _expect_half_copy(world, "paris")
+
+    await world.must("pair resync solo --from berlin --force --wait")
+    await asyncio.sleep(START_SECONDS)
+    await world.must("backup run solo")
+    assert await _has(world, "solo", _NEW, "paris")
+    assert "inconsistent" not in await _list_kinds(world, "paris")
+
+
+@scenario
+async def half_copy_is_not_backed_up_from_either_site_until_it_is_accepted(world: World) -> None:
+    await _take_over_half_copy(world, "--active-passive")
+    await world.sites["berlin"].start_and_wait()
+    await asyncio.sleep(_SETTLE_SECONDS)
+    await world.must("pair resync solo --from paris --force --wait")
+    await world.must("pair swap solo")
+    await asyncio.sleep(START_SECONDS)
+    await _expect_half_copy(world, "berlin", "paris")
+
+    await world.must("volume accept solo")
+    await world.must("backup run solo")
+    assert "held as the last point before a break" in (await _list_points(world, "solo")).values()
