@@ -3,6 +3,7 @@
 import argparse
 import sys
 
+from tests.chaos import schedules
 from tests.chaos.active_active import command as active_active
 from tests.chaos.pairs import command as active_passive
 from tests.chaos.quorum import command as quorum
@@ -15,7 +16,13 @@ def main() -> int:
         prog="scripts/chaos", description="Inject faults into real arrays under load, and check what the hosts see."
     )
     commands = parser.add_subparsers(required=True, metavar="MODE")
-    modes = {"active-passive": active_passive, "active-active": active_active, "quorum": quorum, "soak": soak}
+    modes = {
+        "active-passive": active_passive,
+        "active-active": active_active,
+        "quorum": quorum,
+        "schedules": schedules,
+        "soak": soak,
+    }
     for name, module in modes.items():
         command = commands.add_parser(name, help=module.SUMMARY, description=module.DESCRIPTION, epilog=module.EPILOG)
         module.add_arguments(command)
