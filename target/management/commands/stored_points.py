@@ -88,6 +88,8 @@ def _plan_deletion(vault: Vault, name: str, doomed: list[RecoveryPoint], *, is_a
     vault.check_unpinned(doomed)
     restored = {each.point for each in vault.get_policy(name).restores.values()}
     leased = [each for each in doomed if each.point in restored or vault.is_leased(name, each.id)]
-    losses = [Loss(LossKind.DATA, name, f"any running restore of {describe_point(each)} fails") for each in leased]
+    # A lease outlasts its reader, so only a recorded restore needs a confirmation of its own.
+    kind = LossKind.DATA if any(each.point in restored for each in doomed) else LossKind.SNAPSHOTS
+    losses = [Loss(kind, name, f"any running restore of {describe_point(each)} fails") for each in leased]
     subject = f"all backed-up data of {name}" if is_all else describe_point(doomed[0])
     return Plan((f"delete {subject}",), (Loss(LossKind.SNAPSHOTS, name, f"{subject} is lost"), *losses[:1]))
