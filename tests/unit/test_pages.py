@@ -109,7 +109,8 @@ def test_messages_quoted_in_recovery_occur_in_the_source() -> None:
         docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
         strings += [str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings]
     source = "\n".join(strings)
-    lines = [line for block in page("target/docs/recovery.md").blocks for line in block.text.splitlines()]
+    guides = [page(f"target/docs/{name}.md") for name in ("recovery", "restoring", "losing-both-sites")]
+    lines = [line for guide in guides for block in guide.blocks for line in block.text.splitlines()]
     lines = [line for line in lines if not re.match(r"\w+\$ ", line)]  # a system test runs the commands
     variable_parts = r"…|the peer|: "
     fragments = {fragment.strip(" :;") for line in lines for fragment in re.split(variable_parts, line)}

@@ -208,7 +208,7 @@ def _report_promotion(site: str, status: ScheduleStatus) -> Finding:
         text = f"its backup was promoted at {vault}, but {promotion.site or 'its source'} has sent a point since"
         condition = f"If the data at {vault} is the one to keep, and the old sites are off, run at {vault}"
         fix = Fix(condition, f"pairvol backup remove {name} --received")
-    detail = "the writes at the two places cannot be merged, so choose one (see recovery.md)"
+    detail = "the writes at the two places cannot be merged, so choose one (see losing-both-sites.md)"
     return Finding(Kind.BACKUP_PROMOTED, name, text, detail, site=site, fixes=(fix,))
 
 

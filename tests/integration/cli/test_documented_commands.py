@@ -52,6 +52,8 @@ _SYSTEM_PAGES = (
     "target/docs/moving.md",
     "target/docs/pacemaker.md",
     "target/docs/recovery.md",
+    "target/docs/restoring.md",
+    "target/docs/losing-both-sites.md",
     "target/docs/installation.md",
     "target/docs/tutorial-machines.md",
     "target/docs/running-two-sites.md",

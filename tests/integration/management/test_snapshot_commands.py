@@ -160,7 +160,7 @@ async def test_restore_prints_the_commands_for_hosts_only_if_the_wwids_change(si
     (new,) = await list_wwids(berlin)
     flush, delete, add, rescan = (line for line in output.partition("\n\n")[2].splitlines() if line[:1].isalpha())
     assert (flush, add, rescan) == (f"multipath -f {old}", f"multipath -a {new}", "iscsiadm -m session --rescan")
-    assert delete.replace(old, "WWID") in (ROOT / "target/docs/recovery.md").read_text()  # which a Linux guest runs
+    assert delete.replace(old, "WWID") in (ROOT / "target/docs/restoring.md").read_text()  # which a Linux guest runs
 
 
 async def test_overlooked_host_is_rejected_at_both_sites_until_the_printed_command(sites: ManagedSites) -> None:

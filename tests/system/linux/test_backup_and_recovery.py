@@ -173,7 +173,7 @@ async def test_fsynced_files_survive_backup_restore_and_site_replacement(
         await admin.run("node1", "rm /srv/night0-*; sync; fstrim /srv")
         await admin.write_files("node1", "upgrade")
         await admin.until_health("berlin", "HEALTHY")
-        await admin.follow(list_commands("recovery", "Restore a snapshot"))
+        await admin.follow(list_commands("restoring", "Restore a snapshot"))
         await admin.until_paths("node1", 2)
         assert await admin.read_files("node1") == files
 

@@ -99,7 +99,7 @@ async def test_image_backup_is_restored_at_both_sites(sites: Sites) -> None:
         await sites.run(command)
     await sites.follow("snapshots", "Back up with qemu-img")
     await sites.run_io("berlin", 0, "write -P 2 1M 1M")
-    await sites.follow("recovery", "Restore a disk image")
+    await sites.follow("restoring", "Restore a disk image")
     listed = await sites.run(Command("paris", "pairvol volume list"))
     (lun,) = re.findall(r"^db-restored +(\d+)", listed, re.MULTILINE)
     await sites.machines["berlin"].array.stop()
@@ -116,12 +116,12 @@ async def test_vault_undoes_a_mistake_and_outlives_both_sites(sites: Sites) -> N
     await sites.run_io("berlin", 0, "write -P 9 0 1M")
     await sites.run(Command("berlin", "pairvol backup verify shop"))
     sites.values["POINT"] = "latest"
-    await sites.follow("recovery", "Restore a recovery point")
+    await sites.follow("restoring", "Restore a recovery point")
     await sites.run_io("paris", 0, "read -P 8 0 1M")
     for site in ("berlin", "paris"):
         await sites.machines[site].destroy()
-    await sites.follow("recovery", "Restore to a new installation")
-    await sites.follow("recovery", "Promote a recovery point")
+    await sites.follow("losing-both-sites", "Restore to a new installation")
+    await sites.follow("losing-both-sites", "Promote a recovery point")
     await sites.run(Command("berlin", f"pairvol host add {_NODE1} --volume db"))
     for site in ("oslo", "berlin"):
         await sites.run_io(site, 0, "read -P 8 0 1M")
