@@ -22,6 +22,10 @@ class StoreMissing(UserError):
     """
 
 
+class FileMissing(StoreMissing):
+    """The path of a volume file does not exist."""
+
+
 class CephUnreachable(StoreMissing):
     """The cluster of an RBD image does not answer. Each attempt takes many seconds."""
 
@@ -45,7 +49,7 @@ def explain_open_error(path: Path, number: int | None, *, should_create: bool, i
             return UserError(f"{subject}: no such directory", fix=f"create or mount {path.parent} first")
         case errno.ENOENT:
             fix = "" if is_read_only else "to create it, give the volume a size"
-            return StoreMissing(f"{subject}: no such file", fix=fix)
+            return FileMissing(f"{subject}: no such file", fix=fix)
         case errno.EISDIR:
             return UserError(f"{subject}: not a regular file", fix=f"name a file in it, such as {path / 'disk.img'}")
         case errno.EBUSY:
@@ -99,6 +103,8 @@ def _find_sandbox_obstacle(path: Path, *, is_read_only: bool) -> UserError | Non
     if own is None or system is None:
         return None
     if own.device != system.device:
+        if "INVOCATION_ID" not in os.environ:  # systemd sets it, so another program has made the mount namespace
+            return None
         fix = f"choose another path, or turn off ProtectHome=, PrivateDevices= or InaccessiblePaths= {_EDIT_UNIT}"
         return UserError(f"the array's systemd unit hides {real.parent}", fix=fix)
     if own.is_read_only and not (system.is_read_only or is_read_only):

@@ -298,7 +298,7 @@ def _add_move_arguments(parser: argparse.ArgumentParser) -> None:
 
 def _build_move_request(args: argparse.Namespace) -> VolumeMoveRequest:
     if not (args.site or args.file):
-        raise UserError("--site is missing", fix="name the site whose replica moves")
+        raise UserError("--site or --file is missing", fix="name the site whose replica moves, or the new path here")
     file = find_stable_path(args.file) if args.file and not is_url(args.file) else args.file
     return VolumeMoveRequest(args.name, args.site or "", file, args.no_wait)
 

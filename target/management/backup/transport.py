@@ -200,7 +200,8 @@ class VaultClient:
         except (OSError, EOFError, ValueError) as error:
             raise UserError(
                 f"{self._label} does not answer: {describe_network_error(error)}",
-                fix="check that its array runs, and that this port is open",
+                fix="check that its array runs, and that this port is open; if it has moved, give its new token to"
+                " pairvol backup add",
             ) from None
 
     async def _attempt(

@@ -111,6 +111,8 @@ async def moved_store_is_named_without_a_confirmation(world: World) -> None:
         assert f"pairvol volume move {name} --file PATH" in await _list_advice(world)
 
         command = f"volume move {name} --file {new}"
+        if name == "solo":  # a replica would be rebuilt there
+            await _expect_refusal(world, command, "no such file; give the path to which you have moved the store")
         new.write_bytes(_BAD)
         assert (await world.pairvol(command)).status and new.read_bytes() == _BAD
         new.write_bytes(_GOOD)
@@ -121,3 +123,10 @@ async def moved_store_is_named_without_a_confirmation(world: World) -> None:
         await world.must("pair wait db protected")
         assert await _has(world, name, _GOOD) and _read_wwid(world, name) == wwid
         assert f"of-{name}" in await _list_snapshots(world)
+
+
+@scenario
+async def refused_move_of_a_local_volume_names_the_next_step(world: World) -> None:
+    new = world.sites["berlin"].disk.root / "new.img"
+    await _expect_refusal(world, "volume move solo --site berlin", "give the new path with --file")
+    await _expect_refusal(world, f"volume move solo --file {new}", "rename or disconnect the original")

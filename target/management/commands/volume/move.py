@@ -210,7 +210,8 @@ def _find_replica(config: ArrayConfig, name: str) -> tuple[VolumeConfig, PairCon
     if name in volumes:
         raise UserError(
             f"volume {name} is not replicated, so it has no second copy to rebuild from",
-            fix=f"replicate it first with pairvol volume set {name} --active-passive",
+            fix=f"replicate it first with pairvol volume set {name} --active-passive, or move its store while the"
+            " array is stopped, and then give the new path with --file",
         )
     raise UnknownName(f"{config.site_name} has no volume {name[:80]!r}{suggest_name(name, volumes)}", name)
 

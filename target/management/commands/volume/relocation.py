@@ -20,6 +20,7 @@ from target.model.management.configuration import POOL_PREFIX
 from target.model.management.plan import Plan
 from target.model.management.stores import VolumeMoveResult, is_url
 from target.volumes.companion_files import KEY_SUFFIX, REGION_MAP_SUFFIX, SIDE_DIRECTORY_SUFFIX
+from target.volumes.path_errors import FileMissing
 from target.volumes.store_access import StoreUnresponsive, access_store
 
 log = logging.getLogger("pairvol.management")
@@ -50,7 +51,8 @@ async def try_relocate(context: Context, name: str, location: str) -> VolumeMove
             return VolumeMoveResult(name, context.site, location, None, False, "online", is_copied=False)
         raise UserError(
             f"volume {name} is being served from {old.location}, so a copy of that may lack writes",
-            fix="stop the array, move the store, start the array, and repeat this command",
+            fix="stop the array, copy the store and its side files, rename or disconnect the original, start the"
+            " array, and repeat this command",
         )
 
     place = replace(volume, file=store.file, nbd=store.nbd, rbd=store.rbd)
@@ -87,7 +89,10 @@ async def _recognize(context: Context, volume: VolumeConfig, place: VolumeConfig
         await access_store(Path(location), partial(check_not_reserved, config, volume.name, Path(location)))
 
     identity = context.array.volumes.make_store_identity(volume, config)
-    found = await identity.examine(place)
+    try:
+        found = await identity.examine(place)
+    except FileMissing as error:
+        raise UserError(error.problem, fix="give the path to which you have moved the store") from None
     if not (found.verdict.is_recognized and identity.list_recorded_ids()):
         raise UserError(identity.explain(place, found).problem, fix="give the store that the array last served")
     return found
