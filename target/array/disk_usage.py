@@ -1,8 +1,9 @@
-"""The space that the volumes of an array occupy on its disks. [IO]"""
+"""The space that the volumes of an array occupy on its disks, and the files that were deleted while open. [IO]"""
 
 import os
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 
 from target.array.served_volume import (
@@ -14,12 +15,18 @@ from target.volumes.memory_volume import MemoryVolume
 from target.volumes.store_access import StoreUnresponsive, access_store
 
 
+@dataclass(frozen=True, slots=True)
+class _Measurement:
+    used_bytes: int | None = None
+    is_deleted: bool = False
+
+
 class DiskUsage:
     """The latest measurements of the open ``volumes``, which is a live view by name."""
 
     def __init__(self, volumes: Mapping[str, ServedVolume]) -> None:
         self._volumes = volumes
-        self._used_bytes: dict[FileVolume, int] = {}
+        self._files: dict[FileVolume, _Measurement] = {}
 
     def group_files_by_disk(self) -> dict[int, dict[str, FileVolume]]:
         """Return the stores that are files or block devices, by ``FileVolume.disk_id`` and then by volume name."""
@@ -31,20 +38,20 @@ class DiskUsage:
 
     async def measure(self) -> None:
         """Measure the space of each volume file, for :meth:`get_used_bytes`. A hung disk delays this only once."""
-        used_bytes: dict[FileVolume, int] = {}
+        measured: dict[FileVolume, _Measurement] = {}
         for stores in self.group_files_by_disk().values():
             if files := [store for store in stores.values() if not store.is_device]:
                 with suppress(StoreUnresponsive):
-                    used_bytes |= await access_store(files[0].path, partial(_measure_files, files))
-        self._used_bytes = used_bytes
+                    measured |= await access_store(files[0].path, partial(_measure_files, files))
+        self._files = measured
 
     async def measure_new_volume(self, name: str) -> None:
         """Measure the file of one volume, unless :meth:`get_used_bytes` already has a value."""
         store = None if (volume := self._volumes.get(name)) is None else volume.store
-        if isinstance(store, FileVolume) and not store.is_device and store not in self._used_bytes:
+        if isinstance(store, FileVolume) and not store.is_device and store not in self._files:
             with suppress(StoreUnresponsive):
                 measured = await access_store(store.path, partial(_measure_files, [store]))
-                self._used_bytes |= measured
+                self._files |= measured
 
     def get_used_bytes(self, name: str) -> int | None:
         """Return the space that a volume occupies without its snapshots, or None if that is unknown.
@@ -53,14 +60,22 @@ class DiskUsage:
         """
         store = None if (volume := self._volumes.get(name)) is None else volume.store
         if isinstance(store, FileVolume):
-            return self._used_bytes.get(store)
+            return self._files.get(store, _Measurement()).used_bytes
         return store.used_bytes if isinstance(store, MemoryVolume) else None
 
+    def is_file_deleted(self, name: str) -> bool:
+        """Return True if the latest measurement has found that the open file of a volume is deleted."""
+        store = None if (volume := self._volumes.get(name)) is None else volume.store
+        return isinstance(store, FileVolume) and self._files.get(store, _Measurement()).is_deleted
 
-def _measure_files(stores: Iterable[FileVolume]) -> dict[FileVolume, int]:
-    """Return the allocated bytes of each file that can be examined. Blocks."""
-    used_bytes = {}
+
+def _measure_files(stores: Iterable[FileVolume]) -> dict[FileVolume, _Measurement]:
+    """Measure each file that can be examined. Blocks."""
+    measured = {}
     for store in stores:
+        if store.is_deleted():
+            measured[store] = _Measurement(is_deleted=True)
+            continue
         with suppress(OSError):
-            used_bytes[store] = count_allocated_bytes(os.stat(store.real_path))
-    return used_bytes
+            measured[store] = _Measurement(count_allocated_bytes(os.stat(store.real_path)))
+    return measured

@@ -487,6 +487,7 @@ class HealthMonitor:
             wwid=unit.identity.linux_wwid if offline is None and self._needs_unique_wwid(config) else "",
             epoch=control.replica.record.committed.epoch if control else stored.epoch if stored else 0,
             has_lost_power=control is not None and control.replica.record.restart is Restart.LOST_POWER,
+            is_file_deleted=self._volumes.usage.is_file_deleted(name),
         )
 
     def _needs_unique_wwid(self, volume: VolumeConfig) -> bool:

@@ -247,6 +247,19 @@ class FileVolume:
         """True while a write is queued for another thread or runs there, even one that no coroutine awaits."""
         return self._is_writing_inline or bool(self._changing_since)
 
+    def is_deleted(self) -> bool:
+        """Return True if a writable file has lost its last name, so that closing it discards its data. Blocks."""
+        if self.is_device or self.read_only:
+            return False
+        with suppress(OSError):  # some FUSE file systems report no links for any file
+            status = os.stat(self.real_path)
+            if (status.st_dev, status.st_ino) == self.inode:
+                return False
+        try:
+            return not os.fstat(self._descriptor).st_nlink
+        except OSError:
+            return False
+
     @cached_property
     def _handoff(self) -> Handoff | None:
         return current_handoff()

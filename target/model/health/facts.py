@@ -170,6 +170,8 @@ class VolumeFacts(Message, frozen=True):
     epoch: int = 0
     has_lost_power: bool = False
     """True if a power loss may have removed unflushed writes from the replica, and no resync has followed."""
+    is_file_deleted: bool = False
+    """True if the array serves a file that has no name left, so that its data is lost when the array stops."""
 
 
 class AccessFacts(Message, frozen=True):

@@ -51,6 +51,7 @@ class Kind(StrEnum):
     LINK_REFUSED = "link_refused"
     INCOMPATIBLE = "incompatible"
     LINK_DOWN = "link_down"
+    FILE_DELETED = "file_deleted"
     DISK_FAILED = "disk_failed"
     DISK_STALLED = "disk_stalled"
     ROLLED_BACK = "rolled_back"

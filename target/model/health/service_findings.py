@@ -15,6 +15,7 @@ from target.model.management.backup import ScheduleKind
 from target.model.management.hosts import format_reattach
 from target.model.management.plan import Consent, Loss, LossKind, Plan, format_accept
 
+DELETED_FILE_FIX = 'do not stop the array, and see "A volume file was deleted" in the recovery guide'
 _REFUSALS = {
     Service.READ_ONLY: "hosts can only read",
     Service.HELD: "hosts are waiting",
@@ -223,7 +224,7 @@ def list_stalled_sites(view: VolumeView) -> list[str]:
 
 
 def check_disks(view: VolumeView) -> Iterator[Finding]:
-    """Yield the findings on slow and stalled disks, and on hosts with a stale LUN mapping, at both sites."""
+    """Yield the findings on faulty disks, deleted files and hosts with a stale LUN mapping, at both sites."""
     is_paired = view.status is not None and view.status.state is not PairState.SMPL
     for site, volume in ((view.site, view.volume), (view.peer, view.remote)):
         if volume is None:
@@ -240,12 +241,20 @@ def check_disks(view: VolumeView) -> Iterator[Finding]:
             fix = Fix(f"If you have checked the data, at {site}", accept)
             text = f"disk failed: {site} has lost writes"
             yield view.report(Kind.DISK_FAILED, text, detail, fix, site=site, since=since)
+        if volume.is_file_deleted:
+            yield _report_deleted_file(view, site)
         if volume.stale_hosts:
             hosts = list_names([shorten_name(host) for host in volume.stale_hosts])
             text = f"stale LUN mapping of {hosts} at {site}"
             detail = "the WWID has changed, and the old disk may still be mounted, so I/O is rejected"
             fixes = tuple(_suggest_reattach(host, volume.name, site) for host in volume.stale_hosts[:MAX_LISTED_NAMES])
             yield view.report(Kind.STALE_LUN_MAPPING, text, detail, *fixes, site=site)
+
+
+def _report_deleted_file(view: VolumeView, site: str) -> Finding:
+    text = f"the volume file at {site} was deleted while in use"
+    detail = f"stopping {site} would discard its data; {DELETED_FILE_FIX}"
+    return view.report(Kind.FILE_DELETED, text, detail, site=site)
 
 
 def _suggest_reattach(host: str, volume: str, site: str) -> Fix:

@@ -130,3 +130,28 @@ async def refused_move_of_a_local_volume_names_the_next_step(world: World) -> No
     new = world.sites["berlin"].disk.root / "new.img"
     await _expect_refusal(world, "volume move solo --site berlin", "give the new path with --file")
     await _expect_refusal(world, f"volume move solo --file {new}", "rename or disconnect the original")
+
+
+@scenario
+async def file_that_is_deleted_in_use_is_reported_until_its_data_is_rescued(world: World) -> None:
+    berlin = world.sites["berlin"]
+    await _fill(world, "solo", _GOOD)
+    file = (berlin.disk.root / "solo.img").rename(berlin.disk.root / "renamed.img")
+    await asyncio.sleep(_SETTLE_SECONDS)
+    assert "was deleted" not in (await world.pairvol("health")).output
+
+    file.unlink()
+    move = f"volume move solo --file {berlin.disk.root / 'new.img'}"
+    await _expect_refusal(world, move, "do not stop the array")
+    await asyncio.sleep(_SETTLE_SECONDS)
+    health = await world.pairvol("health")
+    assert health.status == 1 and "the volume file at berlin was deleted while in use" in health.output
+
+    await world.must("volume set solo --active-active")
+    await world.must("pair wait solo protected")
+    await world.must(f"{move} --accept redundancy:solo --accept snapshots:solo")
+    assert "was deleted" not in (await world.pairvol("health")).output
+    await berlin.stop()
+    await berlin.start_and_wait()
+    await world.must("pair wait solo protected")
+    assert await _has(world, "solo", _GOOD)

@@ -16,10 +16,12 @@ from target.management.commands.volume.accept import find_cause
 from target.management.commands.volume.facts import open_volume
 from target.management.execution.context import Context
 from target.management.reconcile.site_volume import find_store
+from target.model.health.service_findings import DELETED_FILE_FIX
 from target.model.management.configuration import POOL_PREFIX
 from target.model.management.plan import Plan
 from target.model.management.stores import VolumeMoveResult, is_url
 from target.volumes.companion_files import KEY_SUFFIX, REGION_MAP_SUFFIX, SIDE_DIRECTORY_SUFFIX
+from target.volumes.file_volume import FileVolume
 from target.volumes.path_errors import FileMissing
 from target.volumes.store_access import StoreUnresponsive, access_store
 
@@ -45,7 +47,9 @@ async def try_relocate(context: Context, name: str, location: str) -> VolumeMove
 
     volume.check_is_managed("edit its path there, and run pairvol config reload")
     assert old is not None
-    if name in array.volumes:
+    if (served := array.volumes.get(name)) is not None:
+        if isinstance(served.store, FileVolume) and await access_store(served.store.path, served.store.is_deleted):
+            raise UserError(f"volume {name} is being served from the deleted file {old.location}", fix=DELETED_FILE_FIX)
         if store == old:
             await context.present(Plan())
             return VolumeMoveResult(name, context.site, location, None, False, "online", is_copied=False)
