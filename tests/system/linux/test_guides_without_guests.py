@@ -234,6 +234,20 @@ async def test_site_moves_to_a_new_machine_address_and_disk(sites: Sites, requir
     assert re.search(r"late .*\bvalid", await sites.run(Command("new", "pairvol snapshot list")))
 
 
+async def test_replica_and_local_volume_move_to_a_new_disk(sites: Sites) -> None:
+    for command in list_commands("running-two-sites", "Set up two sites"):
+        await sites.run(Command(command.machine, command.text.replace("100G", "8M")))
+    await sites.run(Command("berlin", "pairvol volume add scratch 1M --local"))
+    await sites.run(Command("berlin", "pairvol snapshot create scratch early"))
+    await sites.run_io("berlin", 0, "write -P 5 0 1M")
+
+    await sites.follow("moving", "Move a replica")
+    await sites.follow("moving", "Move a store by hand")
+    await sites.until_health("berlin", "HEALTHY")
+    await sites.run_io("paris", 0, "read -P 5 0 1M")
+    assert re.search(r"early .*\bvalid", await sites.run(Command("berlin", "pairvol snapshot list")))
+
+
 async def test_backups_continue_at_the_new_address_of_a_vault(sites: Sites) -> None:
     await sites.run(Command("berlin", "pairvol init --systemd berlin --address 192.0.2.1"))
     await sites.run(Command("berlin", "pairvol volume add db 1M --local --group shop"))
