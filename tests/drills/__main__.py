@@ -20,10 +20,10 @@ def _parse_arguments() -> argparse.Namespace:
         "patterns",
         nargs="*",
         metavar="DISASTER/INSTALLATION/STORE/ADMINISTRATOR/STOP/LINK",
-        help="the drills to run, such as 'disk-*/one-site/file'; an omitted part matches all (default: all)",
+        help="the drills to run, such as 'disk-*/one-site/file' or 'harmless-*'; an omitted part matches all",
     )
     parser.add_argument("--list", action="store_true", help="print the selected drills instead of running them")
-    parser.add_argument("--simulated", action="store_true", help="omit the drills that need processes and root")
+    parser.add_argument("--simulated", action="store_true", help="omit the drills that need root")
     parser.add_argument("--sample", type=int, metavar="N", help="run N random drills")
     parser.add_argument("--seed", type=int, default=0, help="the seed of --sample, or the first of --random")
     parser.add_argument("--random", type=int, metavar="N", help="instead of drills, simulate N seeds of random faults")
@@ -48,7 +48,7 @@ def main() -> int:
         summary = ", ".join(f"{name} {count}" for name, count in sorted(counts.items()))
         print(f"{args.random} seeds, {violations} with a violation: {summary}")
         return int(violations > 0)
-    drills = [each for each in list_drills() if not (args.simulated and each.needs_processes)]
+    drills = [each for each in list_drills() if not (args.simulated and each.needs_root)]
     for pattern in args.patterns:
         if not any(matches(drill, pattern) for drill in drills):
             print(f"no drill matches {pattern}; see --list", file=sys.stderr)

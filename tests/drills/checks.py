@@ -1,14 +1,17 @@
 """Comparisons of an installation with the best copy of its data. Each records its violations there."""
 
 from functools import partial
+from itertools import product
 
 from scripts.harness.managed_sites import ManagedSite
 from target.harness.waiting import WaitTimeout, wait_until
+from target.model.health.report import Level
 from tests.drills.installation import GROUP, Copy, Point, Shop
 from tests.matrix.hosts import GOOD, Contents, Host
 from tests.matrix.installation import Kind, Property, Violation, Volume
 
 _SERVICE_SECONDS = 20.0
+_HEALING_SECONDS = 90.0
 
 
 async def _compare(host: Host, site: ManagedSite, lun: int, contents: Contents) -> str:
@@ -26,6 +29,45 @@ async def check_no_silent_loss(shop: Shop) -> None:
                 difference = volume.contents.describe_difference(labels)
                 text = f"{site.site} serves other data as {volume.name}, under the same WWID: {difference}"
                 shop.check(not difference, Property.NO_LOSS, text)
+
+
+async def wait_until_healthy(shop: Shop) -> None:
+    """Wait, without an operator, until both sites and the vault are HEALTHY. Raises Violation."""
+    problems: list[str] = []
+
+    async def is_healthy() -> bool:
+        problems.clear()
+        for site, volume in product(shop.running_sites, shop.volumes):
+            await volume.host.find_path(site, volume.lun)  # the host logs in again
+        for site in shop.monitored_sites:
+            findings = [each for each in (await site.fetch_health()).findings if each.level is not Level.HEALTHY]
+            problems.extend(f"[{site.site}] {each.subject}: {each.describe()}" for each in findings)
+        return not problems
+
+    try:
+        await wait_until(is_healthy, within=_HEALING_SECONDS, interval=2.0)
+    except WaitTimeout:
+        raise Violation(Property.RECOVERS, "; ".join(problems)) from None
+
+
+async def check_same_wwids(shop: Shop) -> None:
+    for site, volume in product(shop.running_sites, shop.volumes):
+        path = await volume.host.find_path(site, volume.lun)
+        text = f"{volume.name} had the WWID {volume.wwid}, but its path at {site.site} is {path}"
+        shop.check(path is not None and path.wwid == volume.wwid, Property.NO_LOSS, text)
+
+
+async def list_valid_snapshots(shop: Shop) -> set[str]:
+    """Return a description of each manual or scheduled snapshot of the group, at both sites."""
+    rows = (await shop.list_snapshots(shop.berlin)).values()
+    own = [each for each in rows if each["name"] == GROUP and each["kind"] in ("user", "scheduled")]
+    return {f"snapshot {each['snapshot']} at {each['site']}" for each in own if each["state"] == "valid"}
+
+
+async def list_valid_copies(shop: Shop) -> set[str]:
+    """Return a description of each snapshot and each recovery point of the group."""
+    points = {f"recovery point {each['point']}" for each in await shop.list_points() if not each["problem"]}
+    return points | await list_valid_snapshots(shop)
 
 
 async def check_overlooked_host(shop: Shop) -> None:

@@ -41,7 +41,7 @@ from tests.simulation.management.state_disk import FileImage, Image, read_image
 ONE_SITE = (Kind.LOCAL,)
 TWO_SITES = (Kind.REPLICATED, Kind.ACTIVE_ACTIVE)
 _ANY_TIME = (Administrator.AT_ONCE, Administrator.LATE)
-_FAILOVER_SECONDS = 8.0
+FAILOVER_SECONDS = 8.0
 """The time in which the sites have noticed a fault, and have reacted to it."""
 _MONTH_SECONDS = 31 * 24 * HOUR_SECONDS
 
@@ -109,7 +109,7 @@ class Disaster:
 
         self.simulated.set_uplink(is_up=False)
         await self.shop.berlin.start()
-        await asyncio.sleep(_FAILOVER_SECONDS)
+        await asyncio.sleep(FAILOVER_SECONDS)
         await check_no_silent_loss(self.shop)
         self.simulated.set_uplink(is_up=True)
 
@@ -165,7 +165,7 @@ class _LosesData(Disaster):
         shop.lost_disk_site = "berlin"
         shop.good_site = "paris"
         await self.start_berlin()
-        await asyncio.sleep(_FAILOVER_SECONDS)
+        await asyncio.sleep(FAILOVER_SECONDS)
         await self.check_service()
 
     async def damage(self) -> None:
@@ -346,7 +346,7 @@ class ArrayRestarts(Disaster):
         await self.shop.work_without_flush()
         await self.simulated.stop_berlin(self.outage.stop)
         await self.start_berlin()
-        await asyncio.sleep(_FAILOVER_SECONDS)
+        await asyncio.sleep(FAILOVER_SECONDS)
         await check_no_silent_loss(self.shop)
 
 
@@ -376,7 +376,7 @@ class OnlyPrimaryReturns(Disaster):
         self.shop.lost_site = "paris"
         await self.simulated.stop_berlin(self.outage.stop)
         await self.start_berlin()
-        await asyncio.sleep(2 * _FAILOVER_SECONDS)
+        await asyncio.sleep(2 * FAILOVER_SECONDS)
 
     async def respond(self) -> None:
         await self.shop.hesitate()
@@ -393,7 +393,7 @@ class _LosesSite(Disaster):
     async def partition(self) -> None:
         """Cut the link, and let the host write at berlin alone."""
         self.simulated.set_link(is_up=False)
-        await asyncio.sleep(_FAILOVER_SECONDS)
+        await asyncio.sleep(FAILOVER_SECONDS)
         await self.shop.work()
         assert self.shop.good_site == "berlin", "paris has won the tiebreak"
 
@@ -401,7 +401,7 @@ class _LosesSite(Disaster):
         await self.simulated.stop_berlin(self.outage.stop)
         self.shop.lost_site = "berlin"
         self.shop.good_site = "paris"
-        await asyncio.sleep(_FAILOVER_SECONDS)
+        await asyncio.sleep(FAILOVER_SECONDS)
         await check_no_silent_loss(self.shop)
 
     async def respond(self) -> None:
@@ -651,7 +651,7 @@ class VaultBadBlock(Disaster):
 
     async def provide_disks(self) -> None:
         # A jump of the wall clock does not shorten the pause between two checks for a due scrub.
-        self.shop.cleanup.enter_context(patch.object(scrub, "POLL_SECONDS", _FAILOVER_SECONDS))
+        self.shop.cleanup.enter_context(patch.object(scrub, "POLL_SECONDS", FAILOVER_SECONDS))
 
     async def strike(self) -> None:
         shop = self.shop
@@ -662,7 +662,7 @@ class VaultBadBlock(Disaster):
         shop = self.shop
         if shop.administrator is Administrator.LATE:
             await shop.pass_time(_MONTH_SECONDS)
-            await asyncio.sleep(2 * _FAILOVER_SECONDS)
+            await asyncio.sleep(2 * FAILOVER_SECONDS)
         else:
             done = await shop.cli(shop.oslo, f"backup verify {GROUP}")
             shop.check("damaged" in done.output + done.error, Property.TRUTHFUL, "backup verify finds no damage")
@@ -700,11 +700,11 @@ class WitnessRolledBack(Disaster):
         self.simulated.world.machines["paris"].freeze(loses_power=False)()  # after a power cut, it could not win
         self.simulated.set_link(is_up=False)
         await shop.work()
-        await asyncio.sleep(2 * _FAILOVER_SECONDS)
+        await asyncio.sleep(2 * FAILOVER_SECONDS)
         witness.data = older
-        await asyncio.sleep(_FAILOVER_SECONDS)
+        await asyncio.sleep(FAILOVER_SECONDS)
         await shop.paris.start()
-        await asyncio.sleep(2 * _FAILOVER_SECONDS)
+        await asyncio.sleep(2 * FAILOVER_SECONDS)
         await check_no_silent_loss(shop)
 
     async def respond(self) -> None:
@@ -725,7 +725,7 @@ class WitnessLies(Disaster):
         marks = [key for key in witness.data if re.search("/mark/[0-9a-f]{32}$", key)]
         for own, other in zip(marks, reversed(marks), strict=True):
             witness.data[own] = f"retired by {other.rpartition('/')[2]}"
-        await asyncio.sleep(_FAILOVER_SECONDS)
+        await asyncio.sleep(FAILOVER_SECONDS)
         for site in served:
             shop.check(await shop.is_serving(shop.db, site), Property.ISOLATED, f"the witness has stopped {site.site}")
 

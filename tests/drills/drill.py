@@ -12,9 +12,11 @@ from tempfile import mkdtemp
 from typing import NamedTuple
 
 from target.harness.processes import ProcessFailed
-from target.harness.waiting import WaitTimeout
+from target.harness.waiting import WaitTimeout, wait_until
 from tests.drills import checks
+from tests.drills.advice_watcher import AdviceWatcher
 from tests.drills.disasters import DISASTERS, Disaster
+from tests.drills.harmless_events import HARMLESS_EVENTS, HarmlessEvent
 from tests.drills.installation import HOUR_SECONDS, OUTAGES, Administrator, Outage, Point, Shop
 from tests.drills.machines import ProcessShop, SimulatedShop, prepare_machines
 from tests.drills.stores import LargeBlocks, Rbd, Store
@@ -45,8 +47,17 @@ class Drill:
         return f"{name}/{self.outage}" if self.disaster.outages else name
 
     @property
+    def is_harmless(self) -> bool:
+        return issubclass(self.disaster, HarmlessEvent)
+
+    @property
+    def needs_root(self) -> bool:
+        return self.disaster.needs_processes or self.store.needs_root
+
+    @property
     def needs_processes(self) -> bool:
-        return self.disaster.needs_processes or self.store.needs_processes
+        """False if it runs in the simulator. A harmless event needs the simulator's faults even on a real device."""
+        return self.disaster.needs_processes if self.is_harmless else self.needs_root
 
     @property
     def is_redundant(self) -> bool:
@@ -56,7 +67,7 @@ class Drill:
             return self.kind not in PAIRED or self.needs_processes or not is_plain
         if self.store is Rbd and self.kind is Kind.REPLICATED:
             return True
-        if self.needs_processes:
+        if self.needs_processes and not self.is_harmless:
             return self.administrator is not Administrator.LATE
         return self.store is LargeBlocks and self.administrator is not Administrator.AT_ONCE
 
@@ -69,7 +80,7 @@ class Result(NamedTuple):
 
 
 def list_drills() -> Iterator[Drill]:
-    for disaster in DISASTERS:
+    for disaster in (*DISASTERS, *HARMLESS_EVENTS):
         for kind in disaster.kinds:
             outages = disaster.outages or OUTAGES[:1]
             failovers = (False, True) if kind is Kind.REPLICATED else (False,)
@@ -91,7 +102,9 @@ async def _run_before_disaster(drill: Drill, shop: Shop, disaster: Disaster) -> 
     await shop.work(range(3, 5))  # no recovery point has these writes
 
 
-async def _recover_and_check(shop: Shop, disaster: Disaster) -> None:
+async def _run_disaster(shop: Shop, disaster: Disaster) -> None:
+    await disaster.strike()
+    shop.log("the administrator responds")
     await disaster.respond()
     await recover(shop, "")
     if shop.is_host_overlooked:
@@ -111,6 +124,52 @@ async def _recover_and_check(shop: Shop, disaster: Disaster) -> None:
         await checks.check_snapshot(shop, shop.sites[disaster.primary], disaster.snapshot)
 
 
+async def _run_harmless_event(shop: Shop, event: HarmlessEvent) -> None:
+    await checks.wait_until_healthy(shop)
+    copies = await checks.list_valid_copies(shop)
+    earlier_point = shop.newest_point
+
+    # Nobody follows health here, and no command has a confirmation.
+    watcher = AdviceWatcher(shop, may_miss_store=event.hides_store)
+    async with watcher.watching():
+        await event.strike()
+        await event.respond()
+        await checks.wait_until_healthy(shop)
+    shop.check(event.is_noticeable or not watcher.findings, Property.TRUTHFUL, "; ".join(watcher.findings.values()))
+
+    await checks.check_same_wwids(shop)
+    await checks.check_no_silent_loss(shop)
+    await shop.work(range(1))
+    await shop.db.host.log_out()  # an attached host could be the only reason for a refusal
+    await watcher.paste_old_advice()
+    await checks.check_data_at_every_site(shop)
+
+    # Retention runs with the schedules, so a loss may show only after their next turn.
+    await _check_schedules_continue(shop)
+    await checks.wait_until_healthy(shop)
+    lost = copies - await checks.list_valid_copies(shop)
+    shop.check(not lost, Property.NO_LOSS, f"lost: {', '.join(sorted(lost))}")
+
+    await checks.check_point(shop, earlier_point, "earlier")
+    await checks.check_point(shop, shop.newest_point, "next")
+    for snapshot in event.manual_snapshots:
+        await checks.check_snapshot(shop, shop.berlin, snapshot)
+    if shop.snapshot_retention:
+        await checks.check_snapshot(shop, shop.sites[event.primary], event.snapshot)
+
+
+async def _check_schedules_continue(shop: Shop) -> None:
+    before = await checks.list_valid_snapshots(shop)
+    if not await shop.pass_time(HOUR_SECONDS):
+        raise Violation(Property.BACKED_UP, "the backups do not continue after the event")
+
+    async def has_new_snapshot() -> bool:
+        return bool(await checks.list_valid_snapshots(shop) - before)
+
+    if shop.snapshot_retention:
+        await wait_until(has_new_snapshot, what="the next scheduled snapshot", interval=2.0)
+
+
 async def _run(drill: Drill, make_shop: Callable[..., Shop], directory: Path) -> Result:
     async with AsyncExitStack() as cleanup:
         shop = make_shop(directory, drill.kind, drill.store, drill.administrator, cleanup)
@@ -119,9 +178,10 @@ async def _run(drill: Drill, make_shop: Callable[..., Shop], directory: Path) ->
             await _run_before_disaster(drill, shop, disaster)
             shop.log(f"the disaster is {disaster.name}")
             try:
-                await disaster.strike()
-                shop.log("the administrator responds")
-                await _recover_and_check(shop, disaster)
+                if isinstance(disaster, HarmlessEvent):
+                    await _run_harmless_event(shop, disaster)
+                else:
+                    await _run_disaster(shop, disaster)
             except (ProcessFailed, WaitTimeout) as error:
                 raise Violation(Property.RECOVERS, str(error)) from None
         except Violation as violation:

@@ -84,6 +84,8 @@ class Shop(Installation, ABC):
         self.overlooked_host = Host("overlooked", store.block_bytes)
         self.is_host_overlooked = False
         self.inevitable_findings = {"snapshot_evicted"}
+        self.snapshot_retention = "24"
+        """The ``--keep`` of the hourly snapshots, or "" if the group has none."""
         self.newest_point = Point("", {})
         self.replacement: ManagedSite | None = None
         """The array that serves the group after the loss of all sites."""
@@ -186,7 +188,8 @@ class Shop(Installation, ABC):
             volume.wwid = path.wwid
         await self.work(range(COLD_REGION))
         await self.work(range(COLD_REGION, COLD_REGION + 1))
-        await self.must(berlin, f"snapshot schedule {GROUP} --every 1h --keep 24")
+        if self.snapshot_retention:
+            await self.must(berlin, f"snapshot schedule {GROUP} --every 1h --keep {self.snapshot_retention}")
         await self.must(berlin, f"backup add {GROUP} {self.token} --every 5min")
         assert await self._wait_for_point(BACKUP_SECONDS), "the first recovery point has not arrived"
 
@@ -222,7 +225,7 @@ class Shop(Installation, ABC):
 
         async def find() -> str:
             points = await self.list_points() if self.oslo.running else []
-            return next((each["point"] for each in points if each["created_at"] // INTERVAL_SECONDS >= period), "")
+            return next((each["point"] for each in points if each["created_at"] // INTERVAL_SECONDS == period), "")
 
         with contextlib.suppress(WaitTimeout):
             self.newest_point = Point(await wait_until(find, within=within_seconds, interval=1.5), self.copy_data())

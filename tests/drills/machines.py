@@ -1,10 +1,13 @@
 """The machines of a drill: either in the simulator, or as processes with a clock that can be advanced."""
 
+import asyncio
+import os
 import time
-from contextlib import AsyncExitStack
+from contextlib import AbstractContextManager, AsyncExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import Self
+from unittest.mock import patch
 
 from scripts.harness.managed_sites import ManagedSite
 from target.harness.arrays import NamedTarget
@@ -14,6 +17,7 @@ from target.management.setup.site_directory import SiteDirectory
 from tests.drills.installation import Administrator, Shop, Stop
 from tests.drills.stores import Store
 from tests.matrix.installation import PAIRED, Kind
+from tests.simulation.event_loop import PROCESS
 from tests.simulation.management.state_disk import Image, read_image
 from tests.simulation.management.world import MACHINES, Backup, Site, World
 from tests.simulation.witness import WITNESS
@@ -33,6 +37,9 @@ class SimulatedMachine(ManagedSite):
     @property
     def portal(self) -> NamedTarget:
         return self._portal
+
+    def use_portal_at(self, host: str) -> None:
+        self._portal = NamedTarget((host, self.port), self.iqn)
 
     @property
     def running(self) -> bool:
@@ -82,6 +89,7 @@ class SimulatedShop(Shop):
         self.oslo = machines["oslo"]
         self.rome = machines.get("rome", self.rome)
         self.disk = self.berlin.state
+        self._terminal = asyncio.Lock()
         cleanup.enter_context(self.instruments.following_bad_block())
 
     async def start_machines(self) -> None:
@@ -109,9 +117,49 @@ class SimulatedShop(Shop):
             await self.berlin.stop()
         else:
             self.world.machines["berlin"].freeze(loses_power=stop is Stop.POWER_CUT)()
+            self._release_stores()
+
+    def _release_stores(self) -> None:
+        """End the locks that a killed array has on stores outside its state directory, as the kernel would."""
+        stores = {self.store.locate(volume.name).resolve() for volume in self.volumes}
+        with open(os.devnull) as null:
+            for descriptor in Path("/proc/self/fd").iterdir():
+                if not self.disk.is_relative_to(self.berlin.state) and descriptor.resolve() in stores:
+                    os.dup2(null.fileno(), int(descriptor.name))
+
+    def add_address(self, site: ManagedSite, host: str) -> None:
+        self.world.network.aliases[host] = MACHINES[site.site]
+        self.world.network.missing_addresses.discard(host)
+
+    def remove_address(self, host: str) -> None:
+        self.world.network.missing_addresses.add(host)
+
+    def redirect_hosts(self, site: ManagedSite, host: str) -> None:
+        """Let the hosts log in to ``site`` at the address ``host``."""
+        assert isinstance(site, SimulatedMachine)
+        site.use_portal_at(host)
+        self.db.host.disconnect([site])
+
+    def shifting_clock(self, site: ManagedSite, seconds: float) -> AbstractContextManager[object]:
+        """Make the wall clock of one machine wrong for the duration of the block."""
+        return patch.dict(self.world.clock_errors, {site.site: seconds})
+
+    def limiting_free_space(self, site: ManagedSite, free_bytes: int) -> AbstractContextManager[object]:
+        """Let the file systems of one machine report ``free_bytes`` for the duration of the block. No write fails."""
+        statvfs = os.statvfs
+
+        def measure(path: Path) -> os.statvfs_result:
+            space = statvfs(path)
+            if PROCESS.get() is not self.world.machines[site.site].process:
+                return space
+            blocks = free_bytes // space.f_frsize
+            return os.statvfs_result((*space[:3], blocks, blocks, *space[5:]))
+
+        return patch.object(os, "statvfs", measure)
 
     async def _run_cli(self, site: ManagedSite, line: str) -> ProcessResult:
-        reply = await self.world.pairvol(line, site.site)
+        async with self._terminal:
+            reply = await self.world.pairvol(line, site.site)
         return ProcessResult(reply.status, reply.output, reply.error)
 
 

@@ -18,7 +18,7 @@ class Store:
 
     name = "file"
     block_bytes = 512
-    needs_processes = False
+    needs_root = False
 
     def __init__(self, installation: Installation) -> None:
         self._installation = installation
@@ -64,10 +64,10 @@ class BlockDevice(Store):
     """A loop device without a UUID, behind a link such as those in /dev/disk. It needs root."""
 
     name = "block-device"
-    needs_processes = True
+    needs_root = True
 
     async def provide(self, volume: str) -> str:
-        await attach_device(self._installation, self.locate(volume))
+        attach_device(self._installation, self.locate(volume))
         return await super().provide(volume)
 
     async def remove(self, volume: str) -> None:
@@ -87,7 +87,7 @@ class Rbd(Store):
     """Images in a namespace of the cluster ``ceph``, which the runner starts."""
 
     name = "rbd"
-    needs_processes = True
+    needs_root = True
     ceph: ClassVar[SmallCeph]
     _place = ""
 

@@ -8,6 +8,7 @@ import pytest
 from target.harness.processes import ROOT, run_to_end
 from tests.drills.disasters import DISASTERS
 from tests.drills.drill import list_drills
+from tests.drills.harmless_events import HARMLESS_EVENTS
 from tests.drills.mutants import MUTANTS
 from tests.matrix.mutants import Mutant
 
@@ -16,10 +17,16 @@ QUICK_SAMPLE = (
     "site-lost-in-partition/active-active/file/overlooks",
     "array-restarts/active-passive/file/at-once/power-cut/link-down",
 )
-PROCESS_SAMPLE = (
+HARMLESS_SAMPLE = (
+    "harmless-late-mount/one-site/file/at-once",
+    "harmless-two-pass-copy/one-site/file/at-once",
+    "harmless-link-loss-spans-backup/active-active/file/at-once",
+)
+ROOT_SAMPLE = (
     "secondary-disk-returns-empty/active-active/block-device/late",
     "disk-fills/one-site/file/late",
     "vault-full/one-site/file/late",
+    "harmless-new-host-name/one-site/block-device/at-once",
 )
 _DEADLINE_SECONDS = 600.0
 
@@ -33,11 +40,11 @@ async def run(*arguments: str) -> str:
 def test_names_of_drills_are_unique_and_include_the_samples() -> None:
     names = [str(drill) for drill in list_drills()]
     assert len(names) == len(set(names))
-    assert {*QUICK_SAMPLE, *PROCESS_SAMPLE, *(each.cell for each in MUTANTS)} <= set(names)
+    assert {*QUICK_SAMPLE, *HARMLESS_SAMPLE, *ROOT_SAMPLE, *(each.cell for each in MUTANTS)} <= set(names)
 
 
 def test_each_disaster_has_a_drill() -> None:
-    assert {drill.disaster for drill in list_drills()} == set(DISASTERS)
+    assert {drill.disaster for drill in list_drills()} == {*DISASTERS, *HARMLESS_EVENTS}
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
@@ -49,17 +56,21 @@ async def test_quick_sample_recovers_the_best_copy() -> None:
     await run(*QUICK_SAMPLE)
 
 
+async def test_quick_sample_of_harmless_events_needs_no_confirmation() -> None:
+    await run(*HARMLESS_SAMPLE)
+
+
 @pytest.mark.slow
 async def test_each_simulated_disaster_recovers_the_best_copy() -> None:
-    last_drills = {drill.disaster: str(drill) for drill in list_drills() if not drill.needs_processes}
+    last_drills = {drill.disaster: str(drill) for drill in list_drills() if not (drill.needs_root or drill.is_harmless)}
     await run(*last_drills.values(), "machine-rolled-back/one-site/file/overlooks")
 
 
-async def test_sample_with_processes_recovers_the_best_copy(
+async def test_sample_that_needs_root_recovers_the_best_copy(
     require_root: None, require_tool: Callable[[str], str]
 ) -> None:
     require_tool("losetup")
-    done = await run_to_end([str(ROOT / "scripts" / "drills"), *PROCESS_SAMPLE], _DEADLINE_SECONDS)
+    done = await run_to_end([str(ROOT / "scripts" / "drills"), *ROOT_SAMPLE], _DEADLINE_SECONDS)
     assert done.status == 0, done.output + done.error
 
 

@@ -1,9 +1,9 @@
 """Small file systems and block devices, which need root. Each lasts as long as its installation."""
 
 import os
+import subprocess
 from pathlib import Path
 
-from target.harness.processes import run_to_end
 from tests.matrix.hosts import VOLUME_BYTES
 from tests.matrix.installation import Installation, run_tool
 
@@ -34,15 +34,18 @@ async def fill_file_system(disk: Path, free_bytes: int) -> None:
         os.fsync(ballast.fileno())
 
 
-async def attach_device(installation: Installation, link: Path) -> None:
+def attach_device(installation: Installation, link: Path) -> None:
     """Make ``link`` a symbolic link to an empty loop device, which has no UUID."""
     backing = installation.directory / f"{link.name}.backing"
     backing.write_bytes(bytes(VOLUME_BYTES))
-    done = await run_to_end(["losetup", "--find", "--show", str(backing)], 30.0)
-    assert done.status == 0, done.error
-    device = done.output.strip()
-    installation.cleanup.push_async_callback(run_tool, "losetup", "--detach", device)
+    device = _run_losetup("--find", "--show", str(backing))
+    installation.cleanup.callback(_run_losetup, "--detach", device)
     link.symlink_to(device)
+
+
+def _run_losetup(*arguments: str) -> str:
+    """Return the output. Blocks, because the simulator's event loop cannot wait for a process."""
+    return subprocess.check_output(["losetup", *arguments], text=True).strip()
 
 
 def write_device(path: Path, data: bytes) -> None:

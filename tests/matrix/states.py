@@ -296,7 +296,7 @@ class OnDevice(State):
 
     async def provide_disk(self) -> None:
         await super().provide_disk()
-        await attach_device(self.installation, self.installation.disk / "db.img")
+        attach_device(self.installation, self.installation.disk / "db.img")
 
 
 class DeviceRecreated(OnDevice):

@@ -20,6 +20,8 @@ from tests.simulation.event_loop import PROCESS, Process, VirtualLoop
 if TYPE_CHECKING:
     from tests.simulation.journal import Journal
 
+UNIX_SOCKET_PORTS = (1, 2)
+"""The ports that stand for Unix sockets, which need no address."""
 _SYN_SECONDS = (1.0, 2.0, 4.0, 8.0)
 _SEGMENT_SPLIT = 0.03
 _SEGMENT_COALESCE = 0.7
@@ -286,6 +288,10 @@ class Network:
         self.machines: dict[str, Machine] = {}
         self.paths: dict[tuple[str, str], Path] = {}
         self.listeners: dict[tuple[str, int], Listener] = {}
+        self.aliases: dict[str, str] = {}
+        """The name of the machine that has each further address."""
+        self.missing_addresses: set[str] = set()
+        """The addresses that their machines lack at present, so that no process can start to listen there."""
         self.endpoints: dict[Endpoint, None] = {}
         self.stalled: dict[_Pipe, Endpoint] = {}
         self._connections = 0
@@ -303,6 +309,8 @@ class Network:
     def listen(self, factory: Callable[[], Any], host: str, port: int) -> Listener:
         process = PROCESS.get()
         assert process is not None
+        if host in self.missing_addresses and port not in UNIX_SOCKET_PORTS:
+            raise OSError(errno.EADDRNOTAVAIL, os.strerror(errno.EADDRNOTAVAIL))
         if (host, port) in self.listeners:
             raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
         listener = self.listeners[host, port] = Listener(self, process, factory, (host, port))
@@ -311,11 +319,12 @@ class Network:
     async def connect(self, factory: Callable[[], Any], host: str, port: int) -> tuple[Endpoint, Any]:
         process = PROCESS.get()
         assert process is not None
-        there = self.path(process.machine.name, host)
-        back = self.path(host, process.machine.name)
+        destination = self.aliases.get(host, host)
+        there = self.path(process.machine.name, destination)
+        back = self.path(destination, process.machine.name)
         for again in (*_SYN_SECONDS, None):
             await asyncio.sleep(self._delay(there) + self._delay(back))
-            if self.machines[host].up and not there.blocked and not back.blocked:
+            if self.machines[destination].up and not there.blocked and not back.blocked:
                 break
             if again is None:
                 raise OSError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT))

@@ -140,7 +140,7 @@ def surroundings(sites: Environment, seed: int, *, verbose: bool) -> Iterator[No
     root.addHandler(handler)
     root.setLevel(logging.INFO if verbose else logging.ERROR)
     logging.disable(logging.NOTSET)
-    _set_clocks(lambda: sites.wall_offset + sites.loop.time(), sites.loop.time)
+    _set_clocks(sites.read_wall_clock, sites.loop.time)
     random.seed(seed)
     gc.disable()
     try:

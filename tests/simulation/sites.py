@@ -4,7 +4,7 @@ from collections.abc import Callable
 from random import Random
 
 from tests.simulation.arrays import SERIALS, SimulatedArray
-from tests.simulation.event_loop import Process, VirtualLoop
+from tests.simulation.event_loop import PROCESS, Process, VirtualLoop
 from tests.simulation.features import Features
 from tests.simulation.images import Images
 from tests.simulation.journal import Journal
@@ -25,6 +25,14 @@ class Environment:
         self.network.loop = self.loop = VirtualLoop(self.network.connect, self.network.listen)
         self.journal.clock = self.loop.now
         self.wall_offset = 1.7e9
+        self.clock_errors: dict[str, float] = {}
+        """The seconds by which the wall clock of a process is ahead, by its name."""
+
+    def read_wall_clock(self) -> float:
+        """Return the Unix time of the calling process."""
+        process = PROCESS.get()
+        error_seconds = 0.0 if process is None else self.clock_errors.get(process.name, 0.0)
+        return self.wall_offset + self.loop.time() + error_seconds
 
     def has_storage_fault(self, name: str) -> bool:
         """Return True if the storage of the array ``name`` has had a fault, so that it may log disk errors."""

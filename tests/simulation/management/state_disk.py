@@ -97,6 +97,8 @@ class StateDisk:
         """Make the file or directory that is open as ``descriptor`` durable."""
         path = Path(f"/proc/self/fd/{descriptor}")
         status = os.fstat(descriptor)
+        if stat.S_ISBLK(status.st_mode):  # a device is not part of the directory
+            return
         if stat.S_ISDIR(status.st_mode):
             self._sync_directory(path)
             return

@@ -50,6 +50,7 @@ from target.volumes.file_system import PAGE_BYTES, RWF_DSYNC, FileExtents, PageC
 from tests.simulation.arrays import substituted
 from tests.simulation.event_loop import PROCESS, Process
 from tests.simulation.management.state_disk import Image, StateDisk, read_image
+from tests.simulation.network import UNIX_SOCKET_PORTS
 from tests.simulation.run import surroundings
 from tests.simulation.sites import Environment
 from tests.simulation.witness import SimulatedEtcd
@@ -61,7 +62,7 @@ MACHINES = ADDRESSES | {VAULT: "127.0.0.7", "rome": "127.0.0.8"}
 """The address of every machine that can have an array. rome is for a new installation."""
 START_SECONDS = 2.0
 """The time after which a started array serves, and has reached its peer."""
-_SOCKET_PORTS = {ADMIN_SOCKET: 1, ISCSI_SOCKET: 2}
+_SOCKET_PORTS = dict(zip((ADMIN_SOCKET, ISCSI_SOCKET), UNIX_SOCKET_PORTS, strict=True))
 _THREAD_SECONDS = 0.001
 _FILE_SYSTEM_BYTES = 128 << 30
 
