@@ -500,7 +500,7 @@ class SplitBrain(_LosesSite, _GoesBackInTime):
         at_paris = shop.copy_data()
         await shop.must(shop.berlin, f"host add {host.iqn} --volume db log --no-chap")
         await self.partition()
-        done = await run_confirmed(shop, shop.paris, f"pair takeover {GROUP} --force")
+        done = await run_confirmed(shop, shop.paris, f"pair takeover {GROUP}")
         assert done.status == 0, done.error
         for volume in shop.volumes:
             await host.find_path(shop.paris, volume.lun)

@@ -18,13 +18,13 @@ async def restore_point_before(shop: Shop, site: ManagedSite, unix_time: float) 
     if not points:
         raise Violation(Property.BACKED_UP, "the vault has no recovery point from before the disaster")
     await shop.db.host.log_out()
-    await _must_recover(shop, site, f"backup restore {GROUP} {points[-1]} --force")
+    await _must_recover(shop, site, f"backup restore {GROUP} {points[-1]}")
 
 
 async def restore_lost_disk(shop: Shop, site: ManagedSite, unix_time: float) -> None:
     """Restore ``latest``. If the array refuses to choose, name the last point before the loss at ``unix_time``."""
     await shop.db.host.log_out()
-    if (await run_confirmed(shop, site, f"backup restore {GROUP} latest --force")).status:
+    if (await run_confirmed(shop, site, f"backup restore {GROUP} latest")).status:
         await restore_point_before(shop, site, unix_time)
 
 

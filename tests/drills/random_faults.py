@@ -238,7 +238,7 @@ class _Run:
         await shop.db.host.log_out()
         shop.skip_time(INTERVAL_SECONDS)
         await asyncio.sleep((1 - time.time() % 1 - self._random.uniform(0, 0.3)) % 1)
-        done = await run_confirmed(shop, await self._find_primary(), f"backup restore {GROUP} {point.point} --force")
+        done = await run_confirmed(shop, await self._find_primary(), f"backup restore {GROUP} {point.point}")
         if done.status:
             raise Violation(Property.RECOVERS, f"HEALTHY, but the restore is refused: {done.error}")
         self._history.last = number
