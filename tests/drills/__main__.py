@@ -7,10 +7,10 @@ import random
 import sys
 from collections import Counter
 
-from tests.drills.drill import list_drills
+from tests.drills.drill import Drill, list_drills
 from tests.drills.mutants import MUTANTS
 from tests.drills.runner import run_process_drills, run_seeds, run_simulated_drills
-from tests.matrix.mutants import is_caught
+from tests.matrix.mutants import Mutant, is_caught
 from tests.matrix.reporting import matches
 
 
@@ -33,15 +33,24 @@ def _parse_arguments() -> argparse.Namespace:
     return parser.parse_args()
 
 
-async def _run_mutants() -> int:
-    return int(not all(await asyncio.gather(*(is_caught(mutant, "tests.drills") for mutant in MUTANTS))))
+async def _run_mutants(drills: list[Drill], jobs: int) -> int:
+    """Run the mutants that one of ``drills`` must catch, and return the exit status."""
+    slots = asyncio.Semaphore(jobs)
+
+    async def run(mutant: Mutant) -> bool:
+        async with slots:
+            return await is_caught(mutant, "tests.drills")
+
+    selected = [mutant for mutant in MUTANTS if any(matches(drill, mutant.cell) for drill in drills)]
+    if not selected:
+        print("the selected drills have no mutant; see tests/drills/mutants.py", file=sys.stderr)
+        return 2
+    return int(not all(await asyncio.gather(*map(run, selected))))
 
 
 def main() -> int:
     """Run the selected drills. Return 0 if all pass, 1 if any fails or is broken, and 2 if a pattern matches none."""
     args = _parse_arguments()
-    if args.mutants:
-        return asyncio.run(_run_mutants())
     if args.random is not None:
         counts = run_seeds(range(args.seed, args.seed + args.random), args.jobs, is_verbose=args.log)
         violations = counts.pop("violations", 0)
@@ -59,6 +68,8 @@ def main() -> int:
     if args.list:
         print(*drills, sep="\n")
         return 0
+    if args.mutants:
+        return asyncio.run(_run_mutants(drills, args.jobs))
     real = [each for each in drills if each.needs_processes]
     simulated = [each for each in drills if not each.needs_processes]
     verdicts = Counter(run_simulated_drills(simulated, args.jobs, is_verbose=args.log))
