@@ -34,7 +34,7 @@ from target.iscsi.portal import IscsiPortal
 from target.model.api import JsonObject
 from target.model.array_report import ArrayReport
 from target.model.health.report import Health
-from target.network.listening_sockets import ListeningSockets, check_not_all_in_use
+from target.network.listening_sockets import ListeningSockets, probe_addresses
 from target.replication.data_path.status_report import build_pair_status
 from target.replication.link.rpc import RpcConnection, RpcHandler, reject_call
 from target.replication.witness.store import WitnessClient
@@ -228,12 +228,13 @@ class Array:
         """Raise UserError if all ports are in use, because the array may be running on a copy of the state directory.
 
         Two arrays with one identity must not reach the peer or the witness, so this one does not wait for the ports.
+        If it has none of its addresses, the original may be running on another machine, and it contacts neither.
         """
         addresses = [address for address, _ in self.config.tagged_portals]
         if self.config.setup is not None:
             addresses.append(self.config.setup.local_link_address)
-        if self.storage.state_dir is not None:
-            await check_not_all_in_use(addresses)
+        if self.storage.state_dir is not None and not await probe_addresses(addresses):
+            self.sockets.has_address.clear()
 
     async def _listen(self) -> None:
         self.configure_portal_groups()

@@ -46,7 +46,7 @@ class RemoteSites:
         self._execute_call = execute_call
         self.peer: Peer | None = None
         """None unless the configuration has a ``[remote_copy]`` section."""
-        self.witness = ReplaceableWitness()
+        self.witness = ReplaceableWitness(sockets.has_address.is_set)
         self.join_problem = ""
         """The reason why a pending join has not completed."""
         self.catalog_problems: tuple[CatalogProblem, ...] = ()

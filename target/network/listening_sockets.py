@@ -110,6 +110,9 @@ class ListeningSockets:
         self._sockets: list[ListeningSocket] = []
         self._reload: asyncio.Task[object] | None = None
         self._before_reload: set[tuple[Purpose, Address]] = set()
+        self.has_address = asyncio.Event()
+        """Cleared by an array that starts with neither a portal nor its link address, until one of them is bound."""
+        self.has_address.set()
 
     def __iter__(self) -> Iterator[ListeningSocket]:
         return (each for each in self._sockets if not each.is_closed)
@@ -137,6 +140,12 @@ class ListeningSockets:
         on_bound_late: Callable[[], None] = lambda: None,
     ) -> ListeningSocket:
         """Return a socket that is bound, or that waits for its address. Raises UserError."""
+
+        def on_bound(notify: Callable[[], None] = lambda: None) -> None:
+            if purpose in (Purpose.PORTAL, Purpose.LINK):
+                self.has_address.set()
+            notify()
+
         is_new = asyncio.current_task() is self._reload and (purpose, address) not in self._before_reload
         opened = ListeningSocket(purpose, address, new_protocol)
         if should_accept:
@@ -147,32 +156,36 @@ class ListeningSockets:
         except asyncio.CancelledError:
             opened.close()
             raise
-        if error is not None:
+        if error is None:
+            on_bound()
+        else:
             problem = f"{purpose} {address}: cannot listen: {describe_listen_error(error)}"
             if is_new or not self._can_wait:
                 raise UserError(problem, fix=fix_for_listening(error))
             log.error("%s; retrying, see pairvol health", problem)
-            opened.keep_trying(on_bound_late)
+            opened.keep_trying(lambda: on_bound(on_bound_late))
 
         self._sockets = [*self, opened]
         return opened
 
 
-async def check_not_all_in_use(addresses: Sequence[Address]) -> None:
-    """Raise UserError if other processes listen on every one of ``addresses``."""
+async def probe_addresses(addresses: Sequence[Address]) -> bool:
+    """Return False if each of ``addresses`` is unavailable. Raises UserError if other processes listen on all."""
+    errors = set()
     for address in addresses:
         try:
             (await bind(asyncio.Protocol, *address)).close()
         except OSError as error:
-            if error.errno == errno.EADDRINUSE:
-                continue
-        return
+            errors.add(error.errno)
+        else:
+            return True
 
-    if addresses:
+    if errors == {errno.EADDRINUSE}:
         raise UserError(
             f"{', '.join(map(str, addresses))}: cannot listen: {os.strerror(errno.EADDRINUSE)}",
             fix="stop the program that ss -ltnp shows there, or choose another address or port",
         )
+    return not errors
 
 
 def describe_listen_error(error: OSError) -> str:

@@ -177,13 +177,13 @@ def _run_with_grants(args: argparse.Namespace, *, is_service: bool) -> JsonObjec
 
 def _check_ports_are_free() -> None:
     """Raise UserError if another program, such as another iSCSI target, has a port. The service would wait for it."""
-    from target.network.listening_sockets import check_not_all_in_use  # slow to import
+    from target.network.listening_sockets import probe_addresses  # slow to import
     from target.state.site_files import SiteFiles
 
     setup = SiteFiles(ARRAY_SERVICE.state_dir).load_record().setup
     assert setup is not None
     for address in (*map(setup.localize, setup.portals), setup.local_link_address):
-        asyncio.run(check_not_all_in_use([address]))
+        asyncio.run(probe_addresses([address]))
 
 
 def run_setup(args: argparse.Namespace) -> int:

@@ -444,6 +444,10 @@ class LinkTransport:
                 connection.send(Frame(FrameType.ANSWER, request=pending.request, flags=Answer.DISK_STALLED))
 
     async def _dial(self) -> None:
+        if not self._sockets.has_address.is_set():  # a copy of a running array would displace the original's link
+            self.down_reason = "not contacted until this site has one of its addresses"
+            await self._sockets.has_address.wait()
+
         attempt = short_lived = failures = 0
         while True:
             peer = self._peer_addresses[failures % len(self._peer_addresses)]

@@ -101,9 +101,13 @@ class NoWitness:
 
 
 class ReplaceableWitness:
-    """A ``WitnessClient`` that forwards to the current client. ``endpoints`` has the URLs of that client."""
+    """A ``WitnessClient`` that forwards to the current client. ``endpoints`` has the URLs of that client.
 
-    def __init__(self) -> None:
+    Requests fail unless the array ``has_address``, because it may be a copy of one that is running elsewhere.
+    """
+
+    def __init__(self, has_address: Callable[[], bool] = lambda: True) -> None:
+        self._has_address = has_address
         self._client: WitnessClient = NoWitness()
         self.endpoints = frozenset[str]()
         self._requests = Counter[WitnessClient]()  # in flight
@@ -154,6 +158,9 @@ class ReplaceableWitness:
         return await self._request(lambda client: client.create_guarded(key, value, guard, expected))
 
     async def _request(self, send: Callable[[WitnessClient], Awaitable[T]]) -> T:
+        if not self._has_address():
+            raise StoreUnreachable("not contacted until this site has one of its addresses")
+
         client = self._client
         endpoints = self.endpoints
         self._requests[client] += 1

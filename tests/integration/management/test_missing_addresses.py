@@ -22,8 +22,8 @@ pytestmark = pytest.mark.slow
 _FORMER_HOSTS = {"berlin": "198.51.100.1", "paris": "198.51.100.2"}
 
 
-def store_former_addresses(site: ManagedSite) -> None:
-    """Make the record of a stopped site that of two machines that had other addresses."""
+def store_former_addresses(site: ManagedSite, *, has_peer_moved: bool = True) -> None:
+    """Make the record of a stopped site that of a machine that had another address."""
     files = SiteFiles(site.state)
     record = files.load_record()
     setup = record.setup
@@ -32,7 +32,7 @@ def store_former_addresses(site: ManagedSite) -> None:
     def former(address: Address, owner: str = site.site) -> Address:
         return Address(_FORMER_HOSTS[owner], address.port)
 
-    peer = replace(setup.peer, address=former(setup.peer.address, setup.peer.site))
+    peer = replace(setup.peer, address=former(setup.peer.address, setup.peer.site)) if has_peer_moved else setup.peer
     setup = replace(setup, portals=(former(setup.portals[0]),), link_address=former(setup.link_address), peer=peer)
     api = record.api and replace(record.api, listen=former(record.api.listen))
     web_address = record.web_address and former(record.web_address)
@@ -89,3 +89,20 @@ async def test_site_waits_for_a_port_but_a_copy_of_a_running_site_does_not_start
 
         with pytest.raises(ProcessFailed, match="cannot listen: Address already in use"):
             cleanup.push_async_callback((await copy.start()).stop)
+
+
+async def test_copy_on_another_machine_contacts_neither_the_peer_nor_the_witness(tmp_path: Path) -> None:
+    async with ManagedSites(tmp_path) as sites, AsyncExitStack() as cleanup:
+        await sites.berlin.manage("volume add", name="db", size="1MiB", mode="active/passive")
+        copy = ManagedSite(tmp_path, "berlin", machine="copy")
+        shutil.copytree(sites.berlin.state, copy.state, ignore=shutil.ignore_patterns("*.sock"))
+        store_former_addresses(copy, has_peer_moved=False)
+        cleanup.push_async_callback((await copy.start()).stop)
+
+        async def is_isolated() -> bool:
+            findings = (await copy.fetch_health()).findings
+            return sum("not contacted until" in each.describe() for each in findings) == 2
+
+        await wait_until(is_isolated, within=30, interval=0.2, what="the findings on the peer and the witness")
+        assert "replaced by a new connection" not in sites.paris.log
+        await until_healthy(sites.paris)
