@@ -21,7 +21,7 @@ from target.configuration.volumes import VolumeConfig
 from target.model.store_verdict import StoreVerdict
 from target.snapshots.interfaces import SideFileStore
 from target.volumes.block_device import is_block_device
-from target.volumes.content_samples import Comparison
+from target.volumes.content_samples import ContentRecord
 from target.volumes.encrypted_volume import EncryptableVolume, EncryptedVolume, KeyFile, MemoryKey, check_has_no_key
 from target.volumes.file_opening import probe_file
 from target.volumes.file_volume import FileVolume
@@ -63,8 +63,8 @@ class Backend:
     """The storage for the snapshots, which ``open_store`` adds."""
     marker: PairMarker | None = None
     """The mark of a replica, if the store is a file or block device."""
-    content: Comparison | None = None
-    """Set if the store can have content samples. ``open_store`` replaces it with the result of comparing them."""
+    content: ContentRecord | None = None
+    """Set if the store can have content samples. ``open_store`` adds those of a recognized store."""
     verdict: StoreVerdict = StoreVerdict.NEW
     """The decision on the store, which ``open_store`` adds."""
     backed: BackedVolume | None = None

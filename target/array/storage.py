@@ -33,7 +33,7 @@ from target.state.verifications import Verifications
 from target.volumes.atomic_write_log import MirroredWriteLog
 from target.volumes.bitmap_file import BitmapFile, check_bitmap_file
 from target.volumes.companion_files import ATOMIC_LOG_SUFFIX, REGION_MAP_SUFFIX
-from target.volumes.content_samples import Comparison, ContentRecord
+from target.volumes.content_samples import ContentRecord
 from target.volumes.file_volume import FileVolume
 from target.volumes.region_map import open_region_map
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, access_store
@@ -101,7 +101,7 @@ class Storage:
             unflushed.set_lost(merge_ranges([*unflushed.lost_ranges, *self.lost_writes.get(backend.volume_id)]))
         has_other_writers = config.write_protected or backend.gateway is not None
         is_sampled = self.is_durable and backend.persistent_id and not has_other_writers
-        return replace(backend, content=Comparison(ContentRecord())) if is_sampled else backend
+        return replace(backend, content=ContentRecord()) if is_sampled else backend
 
     async def close_backend(self, backend: Backend) -> None:
         """Close a backing store. Raises VolumeError.

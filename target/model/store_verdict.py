@@ -86,12 +86,25 @@ class StoreEvidence:
 
 
 def judge_store(evidence: StoreEvidence) -> StoreVerdict:
-    """Return the verdict on a store."""
+    """Return the verdict on a store. The first of these cases that applies decides.
+
+    1. A file without any bytes is NEW, because only an operator creates one. It is EMPTY if it would cost an
+       unreplicated volume its snapshots.
+    2. A store that nothing contradicts is the SAME if it has the mtime of its close, or if it has its own ID and there
+       is no mtime to compare. It is UNPROVEN if a crash has left it no sample, or if its ID or mtime is new and only
+       the samples identify it. A volume that was closed without data is identified by a blank store.
+    3. Any other store without the volume's ID is FOREIGN. It is NEW if the volume expects no particular store, or if a
+       resync can fill it and destroy nothing.
+    4. The volume's own file with another mtime or stamp is REWRITTEN, unless it is the only copy and either has
+       snapshots or was emptied.
+    5. The own store of a volume that expects none, and has no snapshots, is NEW.
+    6. Every remaining store has the right ID and the wrong data. It is EMPTY if it is blank, and otherwise CHANGED.
+    """
     file = evidence.file
     samples = evidence.samples
     is_own = evidence.id is IdMatch.OWN
     is_only_copy = evidence.is_expected and not evidence.is_replica
-    if evidence.has_no_bytes:  # only an operator creates such a file
+    if evidence.has_no_bytes:
         return StoreVerdict.EMPTY if is_only_copy and evidence.has_snapshots else StoreVerdict.NEW
 
     if not evidence.is_contradicted:

@@ -78,7 +78,8 @@ class Bench:
         await self.update()
 
     async def looks_zeroed(self) -> bool:
-        return (await compare_samples(self.disk, self.stored)).is_zeroed
+        comparison = await compare_samples(self.disk, self.stored)
+        return bool(comparison.differing) and not comparison.has_read_data
 
 
 @pytest.mark.parametrize("seed", range(10))
