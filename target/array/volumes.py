@@ -107,7 +107,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         self.exports = self.snapshot_services.exports
         self.copy_throttle = make_throttle(config.copy_rate)
         self.pacer = Pacer(server.host_load, time.monotonic, asyncio.sleep, config.copy_priority)
-        free_space = partial(self.snapshot_services.drop_resync_images, asyncio.get_running_loop())
+        free_space = partial(self.snapshot_services.free_volume_space, asyncio.get_running_loop())
         self._context = VolumeContext(
             storage,
             server,

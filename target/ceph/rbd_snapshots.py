@@ -68,6 +68,7 @@ class RbdSnapshots:
     ) -> None:
         self._is_complete = is_complete  # False while a promoted volume reads from its recovery point
         self.is_pinned = False
+        self.is_using_reserve = False
         self.read_from_peer: ReadFromPeer = read_from_nowhere  # unused, because Ceph has replicas of its own
         self.on_changed: Callable[[], None] = lambda: None
         self._volume = volume

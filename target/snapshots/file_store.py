@@ -187,6 +187,14 @@ class SideFileDirectory:
         with self._deletion_lock:
             self._delete(number)
 
+    def discard_now(self, number: int) -> None:
+        """Like :meth:`delete_now`, but leave a tombstone, so that the next start does not wait for the file."""
+        self._discard(number)
+
+    def measure_free_now(self) -> int:
+        """Return the free bytes of the file system. Blocks; raises OSError."""
+        return self._measure()[0]
+
     async def check_space(self, length_bytes: int, *, is_overlay: bool = False) -> None:
         reserves = 2 if is_overlay else 1
         is_old = time.monotonic() > self._measured_at + _MEASUREMENT_SECONDS

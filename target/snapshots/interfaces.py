@@ -111,6 +111,11 @@ class VolumeSnapshots(Protocol):
     """True while a takeover needs the resync image, which is then not dropped to make space for other writes."""
 
     @property
+    def is_using_reserve(self) -> bool:
+        """True if the last copy for a manual snapshot has taken space that is reserved for other data."""
+        ...
+
+    @property
     def overlays(self) -> ExportOverlays:
         """The overlays of the writable exports. They are opened, closed and invalidated with their snapshots."""
         ...

@@ -25,6 +25,7 @@ from target.volumes.store_access import access_store
 
 REVOCATION_WAIT_SECONDS = 2.0  # how long it waits for the exports of a removed host to end
 UNEXPORT_WAIT_SECONDS = 10.0  # how long a command waits for the deletion of an export's overlay
+WRITE_ROOM_BYTES = 4 << 20  # the free space for which manual snapshots in the reserve are given up
 
 
 class SnapshotServices:
@@ -45,6 +46,7 @@ class SnapshotServices:
     ) -> None:
         self._volumes = volumes
         self._tasks = tasks
+        self._point_restores = storage.point_restores
         self.snapshots = ArraySnapshots(
             storage.metadata,
             time.time,
@@ -114,12 +116,39 @@ class SnapshotServices:
                 used_bytes = (await access_store(path, path.stat)).st_blocks * 512
         return UNLIMITED_BYTES if used_bytes <= room_bytes else max(0, room_bytes)
 
-    def drop_resync_images(self, loop: asyncio.AbstractEventLoop, device: int) -> None:
-        """Free the space of the temporary snapshots on a full file system. Blocks, in the failed write's thread.
+    def free_volume_space(self, loop: asyncio.AbstractEventLoop, device: int) -> None:
+        """Free the space of snapshots for a write to a volume on a full file system. Blocks, in that write's thread.
 
-        A snapshot without its side file is invalid, so the write need not wait for the event loop or the catalog. An
-        image stays if an older manual snapshot depends on it.
+        A snapshot without its side file is invalid, so the write need not wait for the event loop or the catalog.
         """
+        self._drop_resync_images(loop, device)
+
+        records = self.snapshots.table.list_records()
+        if self._point_restores.by_volume or any(each.state is SnapshotState.RESTORING for each in records):
+            return  # the write may be that of a restore, which fails instead
+        for volume in list(self._volumes.values()):
+            if volume.side_files is not None and volume.side_files.device == device:
+                with suppress(OSError):  # the write fails again
+                    self._reclaim_reserve(loop, volume, volume.side_files)
+
+    def _reclaim_reserve(self, loop: asyncio.AbstractEventLoop, volume: ServedVolume, files: SideFileDirectory) -> None:
+        """Drop the oldest snapshots of a volume that is using the reserve, unless they are too small. Blocks."""
+        chain = volume.filter.chain
+        records = self.snapshots.table.list_records(volume=volume.name)
+        valid = [each.number for each in records if each.is_usable]
+        if not chain.is_using_reserve or chain.is_pinned or sum(map(chain.get_used_bytes, valid)) < WRITE_ROOM_BYTES:
+            return
+
+        free_bytes = files.measure_free_now()  # only once, because some file systems report freed space late
+        for number in valid:
+            if free_bytes >= WRITE_ROOM_BYTES:
+                break
+            free_bytes += chain.get_used_bytes(number)
+            loop.call_soon_threadsafe(self._start_invalidation, volume.name, number)
+            files.discard_now(number)
+
+    def _drop_resync_images(self, loop: asyncio.AbstractEventLoop, device: int) -> None:
+        """Drop the temporary snapshots in a file system, unless an older manual one depends on them. Blocks."""
         records = self.snapshots.table.list_records()
         restoring = {each.volume for each in records if each.state is SnapshotState.RESTORING}
         manual = [each for each in records if each.kind is SnapshotKind.USER and each.is_usable]

@@ -4,7 +4,7 @@ import asyncio
 import errno
 import os
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, patch
@@ -106,6 +106,28 @@ async def test_snapshot_of_an_operator_does_not_yield_its_space(tmp_path: Path) 
         with full_file_system(tmp_path), pytest.raises(SpaceExhausted):
             await array.units[0].volume.write(0, NEW)
         assert await read_snapshot(array, number, "other") == bytes(len(OLD))
+
+
+@pytest.mark.parametrize("is_using_reserve", [False, True])
+async def test_manual_snapshot_returns_only_the_reserve_to_a_write(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_using_reserve: bool
+) -> None:
+    monkeypatch.setattr("target.snapshots.file_store._MEASUREMENT_SECONDS", 0)
+    monkeypatch.setattr("target.array.snapshots.services.WRITE_ROOM_BYTES", len(NEW))
+    async with running(tmp_path, FILE + OTHER) as array:
+        other = array.units[1].volume
+        await other.write(0, OLD)
+        await array.snapshots.create(["other"], "other", "s")
+        if not is_using_reserve:
+            await other.write(0, NEW)
+        monkeypatch.setattr(os, "statvfs", lambda path: os.statvfs_result((4096, 4096, 100_000, 0, 0, 0, 0, 0, 0, 255)))
+        await other.write(0, NEW)
+        assert list_states(array) == ["valid"]
+
+        with full_file_system(tmp_path), nullcontext() if is_using_reserve else pytest.raises(SpaceExhausted):
+            await array.units[0].volume.write(0, NEW)
+    async with running(tmp_path, FILE + OTHER) as array:
+        assert list_states(array)[0].startswith("invalid" if is_using_reserve else "valid")
 
 
 async def test_resync_image_stays_for_an_older_manual_snapshot(tmp_path: Path) -> None:
