@@ -461,7 +461,7 @@ class HealthMonitor:
             self._history.since(("disk", name), disk, now),
             is_current=offline is None and (control is None or control.replica.current.data is DataState.UP_TO_DATE),
             mismatch=mismatch,
-            verification=self._volumes.verifications.get(pair),
+            verification=replace(self._volumes.verifications.get(pair), is_precaution=False),
             peer_size_bytes=advertised.size_bytes if advertised else None,
             growth_problem="" if control is None else control.growth.problem,
             stale_hosts=tuple(self._volumes.list_refused_hosts(unit)),

@@ -98,7 +98,7 @@ class VerifySchedule:
         elif _can_verify(replica) and (self._take_full_copy(replica) or last is None):
             last = replace(following, doubts=() if last is None else last.ended_doubts)
         is_compared = last is not None and own.doubted_at in last.ended_doubts
-        return Verification(last, None if is_compared else own.doubted_at)
+        return Verification(last) if is_compared else replace(own, last=last)
 
     def _take_ended_verify(self, replica: Replica) -> VerifyProgress | None:
         """Return a verify that has ended since the last call, unless a pair change has interrupted it."""

@@ -15,7 +15,6 @@ class Verifications:
     def __init__(self, metadata: MetadataStore) -> None:
         self._metadata = metadata
         self.records = metadata.load_verifications()
-        self._precautions: dict[str, float] = {}  # by pair: a ``doubted_at`` for which there is no evidence
 
     def get(self, pair: str) -> Verification:
         return self.records.get(pair) or Verification()
@@ -26,14 +25,13 @@ class Verifications:
             return
         if record == Verification():
             del self.records[pair]
-            self._precautions.pop(pair, None)
         else:
             self.records[pair] = record
         await self._metadata.save_verification(pair, self.records.get(pair))
 
     async def doubt(self, pair: str) -> None:
         """Durably demand a full comparison of the local replica with its peer. Raises MediumFailure."""
-        await self.save(pair, replace(self.get(pair), doubted_at=time.time()))
+        await self.save(pair, replace(self.get(pair), doubted_at=time.time(), is_precaution=False))
 
     async def request_verify(self, pair: str) -> None:
         """Like :meth:`doubt`, but let no resync overwrite the differences. Raises MediumFailure.
@@ -41,12 +39,12 @@ class Verifications:
         Both replicas lose their samples to the same writes, so the source of a resync is no more trustworthy.
         """
         if not self.is_doubted(pair):
-            self._precautions[pair] = time.time()
-            await self.save(pair, replace(self.get(pair), doubted_at=self._precautions[pair]))
+            await self.save(pair, replace(self.get(pair), doubted_at=time.time(), is_precaution=True))
 
     def is_doubted(self, pair: str) -> bool:
         """Return True if a resync to the local replica must cover all regions."""
-        return self.get(pair).doubted_at not in (None, self._precautions.get(pair))
+        record = self.get(pair)
+        return record.doubted_at is not None and not record.is_precaution
 
     async def end_doubt(self, pair: str) -> None:
         """Note that a resync compares or overwrites the whole local replica."""

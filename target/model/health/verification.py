@@ -41,7 +41,9 @@ class Verification(Stored, frozen=True):
 
     last: VerifyResult | None = None
     doubted_at: float | None = None
-    """The time at which the local store was missing or was accepted unseen, until it is compared in full."""
+    """The time at which the local store was found unproven or was accepted unseen, until it is compared in full."""
+    is_precaution: bool = False
+    """True if nothing suggests that the peer has better data. It is not sent, because 0.2.0 would reject it."""
 
 
 def is_verify_due(last: VerifyResult, doubts: Collection[float], every_seconds: int, now: float) -> bool:

@@ -261,6 +261,8 @@ async def test_replicas_without_samples_after_a_crash_are_verified_and_not_overw
         with closing(sqlite3.connect(site.state / "metadata.sqlite")) as database:
             database.execute("PRAGMA user_version = 7")  # whose samples were exact only after a clean stop
     overwrite_unseen(sites.berlin.state / "db.img", b"x" * MIB)
+    await sites.paris.start()
+    await sites.paris.stop()  # a restart before the verify must not change its kind
     await asyncio.gather(sites.berlin.start(), sites.paris.start())
     await wait_for_outcome(sites.paris, Outcome.DIFFERENT)
 
