@@ -268,6 +268,23 @@ async def test_replicas_without_samples_after_a_crash_are_verified_and_not_overw
 
 
 @pytest.mark.slow
+async def test_resync_repairs_a_secondary_whose_file_was_written_between_its_samples(sites: ManagedSites) -> None:
+    assert (await sites.berlin.cli("pair", "split", "db")).status == 0  # so that no region is dirty
+    await sites.paris.stop()
+    file = sites.paris.state / "db.img"
+    overwrite_unseen(file, OLD, UNSAMPLED_OFFSET)
+    file.touch()
+    await sites.paris.start()
+    assert "unproven store" in sites.paris.log
+
+    async def try_resync() -> bool:
+        return (await sites.berlin.cli("pair", "resync", "db", "--wait")).status == 0
+
+    await wait_until(try_resync, within=SECONDS, what="the link and the resync")
+    assert file.read_bytes() == (sites.berlin.state / "db.img").read_bytes()
+
+
+@pytest.mark.slow
 async def test_scheduled_verify_reports_a_difference_at_both_sites_and_chooses_no_side(sites: ManagedSites) -> None:
     await wait_for_outcome(sites.berlin, Outcome.COPIED)
     sites.berlin.use_file('[array]\nverify_every = "1s"\n')
