@@ -188,7 +188,8 @@ class Call(Generic[RequestT, ResultT]):
             try:
                 return await self._send(api, request)
             except UserError as error:
-                if error.code is not ErrorCode.NEEDS_FORCE or args.json or not can_ask():
+                can_accept = error.code is ErrorCode.NEEDS_FORCE and "--accept" in error.fix  # 0.2.0 has no such option
+                if not can_accept or args.json or not can_ask():
                     raise
                 accepted = request.get(ACCEPT, [])
                 consent = Consent.parse(accepted)

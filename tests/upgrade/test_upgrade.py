@@ -209,6 +209,11 @@ async def test_rolling_upgrade_loses_no_write(
             await active_active.verify(site)
             await active_passive.verify(other)
             await sites.run(site, f"volume add new-{site.site} 1M --active-active")
+            if site is first is sites.berlin:  # each version confirms a loss that the other has planned
+                for here, there in ((site, other), (other, site)):
+                    await sites.run(there, f"snapshot create new-{site.site} lost-at-{there.site}")
+                    await sites.run(here, f"volume move new-{site.site} --site {there.site} --force")
+                    await sites.run(there, f"snapshot delete new-{site.site} lost-at-{there.site}")
     finally:
         for writer in writers:
             writer.task.cancel()

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from enum import Enum
 
 from storage_model.errors import ErrorCode, NotConfirmed, UserError
-from storage_model.formats import Message, Unsigned
+from storage_model.formats import Message, Unsigned, required
 from storage_model.options.sizes import format_bytes
 
 
@@ -28,8 +28,8 @@ class Loss(Message, frozen=True):
     """
 
     kind: LossKind
-    object: str
-    text: str
+    object: str = "unnamed"  # by a site that runs 0.2.0
+    text: str = required("")
 
     @property
     def confirmation(self) -> str:

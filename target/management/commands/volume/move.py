@@ -176,7 +176,8 @@ async def resume_move(context: Context, request: _Order) -> None:
 
 def _find_unconfirmed_loss(move: _Move, order: _Order) -> Loss | None:
     """Return a loss that has appeared since the plan. That of redundancy does not count: a resync may have ended."""
-    new = (each for each in move.plan.losses if each not in order.accepted)
+    accepted = {each.text for each in order.accepted}  # a peer that runs 0.2.0 drops the objects
+    new = (each for each in move.plan.losses if each.text not in accepted)
     return next((each for each in new if each.kind is not LossKind.REDUNDANCY), None)
 
 

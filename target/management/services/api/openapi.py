@@ -40,6 +40,7 @@ def encode_openapi() -> bytes:
     specs = [command.spec for command in COMMANDS_BY_PATH.values()]
     kinds = list(dict.fromkeys([Failure, Plan, StreamLine, *(kind for s in specs for kind in (s.request, s.result))]))
     references, components = schema_components(kinds, ref_template=_SCHEMAS + "{name}")
+    components["Loss"]["required"].append("text")  # msgspec takes formats.required for a default
     schemas = dict(zip(kinds, references, strict=True))
     paths = {
         path: {"post": _describe_command(command, schemas, components)}
