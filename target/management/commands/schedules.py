@@ -256,7 +256,7 @@ def _list_replaced_backup(name: str, old: BackupSchedule, new: BackupSchedule) -
     if before.fingerprint == after.fingerprint or before.address == after.address:
         return _list_interval_losses(LossKind.REDUNDANCY, BACKUP, name, old, new)
     text = f"{name} has only one vault, so its backups to {old.vault} end (a restore from there needs --vault TOKEN)"
-    return (Loss(LossKind.REDUNDANCY, name, text),)
+    return (Loss(LossKind.REDUNDANCY, old.vault, text),)
 
 
 def _describe_omitted(context: Context, name: str) -> Iterator[str]:

@@ -30,6 +30,7 @@ STEPS = (
     ("volume set log --fence data", ""),
     ("volume add wal 1M --auto-failover", ""),
     ("volume set wal --group log", "redundancy:wal"),
+    ("volume set wal --group other", "redundancy:log/wal"),
 )
 """Consecutive command lines, each with the confirmation that it needs."""
 

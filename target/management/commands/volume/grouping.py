@@ -172,7 +172,7 @@ def _plan_leaving(context: Context, name: str, old_group: str, new_group: str) -
 
     catalog = context.catalog.version.catalog
     losses = tuple(
-        Loss(LossKind.REDUNDANCY, name, f"the {noun} of {old_group} no longer include volume {name}")
+        Loss(LossKind.REDUNDANCY, f"{old_group}/{name}", f"the {noun} of {old_group} no longer include volume {name}")
         for noun, table in (("scheduled snapshots", catalog.schedules), ("backups", catalog.backups))
         if old_group in table
     )
