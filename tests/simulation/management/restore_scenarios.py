@@ -1024,7 +1024,7 @@ async def _expect_half_copy(world: World, *sites: str) -> None:
     """Check that health names exactly ``sites``, and that the first of them preserves no data."""
     findings = (await _query(world, "health", sites[0]))["findings"]
     assert {each["site"] for each in findings if each["kind"] == "inconsistent"} == set(sites), findings
-    for line in ("backup run solo", "snapshot create solo now"):
+    for line in ("backup run solo", "snapshot create solo now", "volume set solo --local --force"):
         reply = await world.pairvol(line, sites[0])
         assert "a copy that never finished" in reply.error, reply
     assert len(await _list_points(world, "solo")) == 1

@@ -49,6 +49,7 @@ class VolumeSurvey(Message, frozen=True):
     group_snapshots: tuple[str, ...]
     """The usable snapshots that include other volumes too."""
     pairing_obstacle: str
+    is_half_copied: bool = False
 
     @property
     def has_pair(self) -> bool:
@@ -126,6 +127,7 @@ def describe_volume(context: Context, volume: SiteVolume) -> VolumeSurvey:
         pair_state="" if control is None else control.status().state_name,
         role=PairRole.SMPL if control is None else control.replica.role,
         is_current=control is None or control.replica.current.data is DataState.UP_TO_DATE,
+        is_half_copied=control is not None and control.replica.is_half_copied,
         is_managed=own.is_managed,
         reserved_by=tuple(volume.list_reserving_hosts()),
         used_by=tuple(volume.list_users()),

@@ -217,6 +217,11 @@ def _check_source(site: InspectedSite, volume: VolumeSurvey, name: str) -> None:
             fix=f"run the command at the other site, or first run pairvol pair swap {group} here (if that site is"
             f" lost: pairvol pair takeover {group})",
         )
+    if volume.is_half_copied:  # only the pair records that, so backups would resume without it
+        raise UserError(
+            f"the data of volume {name} at {site.facts.name} is from a copy that never finished",
+            fix="first restore or accept it (see pairvol health)",
+        )
 
 
 async def _regroup_local(
