@@ -12,13 +12,13 @@ from typing import NoReturn
 
 from storage_model.errors import UserError
 from storage_model.protocol.pair_status import StatusFlag
-from target.model.health.binding import bind_command, list_commands, rewrite_commands
+from target.model.health.binding import Binder, list_commands, rewrite_commands
 from target.model.health.report import Health
 from target.model.management.pair import ResyncRequest, TakeoverRequest
 from target.model.management.plan import Consent, DryRunEnded, Plan
 from target.pair_control.access import PairAccess
 from target.pair_control.commands import Operator, resync, takeover
-from target.pair_control.selection import Selection, find_selected
+from target.pair_control.selection import Selection, find_selected, select_health
 
 MAX_PLANNED_ADVICE = 16
 PLAN_TIMEOUT_SECONDS = 2.0
@@ -26,15 +26,18 @@ PLAN_TIMEOUT_SECONDS = 2.0
 _PLANNED_COMMANDS = ("pairvol pair takeover ", "pairvol pair resync ")
 
 
-async def confirm_advice(pairs: PairAccess, health: Health) -> Health:
-    """Return ``health`` with the confirmations that its takeovers and resyncs need now."""
+async def confirm_advice(pairs: PairAccess, health: Health, selection: Selection) -> Health:
+    """Return the selected part of ``health``, with the confirmations that its takeovers and resyncs need now."""
+    binder = Binder(health)
+    health = await select_health(pairs, health, selection)
+
     lines = [line for line in list_commands(health) if line.startswith(_PLANNED_COMMANDS)]
     confirmed = {}
     with suppress(TimeoutError):
         async with asyncio.timeout(PLAN_TIMEOUT_SECONDS):
             for line in lines[:MAX_PLANNED_ADVICE]:
                 commands = [await _confirm(pairs, command) for command in line.split(" && ")]
-                confirmed[line] = bind_command(health, " && ".join(commands))
+                confirmed[line] = binder.bind(" && ".join(commands))
 
     return rewrite_commands(health, lambda line: confirmed.get(line, line))
 

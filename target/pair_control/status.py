@@ -6,21 +6,19 @@ from target.pair_control.access import PairAccess
 from target.pair_control.advice import confirm_advice
 from target.pair_control.display import format_owners
 from target.pair_control.progress import format_copy_details, list_progress
-from target.pair_control.selection import Selection, select_health
+from target.pair_control.selection import Selection
 
 
 async def report_health(pairs: PairAccess, request: HealthRequest) -> Health:
     """Return the health of both sites, limited to the volume or group that the request names."""
     report = await pairs.report_array()
-    health = await confirm_advice(pairs, report.health)
-    return await select_health(pairs, health, Selection(request.name, request.single))
+    return await confirm_advice(pairs, report.health, Selection(request.name, request.single))
 
 
 async def report_status(pairs: PairAccess, request: StatusRequest) -> Status:
     """Return the health, and the details that the request asks for."""
     report = await pairs.report_array()
-    health = await confirm_advice(pairs, report.health)
-    health = await select_health(pairs, health, Selection(request.name, request.single))
+    health = await confirm_advice(pairs, report.health, Selection(request.name, request.single))
     names = {volume.pair for volume in health.volumes if volume.pair}
     found = await pairs.find(names) if names and (request.verbose or request.progress) else []
     units = [unit for unit in found if unit.status.pair_name in names]

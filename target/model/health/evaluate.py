@@ -8,7 +8,7 @@ from storage_model.pair.states import PairRole
 from storage_model.protocol.pair_json import seconds_left
 from storage_model.protocol.pair_status import PairStatus, StatusFlag, mark_shared_names
 from storage_model.release import Release
-from target.model.health.binding import bind_command, rewrite_commands
+from target.model.health.binding import Binder, rewrite_commands
 from target.model.health.clusters import assess_clusters
 from target.model.health.facts import Service, SiteFacts
 from target.model.health.headline import add_headline, find_start
@@ -70,7 +70,7 @@ def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str
         schedules=tuple(summarize_schedules(sites, now)),
         clusters=tuple(cluster for cluster, _ in clusters),
     )
-    return add_headline(rewrite_commands(health, lambda line: bind_command(health, line)))
+    return add_headline(rewrite_commands(health, Binder(health).bind))
 
 
 def _build_views(

@@ -311,8 +311,9 @@ async def test_removal_that_one_site_has_completed_cannot_be_cancelled(sites: Ma
     async def find_commands() -> list[str] | None:
         return (await list_fixes(paris)).get("not_applied")
 
-    assert await wait_until(find_commands, within=TIMEOUT_SECONDS) == ["pairvol volume remove db --accept snapshots:db"]
-    await paris.manage("volume remove", name="db", accept=["snapshots:db"])
+    (command,) = await wait_until(find_commands, within=TIMEOUT_SECONDS) or []
+    assert command.startswith("pairvol volume remove db --accept snapshots:db --advice ")
+    await paris.manage("volume remove", name="db", accept=["snapshots:db"], advice=command.split()[-1])
     assert not await describe(paris) and await describe(berlin, "mode") == {"db": ("local",)}
 
 

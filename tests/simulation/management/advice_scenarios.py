@@ -5,6 +5,7 @@ Each scenario starts with the volumes of ``invocations.SETUP``, and asserts its 
 
 import asyncio
 import os
+from unittest.mock import patch
 
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.transport import IscsiSession
@@ -16,6 +17,7 @@ from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.standards.scsi_task import ScsiStatus
 from target.model.health.group_advice import format_recreation
 from target.model.management.hosts import format_reattach
+from target.pair_control import advice as planned_advice
 from tests.simulation.event_loop import Process
 from tests.simulation.management.invocations import NODE
 from tests.simulation.management.restore_scenarios import (
@@ -396,3 +398,41 @@ async def accepted_loss_of_redundancy_does_not_overwrite_a_wrong_file(world: Wor
     assert "only one replica" not in reply.error and wrong.read_bytes() == _GOOD
 
     await world.must(f"{move} --accept data:{wrong}", "paris")
+
+
+@scenario
+async def advised_takeover_is_refused_at_the_other_site(world: World) -> None:
+    for site in world.sites:
+        world.network.block(MACHINES[site], WITNESS)
+    world.set_connected("berlin", "paris", is_connected=False)
+    await asyncio.sleep(_SETTLE_SECONDS)
+    await _find_advice(world, "pair takeover db --accept data:db --advice ")
+    takeover = await _find_advice(world, "pair takeover db --accept data:db --advice ", "paris")
+
+    await world.must(takeover, "paris")
+    await _expect_refusal(world, takeover, "is for another site")
+
+
+@scenario
+async def advised_move_keeps_the_snapshots_of_a_store_that_is_back(world: World) -> None:
+    paris = world.sites["paris"]
+    store = paris.disk.root / "log.img"
+    await world.must("snapshot create log first", "paris")
+    await world.must("pair split log")
+    await paris.stop()
+    away = store.rename(store.with_suffix(".away"))
+    await paris.start_and_wait()
+    move = await _find_advice(world, "volume move log --site paris --accept snapshots:log", "paris")
+
+    away.rename(store)
+    await asyncio.sleep(_SETTLE_SECONDS)
+    await _expect_refusal(world, move, "this advice is out of date", "paris")
+
+
+@scenario
+async def health_of_one_volume_confirms_its_advice_beyond_the_limit(world: World) -> None:
+    await world.must("volume add wal 1M --active-passive")
+    await _kill(world, "berlin")
+    with patch.object(planned_advice, "MAX_PLANNED_ADVICE", 1):
+        for name in ("log", "wal"):
+            assert f"takeover {name} --accept data:{name}" in (await world.pairvol(f"health {name}", "paris")).output
