@@ -9,6 +9,7 @@ from storage_model.errors import UserError
 from target.management.commands.array_pairs import ArrayPairs, gather_usage
 from target.management.commands.newer_backups import present_with_backups
 from target.management.execution.context import Context, handles
+from target.model.array_report import ArrayReport
 from target.model.health.report import Health
 from target.model.management.pair import (
     PAIR_RESYNC,
@@ -97,14 +98,24 @@ async def activate(context: Context, request: ActivateRequest) -> ActivateResult
     return await commands.activate(ArrayPairs(context), _make_operator(context, "activate"), request)
 
 
+class _PairsWithOneReport(ArrayPairs):
+    """Pairs whose array is evaluated once, because each dry run of health's advice would otherwise repeat that."""
+
+    _report: ArrayReport | None = None
+
+    async def report_array(self) -> ArrayReport:
+        self._report = self._report or await super().report_array()
+        return self._report
+
+
 @handles(HEALTH)
 async def report_health(context: Context, request: HealthRequest) -> Health:
-    return await status.report_health(ArrayPairs(context), request)
+    return await status.report_health(_PairsWithOneReport(context), request)
 
 
 @handles(STATUS)
 async def report_status(context: Context, request: StatusRequest) -> Status:
-    return await status.report_status(ArrayPairs(context), request)
+    return await status.report_status(_PairsWithOneReport(context), request)
 
 
 @handles(PAIR_USAGE)

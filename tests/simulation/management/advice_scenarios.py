@@ -436,3 +436,13 @@ async def health_of_one_volume_confirms_its_advice_beyond_the_limit(world: World
     with patch.object(planned_advice, "MAX_PLANNED_ADVICE", 1):
         for name in ("log", "wal"):
             assert f"takeover {name} --accept data:{name}" in (await world.pairvol(f"health {name}", "paris")).output
+
+
+@scenario
+async def dry_runs_of_advice_do_not_evaluate_the_array_again(world: World) -> None:
+    await world.must("pair split log --writable")
+    await _kill(world, "paris")
+    array = world.sites["berlin"].array
+    with patch.object(array, "report", wraps=array.report) as report:
+        await _find_advice(world, "pair resync log")
+    assert report.call_count == 1
