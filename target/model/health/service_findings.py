@@ -76,6 +76,7 @@ def _report_refusal(view: VolumeView, site: str, volume: VolumeFacts, level: Lev
             fixes += suggest_replacement(view, site)
         elif volume.cause_kind is CauseKind.FOREIGN_STORE:
             accept += f" {format_accept(LossKind.HOST_DISK, volume.name)}"
+            accept += f" {format_accept(LossKind.DATA, volume.name)}" if _is_backed_up(view, volume) else ""
             fixes += (Fix(f"To serve that disk's data instead, with a new WWID and no snapshots, at {site}", accept),)
         if volume.is_managed and volume.cause_kind in (CauseKind.OTHER, CauseKind.FOREIGN_STORE):
             fixes += (Fix(f"If the store has a new path, at {site}", f"pairvol volume move {volume.name} --file PATH"),)
@@ -92,13 +93,24 @@ def _suggest_restore(view: VolumeView, site: str, volume: VolumeFacts) -> Iterat
     """Yield the restore of an offline volume from its backup, unless the other site has a replica."""
     other = view.remote if site == view.site else view.volume
     has_replica = bool(volume.pair) and other is not None and other.service is not Service.OFFLINE
-    backups = {each.name for each in view.local.schedules if each.kind is ScheduleKind.BACKUP}
     is_lost = volume.cause_kind in (CauseKind.OTHER, CauseKind.FOREIGN_STORE)
-    if is_lost and not has_replica and backups & {volume.name, volume.pair, volume.group}:
-        lost = "both replicas are" if volume.pair else "the disk is"
-        name = volume.pair or volume.name
-        command = f"pairvol backup restore {name} latest {format_accept(LossKind.DATA, name)}"
-        yield Fix(f"If {lost} lost, to restore the newest recovery point to a new store, at {site}", command)
+    if has_replica or not (is_lost and _is_backed_up(view, volume)):
+        return
+
+    name = volume.pair or volume.name
+    condition = "If both replicas are lost" if volume.pair else "If the disk is lost"
+    command = f"pairvol backup restore {name} latest {format_accept(LossKind.DATA, name)}"
+    if volume.pair:  # the restore takes over
+        command += f" {format_accept(LossKind.DATA, view.peer if site == view.site else view.site)}"
+    if volume.has_snapshots:
+        condition += ", with the snapshots"
+        command += f" {format_accept(LossKind.SNAPSHOTS, name)}"
+    yield Fix(f"{condition}, to restore the newest recovery point to a new store, at {site}", command)
+
+
+def _is_backed_up(view: VolumeView, volume: VolumeFacts) -> bool:
+    names = volume.name, volume.pair, volume.group
+    return any(each.name in names and each.kind is ScheduleKind.BACKUP for each in view.local.schedules)
 
 
 def _suggest_end_of_restore(view: VolumeView, site: str, volume: VolumeFacts) -> Iterator[Fix]:
@@ -200,6 +212,7 @@ def suggest_replacement(view: VolumeView, site: str) -> tuple[Fix, ...]:
         losses.append(Loss(LossKind.SNAPSHOTS, volume.name, "the snapshots there"))
     if is_other_stale:
         losses.append(Loss(LossKind.DATA, view.volume.pair, f"the writes that {other} lacks"))
+        losses.append(Loss(LossKind.HOST_DISK, view.volume.pair, "the WWID"))
     if (
         view.status is not None
         and find_resync_tear([view.status], view.group, other)

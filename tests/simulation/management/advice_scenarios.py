@@ -5,6 +5,7 @@ Each scenario starts with the volumes of ``invocations.SETUP``, and asserts its 
 
 import asyncio
 import os
+import re
 from unittest.mock import patch
 
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
@@ -446,3 +447,31 @@ async def dry_runs_of_advice_do_not_evaluate_the_array_again(world: World) -> No
     with patch.object(array, "report", wraps=array.report) as report:
         await _find_advice(world, "pair resync log")
     assert report.call_count == 1
+
+
+@scenario
+async def advice_for_replaced_disks_has_exactly_the_confirmations_of_its_plan(world: World) -> None:
+    async def check(start: str) -> None:
+        line = await _find_advice(world, start)
+        losses = (await _query(world, f"{line} --dry-run"))["losses"]
+        assert {f"{each['kind']}:{each['object']}" for each in losses} == set(re.findall(r"--accept (\S+)", line))
+
+    berlin, paris = world.sites.values()
+    token = await world.start_vault()
+    await paris.stop()
+    for name in ("db", "solo"):
+        await _fill(world, name, _NEW)
+        await world.must(f"snapshot create {name} first")
+        await world.must(f"backup add {name} {token} --every 52w")
+    await asyncio.sleep(START_SECONDS)
+    await berlin.stop()
+    for store in (berlin.disk.root / "db.img", berlin.disk.root / "solo.img"):
+        store.unlink()
+        store.write_bytes(_BAD)
+
+    await berlin.start_and_wait()
+    for start in ("volume accept solo", "backup restore solo", "backup restore db"):
+        await check(start)
+    await paris.start_and_wait()
+    await asyncio.sleep(_SETTLE_SECONDS)
+    await check("volume move db --site")

@@ -220,7 +220,8 @@ def test_new_disk_for_the_only_current_replica_names_the_loss_and_accepts_it() -
     lines = format_health(evaluate(with_volume(PARIS, replace(DB, service=Service.OFFLINE)), status=status))
     assert any(
         mask_advice_id(each).endswith(
-            "and with it the writes that berlin lacks: pairvol volume move db --site paris --accept data:db --advice ID"
+            "and with it the writes that berlin lacks and the WWID: pairvol volume move db --site paris"
+            " --accept data:db --accept host_disk:db --advice ID"
         )
         for each in lines
     )
