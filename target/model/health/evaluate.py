@@ -48,9 +48,11 @@ def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str
     sites = [local] if peer is None else [local, peer]
     views = _build_views(local, peer, pairs, now)
     clusters = list(assess_clusters(views))
+    split_brains = [view.volume for view in views if view.is_split_brain and not view.is_peer_missing]
+    diverged = {name for volume in split_brains for name in (volume.pair, volume.group)}
 
     found = [*check_link(local), *check_pair_lists(local, peer), *check_witness(sites), *check_certificates(sites, now)]
-    found += (*check_conflicts(sites), *check_versions(local), *check_schedules(sites, now))
+    found += (*check_conflicts(sites), *check_versions(local), *check_schedules(sites, diverged, now))
     found += (finding for site in sites for finding in (*check_site(site), *check_snapshots(site)))
     found += _merge(finding for view in (*views, *_peer_only_views(peer)) for finding in _check_volume(view))
     found += _merge(check_missing_backups(sites))

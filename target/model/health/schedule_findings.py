@@ -3,7 +3,7 @@
 Both sites report every schedule. The report of the site that runs it counts, so both reach the same verdict.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -39,10 +39,10 @@ def summarize_schedules(sites: Sequence[SiteFacts], now: float) -> Iterator[Sche
         yield ScheduleSummary(status, site if status.is_active else "", age_seconds, _is_overdue(status, now), *texts)
 
 
-def check_schedules(sites: Sequence[SiteFacts], now: float) -> Iterator[Finding]:
+def check_schedules(sites: Sequence[SiteFacts], diverged: Collection[str], now: float) -> Iterator[Finding]:
     """Yield a finding for each schedule that fails, is overdue, or has a damaged recovery point.
 
-    ``now`` is a Unix time.
+    ``diverged`` names the pairs and groups whose connected replicas have a split brain. ``now`` is a Unix time.
     """
     for reports in _group_reports(sites):
         site, status = reports[0]
@@ -57,7 +57,7 @@ def check_schedules(sites: Sequence[SiteFacts], now: float) -> Iterator[Finding]
             yield _report_overdue(site, status, now)
         yield from (_report_eviction(*each) for each in reports if each.status.evicted)
         if newer := next((each for each in reports if each.status.newer), None):
-            yield _report_newer(*newer)
+            yield _report_newer(*newer, is_diverged=status.name in diverged)
         if (last := max((each.status for each in reports), key=lambda each: each.damaged_point)).damaged_point:
             damage = DamagedBackup(status.name, (last.damaged_point,), "", site, last.is_repairable)
             yield _report_damage(status.vault, damage)
@@ -166,7 +166,7 @@ def _report_failure(site: str, status: ScheduleStatus) -> Finding:
     return Finding(Kind.SCHEDULE_FAILED, status.name, text, status.problem, site=site, fixes=tuple(fixes))
 
 
-def _report_newer(site: str, status: ScheduleStatus) -> Finding:
+def _report_newer(site: str, status: ScheduleStatus, *, is_diverged: bool) -> Finding:
     newer = status.newer
     assert newer is not None
     release = f"pairvol backup release {newer.name_at_vault} {newer.point}"
@@ -176,8 +176,8 @@ def _report_newer(site: str, status: ScheduleStatus) -> Finding:
         detail = f"{site} holds that point; see pairvol health at its source"
         fixes = [Fix(f"If the later data is the one to keep, run at {site}", release)]
         return Finding(Kind.BACKUP_NEWER, status.name, text, detail, site=site, fixes=tuple(fixes))
-    if not status.is_active:  # a restore would also revert the other site, whose data is newer still
-        detail = "this matters only if the other site is lost, because a resync brings the newest data"
+    if is_diverged or not status.is_active:  # a restore would also revert the other site, whose data is newer still
+        detail = "this matters only if the other site is lost, because a resync from there brings the newest data"
         return Finding(Kind.BACKUP_NEWER, status.name, newer.describe(site), detail, site=site)
 
     restore = f"{newer.restore_command} {format_accept(LossKind.DATA, newer.name)}"

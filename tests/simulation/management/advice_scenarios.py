@@ -475,3 +475,22 @@ async def advice_for_replaced_disks_has_exactly_the_confirmations_of_its_plan(wo
     await paris.start_and_wait()
     await asyncio.sleep(_SETTLE_SECONDS)
     await check("volume move db --site")
+
+
+@scenario
+async def no_restore_is_advised_while_a_resync_can_bring_newer_data(world: World) -> None:
+    await _back_up(world, "log")
+    world.set_connected("berlin", "paris", is_connected=False)
+    await asyncio.sleep(_SETTLE_SECONDS)
+    await _fill(world, "log", _GOOD)
+    await world.must("backup run log")
+    await _fill(world, "log", _NEW)
+    await world.must("pair takeover log --incomplete --force", "paris")
+    await asyncio.sleep(_SETTLE_SECONDS)
+    restore = await _find_advice(world, "backup restore log", "paris")
+
+    world.set_connected("berlin", "paris", is_connected=True)
+    await asyncio.sleep(_SETTLE_SECONDS)
+    await _expect_refusal(world, restore, "this advice is out of date", "paris")
+    await world.must(await _find_advice(world, "pair resync log --from berlin") + " --wait")
+    assert await _has(world, "log", _NEW, "paris")
