@@ -257,9 +257,10 @@ async def has_address(context: Context, request: _SiteAddressRequest) -> bool:
 
 @step("link.check_address", is_read_only=True)
 async def check_address(context: Context, request: _AddressRequest) -> None:
-    """Raise UserError unless this machine has the address, or is behind NAT."""
+    """Raise UserError unless this machine has the address or is behind NAT, and a new port is free."""
     address = _parse(request.address)
-    if not _require_own_setup(context).listen_host:
+    setup = _require_own_setup(context)
+    if not setup.listen_host:
         try:
             await asyncio.to_thread(check_is_local, address.host)
         except UserError:
@@ -268,16 +269,16 @@ async def check_address(context: Context, request: _AddressRequest) -> None:
                 fix="add it there first, and keep the previous one until the link has moved",
             ) from None
 
+    local = replace(setup, link_address=address).local_link_address
+    if local.port != setup.local_link_address.port:
+        await probe_listener("--link-address", local, ())
+
 
 @step("link.set_listen")
 async def set_listen(context: Context, request: _AddressRequest) -> str:
     """Make the address that of this site, and return the previous one. Behind NAT, the local address stays."""
     old = _require_own_setup(context)
     new = replace(old, link_address=split_address(request.address))
-    peer = context.array.peer
-    if (peer is None or peer.link.is_dialer) and new.local_link_address.port != old.local_link_address.port:
-        # This array needs the port only for joins, so the reload would not notice that it is in use.
-        await probe_listener("--link-address", new.local_link_address, ())
     await context.change_record(lambda record: replace(record, setup=new))
 
     vault = context.scheduler.vault_service
