@@ -14,7 +14,7 @@ from storage_model.options.sizes import parse_copy_rate
 from storage_model.options.token import VaultToken
 from storage_model.snapshot import MAX_RETAINED_SNAPSHOTS, SnapshotKind
 from target.array.served_volume import ServedVolume
-from target.array.snapshots.operations import find_volumes
+from target.array.snapshots.operations import check_consistent, find_volumes
 from target.configuration.volumes import check_name
 from target.management.backup.copied_vault import CopiedVault
 from target.management.backup.scheduler import BackupJob, describe_source, find_served, list_members
@@ -353,8 +353,8 @@ async def run_backup(context: Context, request: BackupRequest) -> RecoveryPoint:
     """Add a recovery point at the primary site now, and wait for it. The transfer holds no lock."""
     job = _find_job(context, request.name)
     link = context.array.peer
-    if context.is_dry_run and job.status.is_active:  # the transfer would fail without the vault
-        with VaultClient(VaultToken.decode(job.schedule.token), job.schedule.vault) as vault:
+    if context.is_dry_run:  # the transfer would fail without the vault, which both sites must reach
+        with job.connect() as vault:
             await vault.call(LIST, ListRequest(job.name))
     if job.status.is_active or link is None or link.rpc is None:
         await context.present(await context.run(_plan_run, request))
@@ -382,7 +382,9 @@ def _find_job(context: Context, name: str) -> BackupJob:
 async def _plan_run(context: Context, request: BackupRequest) -> Plan:
     if not (job := _find_job(context, request.name)).status.is_active:
         raise UserError(f"no reachable site is the primary site of {job.name}", fix="see pairvol health")
-    for volume in list_members(context.array, job.name):
+    members = list_members(context.array, job.name)
+    check_consistent(context.array, [each.name for each in members])
+    for volume in members:
         describe_source(volume)  # for its refusal
     return Plan((f"send the changes of {job.name} from {context.site} to {job.schedule.vault}",))
 

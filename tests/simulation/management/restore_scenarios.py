@@ -1004,6 +1004,14 @@ async def backup_run_reports_the_blocks_that_it_cannot_read(world: World) -> Non
     assert "DAMAGED" not in await world.must("backup run solo")
 
 
+@scenario
+async def dry_run_of_a_backup_finds_the_dead_vault_at_both_sites(world: World) -> None:
+    await _back_up(world, "log")
+    await _kill(world, VAULT)
+    for site in world.sites:
+        await _expect_refusal(world, "backup run log", f"vault {VAULT}", site)
+
+
 async def _take_over_half_copy(world: World, mode: str) -> None:
     """Back up solo, lose berlin during the copy to a new store at paris, and take over there."""
     await _back_up(world, "solo")
@@ -1025,8 +1033,7 @@ async def _expect_half_copy(world: World, *sites: str) -> None:
     findings = (await _query(world, "health", sites[0]))["findings"]
     assert {each["site"] for each in findings if each["kind"] == "inconsistent"} == set(sites), findings
     for line in ("backup run solo", "snapshot create solo now", "volume set solo --local --force"):
-        reply = await world.pairvol(line, sites[0])
-        assert "a copy that never finished" in reply.error, reply
+        await _expect_refusal(world, line, "a copy that never finished", sites[0])
     assert len(await _list_points(world, "solo")) == 1
 
 
