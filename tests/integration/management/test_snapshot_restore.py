@@ -548,9 +548,7 @@ async def test_unfinished_restore_continues_after_a_crash_but_not_from_a_backup_
         assert array.units[0].identity == new != old
 
 
-async def test_snapshot_is_invalid_after_a_backup_has_replaced_a_file_that_a_crash_left_truncated(
-    tmp_path: Path,
-) -> None:
+async def test_backup_in_place_of_a_file_that_a_crash_left_truncated_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "v.img"
     async with running(tmp_path, FILE + OTHER) as array:
         await array.units[0].volume.write(0, b"e" * len(OLD))  # an empty file would keep the volume offline
@@ -562,7 +560,8 @@ async def test_snapshot_is_invalid_after_a_backup_has_replaced_a_file_that_a_cra
         assert "v" not in array.volumes
     path.write_bytes(backup)
     async with running(tmp_path, FILE + OTHER) as array:
-        assert [each.state for each in array.snapshots.table.list_records()] == [SnapshotState.INVALID]
+        assert "v" not in array.volumes  # its snapshot would return wrong data
+        assert "changed store" in str(array.health().findings)
 
 
 @pytest.mark.parametrize("was_stopped", [False, True], ids=["running", "stopped"])
