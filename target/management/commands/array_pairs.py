@@ -222,7 +222,7 @@ async def read_usage(context: Context, request: UsageRequest) -> dict[str, Repli
             is_won_by_claim = control.replica.identity.is_won_by_claim
             usage[name] = ReplicaUsage(
                 tuple(sorted(hosts)),
-                control.replica.has_unsynced_data,
+                control.replica.may_lose_writes,
                 sources,
                 quorum_hosts=list_quorum_hosts(context.array.portal, volume.unit.lun) if is_won_by_claim else (),
                 has_registrations=bool(volume.unit.reservation.persistent.registrations),

@@ -599,6 +599,14 @@ class Replica:
         return self.has_unsynced_data
 
     @property
+    def may_lose_writes(self) -> bool:
+        """True if a resync to this replica may discard acknowledged writes, so that its plan has a loss."""
+        is_plain_s_vol = self.role is _S_VOL and not (self.record.committed.s_vol_writable or self.is_rolled_back)
+        if is_plain_s_vol and (self.state is PairState.COPY or not self.has_unmirrored_writes):
+            return False  # its dirty bits are left by a crash, or come from the source of a resync that is starting
+        return self.has_unsynced_data
+
+    @property
     def is_half_copied(self) -> bool:
         """True if an operator has forced the data of an unfinished copy into use, and this replica has that data."""
         return self.record.has_half_copy(self.identity.serial)

@@ -94,6 +94,23 @@ async def test_primary_follows_a_takeover_during_its_restart(mode: str, loses_po
         assert await resync(group) == {"at b"}
 
 
+@pytest.mark.parametrize("has_written_alone", [False, True])
+async def test_resync_of_a_former_primary_loses_writes_only_if_it_has_acknowledged_some_alone(
+    has_written_alone: bool,
+) -> None:
+    async with written_group() as group:
+        await group.disconnect()
+        assert not has_written_alone or await write(group.a.members["data"], 2, "alone")
+        assert await write(group.a.members["log"], 2, "alone")  # this split brain keeps the group suspended
+        await restart(group.a)
+        await group.b.do(PairVerb.TAKEOVER)
+        await group.connect()
+
+        replica = group.a.members["data"].replica
+        assert replica.role is PairRole.S_VOL and replica.has_unsynced_data
+        assert replica.may_lose_writes is has_written_alone
+
+
 @in_every_mode
 @after_any_stop
 async def test_forced_takeover_ends_the_fence_for_good_and_keeps_the_wwid(mode: str, loses_power: bool) -> None:
