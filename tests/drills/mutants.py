@@ -118,8 +118,8 @@ MUTANTS = [
     Mutant(
         "stale-site-is-told-to-restore",
         "target/model/health/schedule_findings.py",
-        "if not status.is_active:  # a restore",
-        "if False:  # a restore",
+        "not status.is_active:  # a restore",
+        "False:  # a restore",
         "harmless-link-loss-spans-backup/active-active/file/at-once",
     ),
     Mutant(
