@@ -6,9 +6,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
-from target.array.served_volume import (
-    ServedVolume,
-)
+from storage_model.volume import Volume
+from target.array.served_volume import ServedVolume
 from target.volumes.file_system import count_allocated_bytes
 from target.volumes.file_volume import FileVolume
 from target.volumes.memory_volume import MemoryVolume
@@ -47,7 +46,7 @@ class DiskUsage:
 
     async def measure_new_volume(self, name: str) -> None:
         """Measure the file of one volume, unless :meth:`get_used_bytes` already has a value."""
-        store = None if (volume := self._volumes.get(name)) is None else volume.store
+        store = self._find_store(name)
         if isinstance(store, FileVolume) and not store.is_device and store not in self._files:
             with suppress(StoreUnresponsive):
                 measured = await access_store(store.path, partial(_measure_files, [store]))
@@ -58,15 +57,19 @@ class DiskUsage:
 
         A block device, an NBD export and an RBD image cannot tell without a scan, and neither can a hung disk.
         """
-        store = None if (volume := self._volumes.get(name)) is None else volume.store
+        store = self._find_store(name)
         if isinstance(store, FileVolume):
             return self._files.get(store, _Measurement()).used_bytes
         return store.used_bytes if isinstance(store, MemoryVolume) else None
 
     def is_file_deleted(self, name: str) -> bool:
         """Return True if the latest measurement has found that the open file of a volume is deleted."""
-        store = None if (volume := self._volumes.get(name)) is None else volume.store
+        store = self._find_store(name)
         return isinstance(store, FileVolume) and self._files.get(store, _Measurement()).is_deleted
+
+    def _find_store(self, name: str) -> Volume | None:
+        volume = self._volumes.get(name)
+        return None if volume is None else volume.store
 
 
 def _measure_files(stores: Iterable[FileVolume]) -> dict[FileVolume, _Measurement]:

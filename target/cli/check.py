@@ -30,7 +30,6 @@ from target.array.storage import Storage
 from target.array.volumes import ServedVolumes
 from target.configuration.config import ArrayConfig
 from target.configuration.credentials import load_configured_witness, load_secrets
-from target.configuration.portals import all_portal_groups
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
 from target.scsi.device_server import DeviceServer
@@ -169,8 +168,7 @@ def _probe_file(
 
 def _check_listeners(config: ArrayConfig, is_running: bool) -> None:
     """Bind every listening address at once. If the array is running, its ports are expected to be in use."""
-    groups = all_portal_groups(config.portals, config.portal_groups)
-    listeners = [("portal", address) for group in groups for address in group.portals]
+    listeners = [("portal", address) for address, _ in config.tagged_portals]
     if config.remote_copy is not None and config.serial > config.remote_copy.peer_serial:  # the other array connects
         listeners.append(("remote_copy.listen", config.remote_copy.listen))
     if config.web is not None:
