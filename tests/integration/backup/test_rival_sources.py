@@ -183,8 +183,8 @@ async def test_second_vault_replaces_the_first_only_with_a_confirmation(
     await installation.add_backup()
     async with running(rome):
         with pytest.raises(UserError, match="its backups to oslo end"):
-            await add_at_rome()
-        await add_at_rome(accept=["redundancy:shop"])
+            await add_at_rome(accept=["redundancy:shop"])  # that would confirm only a longer interval
+        await add_at_rome(accept=["redundancy:oslo"])
         assert not (await add_at_rome())["is_changed"]
     with pytest.raises(UserError, match="rome"):
         await berlin.manage("backup run", name="shop", dry_run=True)
