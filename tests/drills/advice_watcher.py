@@ -44,6 +44,7 @@ class AdviceWatcher:
             yield
             should_stop.set()
             await asyncio.gather(*tasks)
+            assert len(self._judged) == len(tasks), "the watcher has read no health at some site"
         finally:
             for task in tasks:
                 task.cancel()

@@ -137,6 +137,7 @@ async def _run_harmless_event(shop: Shop, event: HarmlessEvent) -> None:
         await checks.wait_until_healthy(shop)
     shop.check(event.is_noticeable or not watcher.findings, Property.TRUTHFUL, "; ".join(watcher.findings.values()))
 
+    point_of_event = shop.newest_point
     await checks.check_same_wwids(shop)
     await checks.check_no_silent_loss(shop)
     await shop.work(range(1))
@@ -145,12 +146,15 @@ async def _run_harmless_event(shop: Shop, event: HarmlessEvent) -> None:
     await checks.check_data_at_every_site(shop)
 
     # Retention runs with the schedules, so a loss may show only after their next turn.
-    await _check_schedules_continue(shop)
-    await checks.wait_until_healthy(shop)
+    async with watcher.watching():
+        await _check_schedules_continue(shop)
+        await checks.wait_until_healthy(shop)
     lost = copies - await checks.list_valid_copies(shop)
     shop.check(not lost, Property.NO_LOSS, f"lost: {', '.join(sorted(lost))}")
 
     await checks.check_point(shop, earlier_point, "earlier")
+    if point_of_event is not earlier_point:
+        await checks.check_point(shop, point_of_event, "during")
     await checks.check_point(shop, shop.newest_point, "next")
     for snapshot in event.manual_snapshots:
         await checks.check_snapshot(shop, shop.berlin, snapshot)
