@@ -103,6 +103,7 @@ class Campaign:
                 self.journal.counts["health polls"] += 1
             if next(polls) % 10 == 0:  # before they expire
                 await self._note_snapshots()
+                print(f"{max(0, deadline - time.monotonic()):.0f} s left, {len(self._findings)} findings", flush=True)
             await asyncio.sleep(_POLL_SECONDS)
 
     async def _note_snapshots(self) -> None:
