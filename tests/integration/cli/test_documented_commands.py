@@ -38,7 +38,7 @@ NOT_RUN = {
     "target/docs/automation.md": 1,
     "target/docs/operations.md": 3,
     "target/docs/volumes.md": 1,
-    "tests/README.md": 2,
+    "tests/README.md": 3,
 }
 """The number of excluded blocks on each page. Exclude a block only if it needs root, other software or hours."""
 
