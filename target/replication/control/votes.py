@@ -48,9 +48,10 @@ def _needs_flush(replica: Replica, value: PairEpoch) -> bool:
     return is_mirroring and not is_renewal(replica.record.committed, value)
 
 
-def _mirrors_without_arbiter(replica: Replica) -> bool:
-    """Return True for a P-VOL in PAIR that has no arbiter, as after a change of its group or its failover."""
-    return replica.state is PairState.PAIR and replica.role is PairRole.P_VOL and not replica.is_failover_ready
+def _is_outside_tiebreak(replica: Replica) -> bool:
+    """Return True for a P-VOL in PAIR that has no automatic failover, or is leaving its consistency group."""
+    is_mirroring = replica.state is PairState.PAIR and replica.role is PairRole.P_VOL
+    return is_mirroring and (replica.is_leaving_group or not replica.has_auto_failover)
 
 
 class Votes:
@@ -216,7 +217,7 @@ class Votes:
         for replica in replicas:
             if not replica.link.is_up:
                 await replica.handle_link_loss("the replication link went down during a pair change")
-            elif self._replicas.is_partitioned and _mirrors_without_arbiter(replica):
+            elif self._replicas.is_partitioned and _is_outside_tiebreak(replica):
                 # The tiebreak no longer covers this pair, so it would never act on the fault that started it.
                 await replica.suspend("the pair has given up its arbiter during a tiebreak")
 
