@@ -16,7 +16,7 @@ Action = tuple[str | int, ...]
 
 def volume_id(lun: int, site: int) -> str:
     """Return the WWID that a volume has before it is paired. A pair gets that of its volume at A."""
-    return f"volume {lun} of {'AB'[site]}"
+    return f"volume-{lun}-of-{'AB'[site]}"  # a space would split the name of its takeover log
 
 
 @dataclass(frozen=True, slots=True)
