@@ -95,8 +95,8 @@ def find_changes(frozen: Collection[str], current: dict[str, Fact], area: str) -
         if line.startswith(f"{area} ") and line not in old
         if not fact.is_optional and (fact.is_strict or fact.owner in owners)
     ]
-    # A client cannot depend on the occurrence of a kind of finding.
-    missing = [line for line in old - current.keys() if ".findings[].kind: value " not in line]
+    # The state that this finding reported no longer exists. Any other missing kind may be a rename that breaks clients.
+    missing = [line for line in old - current.keys() if not line.endswith('.findings[].kind: value "suspect"')]
     removed = [f"- {line}" for line in missing if not _has_default_grown(line, current)]
     return sorted(removed + added, key=lambda line: line[2:])
 
