@@ -209,7 +209,14 @@ class DirtyBitmap:
         if end <= (page + 1) * PAGE_REGIONS:
             return self._pages.get(page, 0) >> skipped
         pages = range(page, -(-end // PAGE_REGIONS))
+        if self._pages.keys().isdisjoint(pages):
+            return 0
         return int.from_bytes(b"".join(map(self.page_bytes, pages)), "little") >> skipped
+
+    def add_bits(self, first: int, bits: int) -> None:
+        """Set the regions of ``bits``, whose bit 0 is region ``first``. It has at most ``PAGE_REGIONS`` bits."""
+        page, skipped = divmod(first, PAGE_REGIONS)
+        self._set_bits([(page, (bits << skipped) & _FULL), (page + 1, bits >> (PAGE_REGIONS - skipped))])
 
     def to_bytes(self) -> bytes:
         """Return the bitmap as a whole number of pages."""

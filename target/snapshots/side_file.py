@@ -11,22 +11,26 @@ therefore always has its data, and a checksum error is always damage. The device
 
 A *volatile* region is one that no snapshot needs after a restart. Only its data and entry are written. Its bit stays in
 memory, so the file that a restart finds does not have the region.
+
+In memory the bitmap is sparse. On disk even its empty sectors are written, so that a zeroed sector shows as damage.
 """
 
 from asyncio import Lock
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import groupby
-from struct import Struct
+from struct import Struct, iter_unpack
 
 from storage_model import checksum
-from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.snapshot import SnapshotRecord
 from storage_model.volume import Buffer, MediumFailure, Volume, VolumeError
 
 SECTOR_BYTES = 512
 _SECTOR_HEADER = Struct("<II")  # the CRC32C of the rest, and the number of the sector's regions that are not zeros
-_BITMAP_BYTES_PER_SECTOR = SECTOR_BYTES - _SECTOR_HEADER.size
-_REGIONS_PER_SECTOR = 8 * _BITMAP_BYTES_PER_SECTOR
+_NO_BITS = bytes(SECTOR_BYTES - _SECTOR_HEADER.size)
+_REGIONS_PER_SECTOR = 8 * len(_NO_BITS)
+_SECTOR_MASK = (1 << _REGIONS_PER_SECTOR) - 1
 _ENTRY = Struct("<II")  # _DATA, _ZEROS or _LOST, and the CRC32C of the data
 _ENTRIES_PER_SECTOR = SECTOR_BYTES // _ENTRY.size
 _DATA = 1
@@ -70,8 +74,13 @@ async def has_copies(file: Volume) -> bool:
     # The volume is smaller than the file, so this covers its bitmap. The entries that it may also cover are all zeros
     # until the first copy.
     length = min(bitmap_bytes(file.size_bytes), file.size_bytes)
-    sectors = bytes(await file.read(0, length))
-    return any(any(sectors[at + _SECTOR_HEADER.size : at + SECTOR_BYTES]) for at in range(0, length, SECTOR_BYTES))
+    sectors = await file.read(0, length - length % SECTOR_BYTES)
+    return any(bits != _NO_BITS for _, _, bits in _parse_sectors(sectors))
+
+
+def _parse_sectors(sectors: Buffer) -> Iterator[tuple[int, int, bytes]]:
+    """Yield the two fields of the header, and the bits, of each sector of a bitmap."""
+    return iter_unpack(f"{_SECTOR_HEADER.format}{len(_NO_BITS)}s", sectors)
 
 
 def list_runs(regions: Iterable[int]) -> Iterator[range]:
@@ -101,26 +110,18 @@ class SideFile:
         self.region_count = count_regions(record.size_bytes)
         self._sector_count, self._entries_at, self._data_at = _find_areas(record.size_bytes)
         self._seed = checksum.crc32c(_IDENTITY.pack(_MAGIC, record.number, record.created_at, record.size_bytes))
-        self.bits = bytearray(self._sector_count * _BITMAP_BYTES_PER_SECTOR)
-        """The bitmap of the regions that are stored, durably unless they are volatile, with the lowest bit first."""
+        self.regions = DirtyBitmap(record.size_bytes)
+        """The regions that are stored, durably unless they are volatile."""
+        self.used_bytes = 0
+        """The size of the stored data."""
         self._volatile_bits: dict[int, int] = {}  # by sector
-        self._volatile_data_count = 0
         self._unflushed_bits: dict[int, int] = {}  # by sector; those of a failed store remain
-        self._data_counts = [0] * self._sector_count
+        self._data_counts: Counter[int] = Counter()  # by sector
         self._lock = Lock()  # held while a sector of the bitmap or of the entries is updated
 
     def __contains__(self, region: int) -> bool:
         """Return True if the region is stored."""
-        return region < self.region_count and bool(self.bits[region >> 3] >> (region & 7) & 1)
-
-    @property
-    def used_bytes(self) -> int:
-        """The size of the stored data."""
-        return (sum(self._data_counts) + self._volatile_data_count) * REGION_BYTES
-
-    def get_bits(self, first: int, end: int) -> int:
-        """Return the part of the bitmap from region ``first``, which is bit 0, to at least region ``end``."""
-        return int.from_bytes(self.bits[first >> 3 : (end + 7) >> 3], "little") >> (first & 7)
+        return region in self.regions
 
     def region_bytes(self, region: int) -> int:
         """Return the length of a region. Only the last one can be short."""
@@ -129,7 +130,8 @@ class SideFile:
     async def format(self) -> None:
         """Durably write an empty bitmap to a new file."""
         for step in self._list_steps():
-            await self.file.write(step.start * SECTOR_BYTES, b"".join(map(self._encode_sector, step)))
+            sectors = [_SECTOR_HEADER.pack(self._compute_checksum(index, 0, _NO_BITS), 0) + _NO_BITS for index in step]
+            await self.file.write(step.start * SECTOR_BYTES, b"".join(sectors))
         await self.file.flush()
 
     async def load(self) -> None:
@@ -138,15 +140,14 @@ class SideFile:
             raise SideFileDamaged(f"it has {self.file.size_bytes} bytes, not {side_file_bytes(self.size_bytes)}")
         await self._flush_inherited_bits()
         for step in self._list_steps():
-            sectors = bytes(await self.file.read(step.start * SECTOR_BYTES, len(step) * SECTOR_BYTES))
-            for index in step:
-                start = (index - step.start) * SECTOR_BYTES
-                at = index * _BITMAP_BYTES_PER_SECTOR
-                sector = sectors[start : start + SECTOR_BYTES]
-                _, self._data_counts[index] = _SECTOR_HEADER.unpack_from(sector)
-                self.bits[at : at + _BITMAP_BYTES_PER_SECTOR] = sector[_SECTOR_HEADER.size :]
-                if self._encode_sector(index) != sector:
+            sectors = await self.file.read(step.start * SECTOR_BYTES, len(step) * SECTOR_BYTES)
+            for index, (crc, data_count, bits) in zip(step, _parse_sectors(sectors), strict=True):
+                if crc != self._compute_checksum(index, data_count, bits):
                     raise SideFileDamaged("its bitmap has a wrong checksum")
+                if bits != _NO_BITS:
+                    self.regions.add_bits(index * _REGIONS_PER_SECTOR, int.from_bytes(bits, "little"))
+                    self._data_counts[index] = data_count
+        self.used_bytes = self._data_counts.total() * REGION_BYTES
 
     async def _flush_inherited_bits(self) -> None:
         """Flush the bits that a killed process has left in the cache, which must be durable before they are used."""
@@ -175,14 +176,16 @@ class SideFile:
             for region, (kind, _) in entries.items():
                 index, bit = divmod(region, _REGIONS_PER_SECTOR)
                 unflushed = self._unflushed_bits.get(index, 0)
-                self._data_counts[index] += kind == _DATA and not unflushed >> bit & 1 and region not in self
+                if kind == _DATA and not unflushed >> bit & 1 and region not in self:
+                    self._data_counts[index] += 1
+                    self.used_bytes += REGION_BYTES
                 self._unflushed_bits[index] = unflushed | 1 << bit
             for index in dict.fromkeys(region // _REGIONS_PER_SECTOR for region in regions):
                 await self.file.write(index * SECTOR_BYTES, self._encode_sector(index))
         await self.file.flush()
+        self.regions.set_each(regions)
         for region in regions:
             index, bit = divmod(region, _REGIONS_PER_SECTOR)
-            self.bits[region >> 3] |= 1 << (region & 7)
             if unflushed := self._unflushed_bits.pop(index, 0) & ~(1 << bit):
                 self._unflushed_bits[index] = unflushed
 
@@ -191,8 +194,9 @@ class SideFile:
         for region, (kind, _) in (await self._write_regions(regions)).items():
             index, bit = divmod(region, _REGIONS_PER_SECTOR)
             self._volatile_bits[index] = self._volatile_bits.get(index, 0) | 1 << bit
-            self._volatile_data_count += kind == _DATA
-            self.bits[region >> 3] |= 1 << (region & 7)
+            if kind == _DATA:
+                self.used_bytes += REGION_BYTES
+        self.regions.set_each(regions)
 
     async def _write_regions(self, regions: Mapping[int, Buffer | None]) -> dict[int, tuple[int, int]]:
         """Write the data and the entries of ``regions``, and return the entries."""
@@ -240,11 +244,12 @@ class SideFile:
             await self.file.write(offset, sector)
 
     def _encode_sector(self, index: int) -> bytes:
-        bits = bytes(self.bits[index * _BITMAP_BYTES_PER_SECTOR : (index + 1) * _BITMAP_BYTES_PER_SECTOR])
-        unflushed = self._unflushed_bits.get(index, 0)
-        volatile = self._volatile_bits.get(index, 0)
-        if unflushed or volatile:
-            bits = (int.from_bytes(bits, "little") & ~volatile | unflushed).to_bytes(len(bits), "little")
-        count = self._data_counts[index]
-        crc = checksum.crc32c(bits, checksum.crc32c(_SECTOR_HEADER.pack(index, count), self._seed))
-        return _SECTOR_HEADER.pack(crc, count) + bits
+        stored = self.regions.get_bits(index * _REGIONS_PER_SECTOR, (index + 1) * _REGIONS_PER_SECTOR) & _SECTOR_MASK
+        durable = stored & ~self._volatile_bits.get(index, 0) | self._unflushed_bits.get(index, 0)
+        bits = durable.to_bytes(len(_NO_BITS), "little")
+        data_count = self._data_counts[index]
+        return _SECTOR_HEADER.pack(self._compute_checksum(index, data_count, bits), data_count) + bits
+
+    def _compute_checksum(self, index: int, data_count: int, bits: bytes) -> int:
+        """Return the CRC32C of a sector of the bitmap, with its index in place of the checksum."""
+        return checksum.crc32c(_SECTOR_HEADER.pack(index, data_count) + bits, self._seed)

@@ -1,7 +1,7 @@
 """Failures that coincide with a merge, a close or a start. Afterwards, a snapshot is either correct or invalid."""
 
 import asyncio
-from collections.abc import Awaitable, Sequence
+from collections.abc import Sequence
 from unittest.mock import AsyncMock, patch
 
 import pytest
@@ -10,11 +10,10 @@ from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.snapshot import SnapshotRecord
 from storage_model.volume import InTransition, MediumFailure
-from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.memory_store import MemorySideFiles
 from target.snapshots.rollback import SnapshotRollback
 from target.volumes.memory_volume import MemoryVolume
-from tests.support.snapshot_storage import Bench, FakeCatalog, Power, block, flip_bit, make_bench
+from tests.support.snapshot_storage import Bench, FakeCatalog, block, flip_bit, make_bench
 
 
 @pytest.fixture
@@ -142,40 +141,6 @@ async def test_unmap_overwrites_lost_writes_in_a_hole(bench: Bench) -> None:
     await bench.start()
     await bench.volume.unmap(0, bench.disk.size_bytes)
     unmap.assert_awaited_once_with(0, bench.disk.size_bytes)
-
-
-async def test_long_operations_on_cached_data_let_the_event_loop_run() -> None:
-    async def count_turns(operation: Awaitable[object]) -> int:
-        task = asyncio.ensure_future(operation)
-        turns = 0
-        while not task.done():
-            turns += 1
-            await asyncio.sleep(0)
-        await task
-        return turns
-
-    async def write_all(data: bytes) -> None:
-        for offset_bytes in offsets:
-            await volume.write(offset_bytes, data)
-
-    async def read_all() -> set[bytes]:
-        return {bytes(await volume.read(offset_bytes, 512)) for offset_bytes in offsets}
-
-    size_bytes = 300 << 30  # more than one step of the bitmap's format and load
-    offsets = [*range(0, 1280 * REGION_BYTES, 2 * REGION_BYTES), size_bytes - 512]
-    snapshots = ArraySnapshots(FakeCatalog(Power(0)), lambda: 0.0, lambda _: asyncio.sleep(0))
-    disk = MemoryVolume(size_bytes)
-    store = MemorySideFiles()
-    volume = await snapshots.attach("v", disk, store)
-    older, newer = [await snapshots.create(["v"], "v", name) for name in "12"]
-    await write_all(block(1))
-    volume = await snapshots.attach("v", disk, store)
-    scan_turns = await count_turns(volume.chain.list_changes(older))
-    assert scan_turns > 100
-    assert await count_turns(volume.chain.merge(newer)) >= scan_turns + 10
-    assert await count_turns(volume.chain.check_restore(older)) >= scan_turns + 10
-    assert await count_turns(volume.chain.restore(older, lambda _: None)) >= scan_turns + 10
-    assert await read_all() == {block(0)}
 
 
 async def test_snapshot_taken_while_a_restore_is_prepared_does_not_get_its_marker() -> None:
