@@ -79,7 +79,11 @@ def _arms_in_copy() -> Patches:
 
 
 def _arming_splits() -> Patches:
-    return [(pair_request, "_split_epoch", lambda base, record, request: base)]
+    keeps_mirroring = pair_request._keeps_mirroring
+    return [
+        (pair_request, "_split_epoch", lambda base, record, request: base),
+        (pair_request, "_keeps_mirroring", lambda request: keeps_mirroring(request) and not request.should_arm),
+    ]
 
 
 def _split_is_unconditional() -> Patches:
