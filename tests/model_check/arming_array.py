@@ -3,11 +3,16 @@
 from asyncio import Future
 
 from storage_model.pair.timeouts import QUORUM_DEFENCE_SECONDS
-from tests.model_check.array_machine import ArmingView, ArrayMachine, DiskImage, View
+from storage_model.standards.scsi_sense import AscAscq
+from target.scsi.device_server import DeviceServer
+from target.scsi.unit.logical_unit import LogicalUnit
+from tests.model_check.array_machine import ArmingView, ArrayMachine, DiskImage, Output, View
 from tests.model_check.scope import Scope
 
 DEFENCE_TICKS = 2
 """The length of the timer. Two ticks are the fewest that distinguish a running timer from a restarted one."""
+OBSERVER = -6
+"""Value of ``Output.to`` when a reset takes effect. The host may get its response later."""
 
 
 class ArmingArray(ArrayMachine):
@@ -18,6 +23,11 @@ class ArmingArray(ArrayMachine):
     def __init__(self, site: int, image: DiskImage, hosts: tuple[int, ...], scope: Scope) -> None:
         self._sleeping: list[Future[None]] = []
         super().__init__(site, image, hosts, scope.fence, scope.grouped, recovers=True)
+        self.server.reset = self._reset_and_report  # type: ignore[method-assign]
+
+    async def _reset_and_report(self, lu: LogicalUnit, condition: AscAscq) -> None:
+        await DeviceServer.reset(self.server, lu, condition)
+        self.outputs.append(Output(OBSERVER, "reset", b""))
 
     async def pass_time(self, seconds: float) -> None:
         ticks = int(seconds / QUORUM_DEFENCE_SECONDS * DEFENCE_TICKS)

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from storage_model.pair.record import Owner
 from storage_model.pair.states import PairRole, PairState
 from storage_model.standards.scsi_task import ScsiStatus
-from tests.model_check.arming_array import DEFENCE_TICKS, ArmingArray
+from tests.model_check.arming_array import DEFENCE_TICKS, OBSERVER, ArmingArray
 from tests.model_check.array_machine import ArmingView, Command, DiskImage, Output, View, is_host
 from tests.model_check.automaton import Automaton
 from tests.model_check.state import State
@@ -90,6 +90,9 @@ class ArmingWorld(World):
             self._check_armed(after)
         return after
 
+    def _heard(self, state: State, output: Output) -> State:
+        return state if output.to == OBSERVER else super()._heard(state, output)
+
     def _list_array_outputs(self) -> list[tuple[int, Output]]:
         return [entry for kind, entry in self.outputs if kind == "array"]
 
@@ -121,7 +124,7 @@ class ArmingWorld(World):
         if event[0] == "crash":
             challenge = self._add_cause(challenge._replace(at_least=None), after, event[1])
         for site, output in self._list_array_outputs():
-            if output.what == "LUN RESET":  # it takes effect when the aborted commands have ended
+            if output.to == OBSERVER:  # a reset takes effect when the aborted commands have ended
                 challenge = self._add_cause(challenge, after, site)
         for site in (0, 1):
             if self._arming(after, site).is_owner_logged_out:

@@ -516,8 +516,8 @@ _ARMING = (
             Budget(resets=1, reserves=1, crashes=1), pairs=2, grouped=2, in_turn=True, only=("reset", "reserve")),
     _arming("race", "Figure 7 with a reset", (0, 1), Budget(resets=1, reserves=2), owner=None, state=PairState.PSUS,
             in_turn=True),
-    _arming("late-reset", "a reset may reach the leader after the next win", (0, 0, 1), Budget(resets=2, reserves=1),
-            state=PairState.PSUS, only=("", "reserve", "reset")),
+    _arming("late-reset", "a reset may reach the leader after the next win", (0, 0, 1),
+            Budget(resets=2, reserves=1, timeouts=1), state=PairState.PSUS, only=("", "reserve", "reset")),
     _arming("release", "the owner releases, and the link breaks", (0,), Budget(releases=1, cuts=1)),
     _arming("takeover", "a forced takeover without an owner", (0,), Budget(cuts=1, takeovers=1), in_turn=True),
 )  # fmt: skip

@@ -17,7 +17,7 @@ Arming keeps the owner. Only a committed claim replaces it, so the clock cannot 
 """
 
 import logging
-from asyncio import Task, create_task
+from asyncio import Task, create_task, wait
 from contextlib import suppress
 
 from storage_model.pair.record import PairRefused
@@ -58,12 +58,22 @@ class Arming:
         has_both_votes = replica.is_leader and replica.is_connected and replica.state is PairState.PAIR
         return is_wanted and (has_both_votes or replica.can_arbitrate_alone)
 
+    @property
+    def is_forwarding(self) -> bool:
+        """True while a challenge is on its way to the leader."""
+        return self._worker is not None and not self._replica.is_leader
+
     def challenge(self, epoch: int | None = None) -> None:
         """Challenge the owner of ``epoch``, by default the current one."""
         replica = self._replica
         if replica.identity.is_won_by_claim:
             self._challenged_epoch = max(self._challenged_epoch or 0, epoch or replica.record.committed.epoch)
             self.update()
+
+    async def wait_until_idle(self) -> None:
+        """Wait until no request of this object is in flight."""
+        if self._worker is not None:
+            await wait([self._worker])
 
     def on_renewed(self) -> None:
         """End the challenge, because the owner has sent a RESERVE."""

@@ -392,11 +392,13 @@ class PairControl:
 
         A reset also releases a replicated SCSI-2 reservation, or challenges the owner of a quorum volume.
         """
-        if change.reset is not None:
-            self.quorum_owner.arming.challenge()
         reserve_update = self.reservations.record.scsi2_reserve_update
         await self.lu_sync.replicate(change)
-        if change.reset is not None and reserve_update is not None:
+        if change.reset is None:
+            return
+
+        await self.quorum_owner.on_reset()
+        if reserve_update is not None:
             await self.pair.reserve_holder.on_reset(reserve_update)
 
     async def request(self, request: PairRequest, precondition: Callable[[], bool] | None = None) -> int:

@@ -9,6 +9,7 @@ confirmation or the won tiebreak, never a lease.
 
 import logging
 from asyncio import create_task
+from collections.abc import Coroutine
 from contextlib import suppress
 from dataclasses import replace
 
@@ -97,6 +98,15 @@ class QuorumOwner:
         name = self._replica.owner.resolve(nexus)
         return name is not None and self._is_owner(name)
 
+    async def on_reset(self) -> None:
+        """Challenge the owner, and wait briefly until the leader has the challenge.
+
+        Without the wait, a renewal that follows the reset could reach the leader first, and would not count.
+        """
+        self.arming.challenge()
+        if self.arming.is_forwarding:
+            await self._wait_briefly(self.arming.wait_until_idle())
+
     async def on_released(self, nexus: ITNexus) -> None:
         """Handle a successful SCSI RELEASE from ``nexus`` by ending its ownership of the quorum volume.
 
@@ -110,9 +120,11 @@ class QuorumOwner:
     async def _wait_until_armed(self) -> None:
         """Wait briefly for the end of a copy, so that a RESERVE right after a RELEASE can win."""
         replica = self._replica
-        if not (replica.record.committed.should_arm and replica.record.committed.state is PairState.COPY):
-            return
-        waiting = create_task(self._wait_for_copy())
+        if replica.record.committed.should_arm and replica.record.committed.state is PairState.COPY:
+            await self._wait_briefly(self._wait_for_copy())
+
+    async def _wait_briefly(self, event: Coroutine[None, None, None]) -> None:
+        waiting = create_task(event)
         try:
             with suppress(TimeoutError):
                 await self._wait_for(waiting, COMMIT_TIMEOUT_SECONDS)

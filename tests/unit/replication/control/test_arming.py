@@ -118,6 +118,24 @@ async def test_owner_that_renews_every_3_s_keeps_the_disk(cluster: Cluster, owne
     assert owner.site.control.epoch == epoch
 
 
+async def test_renewal_does_not_overtake_an_earlier_reset_at_the_other_site(cluster: Cluster, owner: Host) -> None:
+    with cluster.wire.delay_frames_from("b"):
+        reset = asyncio.create_task(cluster.host("b").reset())
+        await cluster.quiet()
+        assert not reset.done()
+    await reset
+
+    assert await owner.reserve()
+    assert not await cluster.is_armed_after(10)
+
+
+async def test_reset_completes_although_the_leader_does_not_reply(cluster: Cluster, owner: Host) -> None:
+    with cluster.wire.delay_frames_from("b"):
+        cluster.b.times_out.set()
+        await asyncio.wait_for(cluster.host("b").reset(), 5)
+    assert await cluster.is_armed_after(5)
+
+
 async def test_undecided_reserve_of_a_local_challenger_does_not_exclude_the_owner(
     cluster: Cluster, owner: Host
 ) -> None:
