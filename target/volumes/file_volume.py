@@ -6,7 +6,8 @@ cache. A write to part of an uncached page needs a read-modify-write and uses a 
 kernel throttles writers. Files on tmpfs never wait for a device. On an event loop without the handoff
 (``loop_handoff``), a hung disk would stall the whole array, so all writes use threads.
 
-Flushes and small FUA writes share fdatasync(2) calls (``shared_flushes``). Other FUA writes use RWF_DSYNC.
+Flushes and small FUA writes share fdatasync(2) calls (``shared_flushes``). Other FUA writes use RWF_DSYNC. A flush
+with nothing to write makes no system call, so every change of the file must be recorded in ``FileVolume.unflushed``.
 
 The file is never memory-mapped: a full disk must cause ENOSPC, which becomes a sense code, and not SIGBUS.
 
@@ -129,6 +130,7 @@ class FileVolume:
         self._is_writing_inline = False  # other callbacks see True only after a handoff
         self._inline_write_done: asyncio.Event | None = None  # created by close() to wait for an inline write
         self._changing_since: dict[Callable[[], None], float] = {}  # by write: when it was queued or started
+        self._durable_write_count = 0  # in flight
         self._extents = FileExtents(descriptor, block_length)
         self._can_unmap = True
         self._atomic_log: AtomicWriteLog | None = None
@@ -245,7 +247,7 @@ class FileVolume:
     @property
     def is_writing(self) -> bool:
         """True while a write is queued for another thread or runs there, even one that no coroutine awaits."""
-        return self._is_writing_inline or bool(self._changing_since)
+        return self._is_writing_inline or bool(self._changing_since or self._durable_write_count)
 
     def is_deleted(self) -> bool:
         """Return True if a writable file has lost its last name, so that closing it discards its data. Blocks."""
@@ -308,6 +310,7 @@ class FileVolume:
         await self._workers.run(
             partial(extend_file, self._descriptor, self.path, size_bytes, thin=self._is_thin, read_only=self.read_only)
         )
+        self.unflushed.require_flush()
         with suppress(VolumeError):  # later flushes report lost writes too
             await self.flush()  # a power loss must not undo a size that hosts have seen
         self._size_bytes = size_bytes
@@ -378,10 +381,9 @@ class FileVolume:
         if handoff.is_monitor_idle:
             handoff.wake_monitor()
         try:
-            for offset, data in writes:  # noqa: SIM110  # a generator would cost a Python call for each write
+            for offset, data in writes:  # a generator would cost a Python call for each write
                 if pwrite(descriptor, data, offset) != len(data):
                     return False
-            return True
         except OSError:
             return False
         finally:
@@ -397,6 +399,8 @@ class FileVolume:
                 for offset, length in ranges:
                     self.unflushed.end_write(offset, length, losses)
             self._is_writing_inline = False
+        self._flushes.on_written()
+        return True
 
     def _admit_inline(self, writes: Writes) -> list[tuple[int, int]] | None:
         """Return the offset and length of each write, or None if one is large or would probably wait for the disk.
@@ -519,8 +523,7 @@ class FileVolume:
     def _can_share_flush(self, writes: Writes) -> bool:
         return not self._is_in_memory and self._admit_inline(writes) is not None and self._flushes.admit_fua_write()
 
-    async def _flush_disk(self) -> None:
-        number = self.unflushed.begin_flush()
+    async def _flush_disk(self, number: int) -> None:
         work = partial(self._errors.run_and_check, partial(os.fdatasync, self._descriptor), OSError)
         try:
             await self._run_in_thread(work, writes=True, threads=self._flush_workers)
@@ -564,6 +567,7 @@ class FileVolume:
         if self._is_writing_inline:
             self._inline_write_done = self._inline_write_done or asyncio.Event()
             await self._inline_write_done.wait()
+        self.unflushed.require_flush()  # the next open trusts the file, even if another program has written it
         try:
             await self.flush()
         finally:
@@ -593,6 +597,7 @@ class FileVolume:
             self._changing_since.pop(work, None)  # it may not have reached a thread
             raise
         unflushed.end_write(offset_bytes, length_bytes, losses)
+        self._flushes.on_written()
 
     async def _modify_durably(
         self, offset_bytes: int, length_bytes: int, work: Callable[[], None], threads: WorkerThreads | None = None
@@ -604,9 +609,11 @@ class FileVolume:
         unflushed = self.unflushed
         unflushed.record_write(offset_bytes, length_bytes)
         losses = unflushed.loss_count
+        self._durable_write_count += 1
         try:
             await self._run_in_thread(work, writes=True, threads=threads)
         finally:
+            self._durable_write_count -= 1
             self._handle_writeback_errors()
         unflushed.end_write(offset_bytes, length_bytes, losses, is_durable=True)
         self._raise_if_writes_lost()
@@ -649,7 +656,10 @@ class FileVolume:
             raise MediumFailure(f"{self.path} is closed")
         try:
             return await (self._workers if threads is None else threads).run(work)
-        except OSError as error:
+        except (OSError, VolumeError) as error:
+            self.unflushed.require_flush()  # a write may be partly applied, and callers test a failed disk with a flush
+            if isinstance(error, VolumeError):
+                raise
             raise _to_volume_error(error, self.path, writes=writes) from error
 
     # The following methods block and normally run in worker threads.

@@ -8,10 +8,18 @@ writes, FUA writes bypass the groups, and the volume makes each of them durable 
 writes that were queued before the backlog built up, because their timeout is shorter than that of a flush.
 
 A plain flush starts at once. A group with FUA writes runs in a task, because the disk may block those writes.
+
+If nothing has changed since the latest flush of the disk began (``UnflushedWrites.needs_flush``), a plain flush needs
+no group. It waits for that flush, or returns at once if that has succeeded.
+
+If a host is expected to flush next (``flush_predictor``), an *early flush* starts straight after its write. The disk
+then works while the write's reply and the host's command cross the networks. The command gains only through the rule
+above, so a wrong guess costs a flush and risks no data.
 """
 
 from asyncio import Future, create_task
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from operator import not_
 from typing import Final, NamedTuple, Protocol, TypeAlias
 
@@ -19,6 +27,8 @@ from storage_model.volume import Buffer, VolumeError, Writes
 from target.runtime import eager
 from target.runtime.background_tasks import RunningTasks
 from target.runtime.batching import Batcher
+from target.runtime.eager import EagerFuture
+from target.volumes.flush_predictor import FlushPredictor
 from target.volumes.unflushed_writes import UnflushedWrites
 
 MAX_CONCURRENT_FLUSHES: Final = 2
@@ -46,6 +56,11 @@ class FlushableVolume(Protocol):
 
     unflushed: UnflushedWrites
 
+    @property
+    def is_writing(self) -> bool:
+        """True while a write is in flight, even one that no coroutine awaits."""
+        ...
+
     async def write(self, offset_bytes: int, data: Buffer) -> None: ...
 
     async def write_through(self, offset_bytes: int, data: Buffer) -> None:
@@ -54,10 +69,13 @@ class FlushableVolume(Protocol):
 
 
 class SharedFlushes:
-    """The flush groups of ``volume``. ``flush_disk`` makes all completed writes durable; its calls may overlap."""
+    """The flush groups of ``volume``.
+
+    ``flush_disk`` makes all completed writes durable, and passes its argument to ``end_flush``. Its calls may overlap.
+    """
 
     def __init__(
-        self, volume: FlushableVolume, flush_disk: Callable[[], Awaitable[None]], clock: Callable[[], float]
+        self, volume: FlushableVolume, flush_disk: Callable[[int], Awaitable[None]], clock: Callable[[], float]
     ) -> None:
         self._volume = volume
         self._flush_disk = flush_disk
@@ -66,9 +84,18 @@ class SharedFlushes:
         self._tasks = RunningTasks()
         self._backlog_flushes = 0  # in flight
         self._bypassed_since: float | None = None
+        self._followers: list[EagerFuture[None]] | None = None  # those of the latest flush, while it is in flight
+        self._predictor = FlushPredictor()
+        self._early_error: Exception | None = None  # that of an early flush for which no command waited
 
     async def commit(self, writes: Writes = ()) -> None:
         """Apply ``writes``, and make them and all writes that have completed durable. Raises VolumeError."""
+        if not writes:
+            self._predictor.on_flush()
+            if not self._volume.unflushed.needs_flush:
+                await self._follow_latest_flush()
+                return
+
         outcome: _Outcome = self._groups.submit(writes)
         while isinstance(outcome, Future):
             outcome = await outcome
@@ -78,6 +105,12 @@ class SharedFlushes:
     def submit(self, writes: Writes, done: Callable[[Exception | None], None]) -> None:
         """Start :meth:`commit`, and pass None or its exception to ``done``."""
         eager.run(self.commit(writes), self._tasks, done)
+
+    def on_written(self) -> None:
+        """Count a completed batch of writes, and schedule an early flush if it probably ends a commit."""
+        self._predictor.on_write()
+        if self._predictor.is_flush_expected:
+            eager.call_soon(self._flush_early)  # the write's reply goes first
 
     def admit_fua_write(self) -> bool:
         """Return True if a FUA write should join a group, or False if it would wait for a backlog there."""
@@ -105,12 +138,55 @@ class SharedFlushes:
         errors: list[_Outcome] = [None] * len(group)
         if any(group):
             errors = [await _apply(writes, volume.write) for writes in group]
+
+        # Report the error even if the host has rewritten the lost blocks since, but not once the loss is accepted.
+        early_error, self._early_error = self._early_error, None
+        if early_error is not None and volume.unflushed.lost_ranges:
+            raise early_error
+
         self._backlog_flushes += has_backlog
         try:
-            await self._flush_disk()
+            await self._flush(is_early=False)
         finally:
             self._backlog_flushes -= has_backlog
         return errors
+
+    def _flush_early(self) -> None:
+        unflushed = self._volume.unflushed
+        is_due = self._predictor.is_flush_expected and unflushed.needs_flush
+        is_busy = self._followers is not None or self._volume.is_writing
+        if is_due and not (is_busy or unflushed.lost_ranges or unflushed.exceeds(BACKLOG_WRITES, BACKLOG_BYTES)):
+            eager.run(self._flush(is_early=True), self._tasks, lambda error: None)
+
+    async def _flush(self, *, is_early: bool) -> None:
+        """Flush the disk, and pass the result on to the commands that follow this flush."""
+        unflushed = self._volume.unflushed
+        number = unflushed.begin_flush()
+        if self._volume.is_writing:
+            unflushed.require_flush()  # this flush may pass over that write, whose end is not recorded after an abort
+
+        followers = self._followers = []
+        try:
+            await self._flush_disk(number)
+        except Exception as error:
+            unflushed.require_flush()
+            if is_early and self._followers is followers and not followers:
+                self._early_error = error
+            self._release(followers, error)
+            raise
+        self._release(followers, None)
+
+    async def _follow_latest_flush(self) -> None:
+        if self._followers is not None:
+            result: EagerFuture[None] = EagerFuture()
+            self._followers.append(result)
+            await result
+
+    def _release(self, followers: list[EagerFuture[None]], error: Exception | None) -> None:
+        if self._followers is followers:
+            self._followers = None
+        for result in followers:
+            eager.call_soon(partial(result.complete, error))  # outside the group's task
 
 
 async def _apply(writes: Writes, write: Callable[[int, Buffer], Awaitable[None]]) -> _Outcome:

@@ -81,6 +81,7 @@ class UnflushedWrites:
         """The (offset, length) of recent unflushed writes. For speed, the write path appends to it directly."""
         self._flushing: dict[int, _WriteSet] = {}
         self._flush_count = 0
+        self._is_flush_required = True  # an earlier process may have left data in the page cache or the disk's cache
         self._earlier: deque[Range] = deque(maxlen=MAX_LATEST_WRITES)  # the last entries that have left ``recent``
         self._stale_count = 0  # the first entries of ``recent``, which a compaction has left out of order
         self.lost_ranges: list[Range] = []
@@ -132,9 +133,19 @@ class UnflushedWrites:
             return True
         return sum(map(_LENGTH, recent)) > length_bytes
 
+    @property
+    def needs_flush(self) -> bool:
+        """False if the flush that began last covers every change, so that another one would have nothing to do."""
+        return bool(self.recent or self._written.granules or self.lost_ranges or self._is_flush_required)
+
+    def require_flush(self) -> None:
+        """Set :attr:`needs_flush` for a reason other than a recorded write, such as an error or a new size."""
+        self._is_flush_required = True
+
     def begin_flush(self) -> int:
         """Record the start of a flush and return its number for :meth:`end_flush`."""
         self._flush_count += 1
+        self._is_flush_required = False
         if self._written.exact or self._written.granules:
             self._flushing[self._flush_count] = self._written
             self._start_write_set()
@@ -179,6 +190,7 @@ class UnflushedWrites:
     def set_lost(self, ranges: list[Range]) -> None:
         """Replace the lost ranges with ``ranges``, which are sorted and disjoint."""
         self.lost_ranges = ranges
+        self.require_flush()  # a lost write is no longer listed as unflushed, but parts of it may still be
         self.on_lost_changed(ranges)
 
     def clear_lost(self) -> None:

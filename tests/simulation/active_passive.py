@@ -327,7 +327,7 @@ class ActivePassiveCluster:
 
     def _mirroring(self) -> bool:
         controls = [control for array in self.arrays for control in array.controls.values()]
-        idle = all(volume.idle for array in self.arrays for volume in array.disk.volumes.values())
+        idle = not any(volume.is_writing for array in self.arrays for volume in array.disk.volumes.values())
         return (
             idle
             and len(controls) == 2 * len(self.features.pairs)

@@ -43,6 +43,7 @@ from target.replication.witness.store import WitnessEndpoint
 from target.runtime import eager, host_load
 from target.scsi.unit.block_range_lock import BlockRange
 from target.state.metadata_database import GroupCommit
+from target.volumes import flush_predictor
 from tests.simulation.disks import BLOCK, Disk, SimulatedVolume
 from tests.simulation.event_loop import PROCESS, Process
 from tests.simulation.features import Features
@@ -81,6 +82,7 @@ _LIMITS: tuple[tuple[tuple[Any, str, float], ...], ...] = (
     ((copy_task, "CHECKPOINT_SECONDS", 0.0), (copy_task, "FLUSH_REGIONS", 1), (copy_task, "MAX_UNFLUSHED_REGIONS", 1)),
     ((copy_task, "CHUNK_REGIONS", 1), (host_load, "BUSY_LEVEL", 0)),
     ((copy_task, "MAX_SCAN_REGIONS", 2),),
+    ((flush_predictor, "MIN_CONFIDENCE", 0),),  # random hosts seldom flush as regularly as a log
 )
 """Groups of data-path limits with reduced values, because volumes of a few regions never reach the real ones."""
 

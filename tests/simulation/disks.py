@@ -8,13 +8,13 @@ those blocks count as clean and remain readable from the page cache until they a
 import asyncio
 import struct
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from random import Random
 from typing import Any, cast
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.volume import Extent, MediumFailure, NotStarted, SpaceExhausted, VolumeError, Writes
-from target.volumes.shared_flushes import SharedFlushes
+from target.volumes.shared_flushes import FlushableVolume, SharedFlushes
 from target.volumes.unflushed_writes import UnflushedWrites
 from tests.simulation.journal import Journal
 
@@ -95,6 +95,7 @@ class Disk:
 
     def __init__(self, random: Random, journal: Journal) -> None:
         self.random = random
+        self.outcomes = journal.outcomes
         self.clock: Callable[[], float] = lambda: journal.clock()
         self.device = Device(random, journal)
         self.volumes: dict[str, SimulatedVolume] = {}
@@ -119,6 +120,32 @@ class Disk:
         """Apply the effects of a process crash and, with ``power``, the loss of the page cache."""
         for volume in self.volumes.values():
             volume.crash(power=power)
+
+
+class CountedFlushes(SharedFlushes):
+    """The product's flushes, with counters for those that start early or do not go to the disk."""
+
+    def __init__(self, volume: FlushableVolume, flush_disk: Callable[[int], Awaitable[None]], disk: Disk) -> None:
+        super().__init__(volume, flush_disk, disk.clock)
+        self._outcomes = disk.outcomes
+        self._shortcuts: set[str] = set()  # those taken since the latest flush of the disk began
+
+    def count_power_loss(self) -> None:
+        self._outcomes.update(f"power lost after {each}" for each in self._shortcuts)
+
+    def _count(self, shortcut: str) -> None:
+        self._outcomes[shortcut] += 1
+        self._shortcuts.add(shortcut)
+
+    async def _flush(self, *, is_early: bool) -> None:
+        self._shortcuts.clear()
+        if is_early:
+            self._count("early flush")
+        await super()._flush(is_early=is_early)
+
+    async def _follow_latest_flush(self) -> None:
+        self._count("early flush used" if "early flush" in self._shortcuts else "empty flush")
+        await super()._follow_latest_flush()
 
 
 class SimulatedVolume:
@@ -147,7 +174,7 @@ class SimulatedVolume:
     def reset_process_state(self) -> None:
         """Discard the state that a real volume keeps in the memory of its process."""
         self.unflushed = UnflushedWrites()
-        self._flushes = SharedFlushes(self, self._flush_disk, self._disk.clock)
+        self._flushes = CountedFlushes(self, self._flush_disk, self._disk)
 
     def is_volatile(self, value: int) -> bool:
         """Return whether the host's write with the number ``value`` is only in the page cache."""
@@ -204,14 +231,14 @@ class SimulatedVolume:
         self._mapped += [bool(self._disk.leftover)] * (-(-size_bytes // REGION_BYTES) - len(self._mapped))
 
     @property
-    def idle(self) -> bool:
-        """Whether no write is in flight."""
-        return not self._in_flight
+    def is_writing(self) -> bool:
+        return bool(self._in_flight)
 
     async def read(self, offset_bytes: int, length_bytes: int) -> bytes:
         if self._disk.random.random() < 0.3 or self._device.is_stalled:
             await self._device.wait(0.0003)
         if self._device.fails(self._device.read_error_rate):
+            self.unflushed.require_flush()
             raise MediumFailure("simulated")
         return bytes(memoryview(self.live)[offset_bytes : offset_bytes + length_bytes])
 
@@ -244,6 +271,7 @@ class SimulatedVolume:
             self._put(offset_bytes, bytes(data))
             self._count += 1
             self._unflushed.append((self._count, offset_bytes, bytes(data)))
+        self._flushes.on_written()
         return True
 
     def readv_now(self, offset_bytes: int, places: list[memoryview]) -> bool:
@@ -304,7 +332,11 @@ class SimulatedVolume:
         finally:
             self._in_flight.pop(number, None)
         if fua:
-            await self._flush_disk()
+            flush_number = self.unflushed.begin_flush()
+            self.unflushed.require_flush()  # this stands for RWF_DSYNC, which no flush can follow
+            await self._flush_disk(flush_number)
+        else:
+            self._flushes.on_written()
 
     def _put(self, offset: int, data: bytes, whole_bytes: int = 0) -> None:
         """Write to the page cache. ``whole_bytes`` is the size of the whole write if ``data`` is only part of it."""
@@ -320,9 +352,8 @@ class SimulatedVolume:
     async def flush(self) -> None:
         await self._flushes.commit()
 
-    async def _flush_disk(self) -> None:
+    async def _flush_disk(self, number: int) -> None:
         last = self._count
-        number = self.unflushed.begin_flush()
         await self._device.wait(0.002, self._device.write_seconds)
         try:
             if self._disk.flush_fails:
@@ -369,6 +400,7 @@ class SimulatedVolume:
 
     def _may_fail(self) -> None:
         if self._device.fails(self._device.write_error_rate):
+            self.unflushed.require_flush()
             raise SpaceExhausted("simulated") if self._disk.random.random() < 0.3 else MediumFailure("simulated")
 
     async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
@@ -394,6 +426,7 @@ class SimulatedVolume:
                     self._unflushed.append((self._count, offset + start, piece))
         self._in_flight.clear()
         if power:
+            self._flushes.count_power_loss()
             self._flush_in_part()
             self._evict()
         self.reset_process_state()

@@ -36,6 +36,7 @@ from target.replication.replica.write_gate import WriteGate
 from target.runtime.batching import Batcher
 from target.scsi.unit.reservation_effects import LocalReservations
 from target.state.metadata_store import MetadataStore
+from target.volumes.shared_flushes import SharedFlushes
 from target.volumes.unflushed_writes import UnflushedWrites
 from tests.simulation.active_active_mutants import ACTIVE_ACTIVE_MUTANTS, Patch
 from tests.simulation.image_mutants import IMAGE_MUTANTS
@@ -312,6 +313,24 @@ def _joins_running_flush(original: Method) -> Method:
     return submit
 
 
+def _early_flush_noted(original: Method) -> Method:
+    def flush(self: Any, *, is_early: bool) -> Any:
+        self.has_early_flush = is_early
+        return original(self, is_early=is_early)
+
+    return flush
+
+
+def _follows_any_early_flush(original: Method) -> Method:
+    def commit(self: Any, writes: Any = ()) -> Any:
+        if not writes and vars(self).pop("has_early_flush", False) and not self._volume.has_lost_writes:
+            self._predictor.on_flush()
+            return self._follow_latest_flush()
+        return original(self, writes)
+
+    return commit
+
+
 def _fua_not_mirrored(original: Method) -> Method:
     return lambda self, frame: original(self, replace(frame, flags=frame.flags & ~WriteFlag.FUA))
 
@@ -351,6 +370,10 @@ MUTANTS: dict[str, tuple[Patch, ...]] = {
     "resync-succeeds-in-pair": ((PairControl, "request", _nothing_to_do_in_pair),),
     "flush-of-one-copy": ((PrimaryVolume, "_flush_both", _local_flush),),
     "late-flush-joins-running-one": ((Batcher, "submit", _joins_running_flush),),
+    "early-flush-counts-for-later-write": (
+        (SharedFlushes, "_flush", _early_flush_noted),
+        (SharedFlushes, "commit", _follows_any_early_flush),
+    ),
     "s-vol-ignores-fua": ((SecondaryVolume, "_apply_write", _fua_not_mirrored),),
     "stale-read-after-swap": ((PrimaryVolume, "read", _stale_read),),
     "entry-told-before-vote": ((PairReservations, "_propose", _update_sent_before_vote),),

@@ -12,6 +12,7 @@ import pytest
 from storage_model.volume import MediumFailure, SpaceExhausted
 from target.volumes import file_volume, shared_flushes
 from target.volumes.file_volume import FileVolume
+from target.volumes.flush_predictor import MIN_CONFIDENCE
 from target.volumes.shared_flushes import BACKLOG_BYTES, BACKLOG_WRITES, MAX_CONCURRENT_FLUSHES
 
 PAGE = b"x" * 4096
@@ -92,6 +93,21 @@ def submit(volume: FileVolume, *offsets: int) -> "asyncio.Future[Exception | Non
     return result
 
 
+async def start_commit(volume: FileVolume, disk: GatedDisk) -> tuple["asyncio.Future[Exception | None]", Sync]:
+    await volume.write(0, PAGE)
+    return submit(volume), await disk.next_sync()
+
+
+async def start_early_flush(volume: FileVolume, disk: GatedDisk, data: bytes = PAGE) -> Sync:
+    """Commit as a log does, and then only write."""
+    for _ in range(MIN_CONFIDENCE):
+        flush, sync = await start_commit(volume, disk)
+        sync.finish()
+        await flush
+    await volume.write(0, data)
+    return await disk.next_sync()
+
+
 async def test_simultaneous_flushes_and_fua_writes_share_one_fdatasync(volume, disk):
     commands = asyncio.gather(volume.flush(), volume.write(0, PAGE, fua=True), return_exceptions=True)
     await asyncio.sleep(0)
@@ -105,7 +121,7 @@ async def test_simultaneous_flushes_and_fua_writes_share_one_fdatasync(volume, d
 
 
 async def test_late_flushes_wait_for_an_fdatasync_that_starts_after_them(volume, disk):
-    running = [(submit(volume), await disk.next_sync()) for _ in range(MAX_CONCURRENT_FLUSHES)]
+    running = [await start_commit(volume, disk) for _ in range(MAX_CONCURRENT_FLUSHES)]
     late = []
     for offset in (0, 4096, 8192):
         await volume.write(offset, PAGE)
@@ -186,7 +202,7 @@ async def test_fua_write_does_not_wait_for_a_backlog_of_other_writes(volume, dis
 
 
 async def test_queued_fua_writes_do_not_wait_for_a_backlog_that_builds_up_behind_them(volume, disk):
-    running = [(submit(volume), await disk.next_sync()) for _ in range(MAX_CONCURRENT_FLUSHES)]
+    running = [await start_commit(volume, disk) for _ in range(MAX_CONCURRENT_FLUSHES)]
     writes = asyncio.gather(submit(volume, 0), volume.write(4096, PAGE, fua=True))
     flushes = asyncio.gather(submit(volume), volume.flush())
     await volume.write(8192, bytes(2 * BACKLOG_BYTES))
@@ -211,3 +227,83 @@ async def test_backlog_that_hosts_never_flush_is_flushed_eventually(volume, disk
 
 async def test_write_without_fua_is_not_batched(volume):
     assert not volume.submit_writes([(0, PAGE)], pytest.fail)
+
+
+async def test_only_the_first_flush_after_the_open_or_a_change_goes_to_the_disk(volume, disk):
+    disk.open()
+    changes = (
+        lambda: asyncio.sleep(0),
+        lambda: volume.write(0, PAGE),
+        lambda: volume.write(0, bytes(BACKLOG_BYTES)),
+        lambda: volume.write(0, PAGE, fua=True),
+        lambda: volume.unmap(0, 4096),
+        lambda: volume.write_zeros(0, 2 << 20),
+        lambda: volume.grow(8 << 20),
+    )
+    for count, change in enumerate(changes, 1):
+        await change()
+        await volume.flush()
+        assert await submit(volume) is None
+        assert len(disk.syncs) == count
+
+
+async def test_flush_after_a_read_error_tests_the_disk(volume, disk):
+    disk.open()
+    await volume.flush()
+    os.truncate(volume.path, 0)
+    with pytest.raises(MediumFailure):
+        await volume.read(0, 4096)
+    await volume.flush()
+    assert len(disk.syncs) == 2
+
+
+async def test_flush_covers_an_aborted_write_that_has_outlasted_the_previous_flush(volume, disk, monkeypatch):
+    pwrite = os.pwrite
+    may_write = threading.Event()
+    monkeypatch.setattr(os, "pwrite", lambda *arguments: may_write.wait(10) and pwrite(*arguments))
+    disk.open()
+    writing = asyncio.create_task(volume.write(0, bytes(BACKLOG_BYTES)))
+    await volume.flush()
+    writing.cancel()
+    may_write.set()
+    await asyncio.to_thread(volume._workers.shut_down)
+    await volume.flush()
+    assert len(disk.syncs) == 2
+
+
+@pytest.mark.parametrize("data", [PAGE, 128 * PAGE], ids=["inline", "in a thread"])
+@pytest.mark.parametrize(("code", "expected"), [(0, type(None)), (errno.EIO, MediumFailure)])
+async def test_flushes_wait_for_an_early_flush_and_get_its_result(volume, disk, data, code, expected):
+    early = await start_early_flush(volume, disk, data)
+    aborted = asyncio.create_task(volume.flush())
+    flushes = [submit(volume), submit(volume)]
+    await volume.block_status(0, 4096)  # lets the event loop run
+    aborted.cancel()
+    assert not any(flush.done() for flush in flushes)
+    early.finish(code)
+    disk.open()
+    assert [type(result) for result in await asyncio.gather(*flushes)] == [expected] * 2
+    assert disk.syncs[-1] is early
+
+
+async def test_early_flush_does_not_count_for_a_later_write(volume, disk):
+    early = await start_early_flush(volume, disk)
+    flush, own = await start_commit(volume, disk)
+    early.finish()
+    own.finish(errno.EIO)
+    assert isinstance(await flush, MediumFailure)
+
+
+@pytest.mark.parametrize("is_accepted", [False, True])
+async def test_next_flush_gets_the_error_of_an_early_flush_unless_the_loss_is_accepted(volume, disk, is_accepted):
+    has_failed = asyncio.Event()
+    volume.unflushed.on_lost_changed = lambda ranges: has_failed.set()
+    (await start_early_flush(volume, disk)).finish(errno.ENOSPC)
+    await has_failed.wait()
+    disk.open()
+    await volume.write(0, PAGE)  # a log rewrites its last page
+    if is_accepted:
+        volume.clear_lost_writes()
+    else:
+        assert isinstance(await submit(volume), SpaceExhausted)
+    assert await submit(volume) is None
