@@ -88,6 +88,8 @@ class UnflushedWrites:
         """The possibly lost ranges, sorted and disjoint. Read-only."""
         self.on_lost_changed: Callable[[list[Range]], None] = lambda ranges: None
         """Called with :attr:`lost_ranges` after they may have changed."""
+        self.on_loss: Callable[[], None] = lambda: None
+        """Called after each writeback failure."""
         self.loss_count = 0
         """The number of writeback failures so far."""
 
@@ -180,6 +182,7 @@ class UnflushedWrites:
         self._start_write_set()
         self._earlier.clear()  # the page cache may return data that the disk lacks, which must not become a sample
         self.loss_count += 1
+        self.on_loss()
 
     def _start_write_set(self) -> None:
         self._earlier.extend(self.recent[max(self._stale_count, len(self.recent) - MAX_LATEST_WRITES) :])

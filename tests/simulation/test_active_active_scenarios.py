@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from storage_model.pair.states import PairRole, PairState
+from storage_model.volume import MediumFailure
 from target.replication.control.auto_resync import ResyncBackoff
 from target.replication.data_path.read_batch import ReadBatches
 from tests.chaos.active_active.history import Kind
@@ -95,6 +96,26 @@ def test_failed_flush_causes_no_stale_read_and_mirroring_resumes(seed: int) -> N
             await cluster.wait_until_protected("mirroring did not resume after the failed flush")
 
     assert violations(script, seed, uses_leases=seed % 2 == 1) == []
+
+
+@pytest.mark.parametrize("role", _ROLES)
+def test_replica_records_writes_that_a_flush_below_it_has_lost(role: PairRole) -> None:
+    async def script(cluster: ActiveActiveCluster) -> None:
+        for host in cluster.hosts:
+            host.working = False
+        await asyncio.sleep(10.0)  # until the arrays have no reason to flush
+        (array,) = (each for each in cluster.sites.arrays if each.controls[DATA].replica.role is role)
+        store = array.disk.volumes[DATA]
+        await store.write(0, await store.read(0, store.block_length))
+        array.disk.flush_fails = True
+        with pytest.raises(MediumFailure):
+            await store.flush()
+
+        async with asyncio.timeout(1.0):
+            while array.serial not in array.controls[DATA].replica.record.disk_failed:  # noqa: ASYNC110 (virtual time)
+                await asyncio.sleep(0.001)
+
+    assert violations(script, 0) == []
 
 
 def test_startup_grace_period_ends_once_array_has_connected_to_peer() -> None:

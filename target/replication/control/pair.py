@@ -8,7 +8,7 @@ from typing import Protocol
 from storage_model.pair.record import PairEpoch, PairRefused, is_transparent
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.link_frames import PeerStatusFlag
-from storage_model.volume import VolumeError
+from storage_model.volume import MediumFailure, VolumeError
 from target.replication.control.handshake import Handshake
 from target.replication.control.host_hold import HoldableUnit
 from target.replication.control.lu_sync import LuSync, SharedUnit
@@ -104,6 +104,19 @@ class Pair:
 
         if self.replica.accepts_unmirrored_writes and not self.replica.group.has_disk_fault:
             self.tasks.add(create_task(flush()))
+
+    def on_writes_lost(self) -> None:
+        """Handle a writeback error in the background, because a flush that bypasses the replica may have consumed it.
+
+        Linux reports the error only once, so a crash before the replica's next flush would hide the loss.
+        """
+        replica = self.replica
+
+        async def handle() -> None:
+            if replica.has_lost_writes:  # a resync may have taken over their recovery
+                await replica.handle_disk_error(MediumFailure("the disk has lost acknowledged writes"))
+
+        self.tasks.add(create_task(handle()))
 
     async def resolve_reservations(self) -> None:
         """Commit or abort the in-doubt reservation update, so that none is pending when the leader changes.
