@@ -124,12 +124,19 @@ class Guest:
 
     @classmethod
     async def boot(
-        cls, number: int, files: GuestFiles, network: Namespace, directory: Path, system_disk: Path | None = None
+        cls,
+        number: int,
+        files: GuestFiles,
+        network: Namespace,
+        directory: Path,
+        system_disk: Path | None = None,
+        *,
+        uses_seccomp: bool = False,
     ) -> "Guest":
         """Boot a guest with its own address in ``network``, and wait for its agent. Raises ProcessFailed.
 
         With ``system_disk``, an ext4 image, a User-Mode Linux guest runs systemd and keeps its files across boots.
-        It then traps system calls with seccomp, which is faster than ptrace.
+        Then, or if it ``uses_seccomp``, it traps system calls with seccomp, which is faster than ptrace.
         """
         name = f"guest{number}"
         (directory / name).mkdir()
@@ -137,7 +144,8 @@ class Guest:
         command = network.inside(
             *("unshare", "--fork", "--pid", "--mount-proc", "--kill-child", "--"),
             *(_qemu_command if files.qemu else _uml_command)(number, files, directory),
-            *([f"ubd0={system_disk}", "PAIRVOL_SYSTEMD=yes", "seccomp=auto"] if system_disk else []),
+            *([f"ubd0={system_disk}", "PAIRVOL_SYSTEMD=yes"] if system_disk else []),
+            *(["seccomp=auto"] if system_disk or uses_seccomp else []),
         )
         process = await ChildProcess.start(name, command, directory)
         guest = cls(number, process, directory)
