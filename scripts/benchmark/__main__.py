@@ -11,10 +11,11 @@ import tempfile
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from scripts.benchmark import background, operations, scale
+from scripts.benchmark import background, commits, operations, scale, workloads
 from scripts.benchmark.background import Background
 from scripts.benchmark.builds import THIS_BUILD, Build
 from scripts.benchmark.programs import Programs, output_of
@@ -29,7 +30,6 @@ _T = TypeVar("_T")
 
 _CHECK_ATTEMPTS = 4
 """How often --check measures a row before it fails. A regression fails every attempt; a busy machine rarely does."""
-_RESERVES = 200
 _HEADER = (
     f"{'default: 4 KiB random, depth 32, over 128 MiB':62}"
     f"{'IOPS':>8}{'median µs':>11}{'p99 µs':>9}{'reference':>11}{'ratio':>7}"
@@ -54,7 +54,7 @@ def _parser() -> argparse.ArgumentParser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     extent = parser.add_mutually_exclusive_group()
-    extent.add_argument("--all", action="store_true", help="measure everything but --check (21 minutes)")
+    extent.add_argument("--all", action="store_true", help="measure everything but --check (27 minutes)")
     extent.add_argument("--check", action="store_true", help="test wide regression limits, for CI (1 minute)")
     extent.add_argument("--only", nargs="+", metavar="TEXT", help="run the rows whose names contain any of these texts")
     extent.add_argument(
@@ -72,15 +72,24 @@ def _parser() -> argparse.ArgumentParser:
         help="measure hosts during a failover, resyncs and backups (4 minutes), or only some of: "
         + ", ".join(background.EXPERIMENTS),
     )
+    extent.add_argument(
+        "--workloads",
+        nargs="*",
+        metavar="TEXT",
+        help="measure database commits, snapshots and a quorum disk (6 minutes), or only the rows whose names contain "
+        f"any of these texts, such as: pgbench, commits, {', '.join(workloads.EXPERIMENTS)}",
+    )
     parser.add_argument(
-        "--publish", action="store_true", help="run --all, or only --background, and update the documentation"
+        "--publish",
+        action="store_true",
+        help="run --all, or only --background or --workloads, and update the documentation",
     )
     parser.add_argument(
         "--size",
         type=float,
         default=1,
         metavar="SHARE",
-        help="shrink --scale and --background, such as to 0.1",
+        help="shrink --scale, --background and --workloads, such as to 0.1",
     )
     parser.add_argument(
         "--against", type=Path, metavar="BIN", help="also measure the build whose commands are in the directory BIN"
@@ -97,14 +106,28 @@ def _parser() -> argparse.ArgumentParser:
 def _select_rows(options: argparse.Namespace) -> Sequence[Row]:
     """Return the rows that the options select. Raises UserError."""
     every = MAIN_ROWS + OTHER_ROWS
-    if options.scale is not None or options.background is not None:
+    if options.scale is not None or options.background is not None or options.workloads is not None:
         return ()
     if not options.only:
         return CHECK_ROWS if options.check else every if options.all else MAIN_ROWS
-    for text in options.only:
-        if not any(text in str(row.run) for row in every):
-            raise UserError(f"--only {text}: no row has that in its name; one name is '{every[1].run}'")
-    return [row for row in every if any(text in str(row.run) for text in options.only)]
+    names = _match_names("--only", options.only, [str(row.run) for row in every])
+    return [row for row in every if str(row.run) in names]
+
+
+def _select_workloads(options: argparse.Namespace) -> Sequence[str]:
+    """Return the names of the replays and the experiments that the options select. Raises UserError."""
+    every = [*map(str, commits.REPLAYS), *workloads.EXPERIMENTS]
+    if options.workloads:
+        return _match_names("--workloads", options.workloads, every)
+    return every if options.all or options.workloads is not None else ()
+
+
+def _match_names(option: str, texts: Sequence[str], names: Sequence[str]) -> list[str]:
+    """Return the names that contain any of ``texts``. Raises UserError if a text is in none of them."""
+    for text in texts:
+        if not any(text in name for name in names):
+            raise UserError(f"{option} {text}: no row has that in its name; one name is '{names[1]}'")
+    return [name for name in names if any(text in name for text in texts)]
 
 
 def _select_experiments(names: Sequence[str] | None, every: Mapping[str, object], *, is_all: bool) -> Sequence[str]:
@@ -133,12 +156,13 @@ async def _describe_machine(directory: Path) -> str:
     )
 
 
+async def _describe_tgt() -> str:
+    return f"tgt {(await output_of('tgtd', '--version')).strip()}"
+
+
 async def _describe_environment(machine: str, options: argparse.Namespace, *, has_qemu: bool) -> str:
     qemu = f", QEMU {(await output_of('qemu-nbd', '--version')).split()[1]}" if has_qemu else ""
-    return (
-        f"{machine}, tgt {(await output_of('tgtd', '--version')).strip()}{qemu}; "
-        f"runs of {options.seconds:g} s, {options.rounds} per figure"
-    )
+    return f"{machine}, {await _describe_tgt()}{qemu}; runs of {options.seconds:g} s, {options.rounds} per figure"
 
 
 def _print_row(row: Row, result: Result) -> None:
@@ -176,11 +200,6 @@ async def _measure_rows(
     return results
 
 
-async def _measure_operations(build: Build, directory: Path, programs: Programs) -> dict[str, str]:
-    copies = await operations.copies(build, directory / build.name, programs, GIB)
-    return copies | await operations.reserves(build, directory / build.name, _RESERVES)
-
-
 async def _run_experiment(
     name: str,
     experiment: Callable[[scale.Setup], Awaitable[_T]],
@@ -200,6 +219,18 @@ async def _run_experiment(
     return own
 
 
+async def _measure_workloads(
+    names: Sequence[str], setup: scale.Setup, rounds: int, other_build: Build | None
+) -> workloads.Workloads:
+    replays = [replay for replay in commits.REPLAYS if str(replay) in names]
+    times = await commits.measure(replays, setup, rounds, other_build, partial(print, flush=True))
+    figures = {}
+    for name, experiment in workloads.EXPERIMENTS.items():
+        if name in names:
+            figures[name] = await _run_experiment(name, experiment, setup, other_build, dict)
+    return workloads.Workloads(times, figures)
+
+
 async def _measure(rows: Sequence[Row], directory: Path, options: argparse.Namespace) -> Report:
     """Run the benchmark, and print each result as soon as it is known."""
     task = asyncio.current_task()
@@ -209,6 +240,7 @@ async def _measure(rows: Sequence[Row], directory: Path, options: argparse.Names
     other_build = options.against and Build.installed_in(options.against)
     builds = [THIS_BUILD, other_build] if other_build else [THIS_BUILD]
     experiments = _select_experiments(options.scale, scale.EXPERIMENTS, is_all=options.all)
+    workload_names = _select_workloads(options)
     if experiments and not installed_etcd():
         raise UserError("tools are missing: apt-get install etcd-server")
     has_qemu = bool(experiments) or any(row.has_qemu for row in rows)
@@ -221,7 +253,9 @@ async def _measure(rows: Sequence[Row], directory: Path, options: argparse.Names
         async with AsyncExitStack() as stack:
             report.rows = await _measure_rows(rows, Servers(directory, programs, stack), options, other_build)
     if options.all:
-        report.operations, *others = [await _measure_operations(build, directory, programs) for build in builds]
+        report.operations, *others = [
+            await operations.copies(build, directory / build.name, programs, GIB) for build in builds
+        ]
         _print_figures(report.operations, *others)
     setup = scale.Setup(THIS_BUILD, directory, programs, options.size, options.seconds)
     for name in experiments:
@@ -230,14 +264,22 @@ async def _measure(rows: Sequence[Row], directory: Path, options: argparse.Names
         experiment = background.EXPERIMENTS[name]
         report.background |= await _run_experiment(name, experiment, setup, other_build, Background.list_results)
         report.background_origin = Origin(commit, machine)
+    if workload_names:
+        report.workloads = await _measure_workloads(workload_names, setup, options.rounds, other_build)
+        report.workloads_origin = Origin(
+            commit, f"{machine}, {await _describe_tgt()}; {options.rounds} runs per replay"
+        )
     return report
 
 
-def _publish(report: Report, *, is_complete: bool) -> None:
-    """Replace the published results, or only their background part. ``scripts/bench`` then regenerates the pages."""
-    if not is_complete:
+def _publish(report: Report, options: argparse.Namespace) -> None:
+    """Replace the published results, or only the measured part. ``scripts/bench`` then regenerates the pages."""
+    if options.background is not None:
         published = Report.load(PUBLISHED)
         report = replace(published, background_origin=report.background_origin, background=report.background)
+    elif options.workloads is not None:
+        published = Report.load(PUBLISHED)
+        report = replace(published, workloads_origin=report.workloads_origin, workloads=report.workloads)
     report.save(PUBLISHED)
 
 
@@ -251,16 +293,18 @@ def _run(options: argparse.Namespace) -> int:
     if not os.access(options.directory, os.W_OK):
         raise UserError(f"--directory {options.directory}: not a writable directory")
     if options.publish:
-        if options.check or options.only or options.scale is not None or options.background:
-            raise UserError("--publish needs complete tables; give it alone, or with --background and no names")
-        options.all = options.background is None
+        if options.check or options.only or options.scale is not None or options.background or options.workloads:
+            raise UserError(
+                "--publish needs complete tables; give it alone, or with a bare --background or --workloads"
+            )
+        options.all = options.background is None and options.workloads is None
     rows = _select_rows(options)
     with tempfile.TemporaryDirectory(prefix="pairvol-bench-", dir=options.directory.resolve()) as directory:
         report = asyncio.run(_measure(rows, Path(directory), options))
     if options.json:
         report.save(options.json)
     if options.publish:
-        _publish(report, is_complete=options.all)
+        _publish(report, options)
     missed = sum(is_missed(row, report.rows[str(row.run)]) for row in rows)
     if options.check:
         print(f"{missed} of {len(rows)} rows missed their limit")

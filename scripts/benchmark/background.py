@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple, Self
 
-from scripts.benchmark.installation import Installation, SharedVolume, wait_for_state
+from scripts.benchmark.installation import DISTANT, Installation, SharedVolume, wait_for_state
 from scripts.benchmark.programs import Trace
 from scripts.benchmark.rows import GIB, KIB, MIB, TIB, Load, format_size
 from scripts.benchmark.scale import Figure, Figures, Setup
@@ -94,7 +94,7 @@ async def copies(setup: Setup) -> Background:
 
 async def distant(setup: Setup) -> Background:
     """Measure the same as :func:`copies`, with a delay on the link and on the path to the vault."""
-    async with Installation.run(setup, is_distant=True) as sites:
+    async with Installation.run(setup, DISTANT) as sites:
         volume = await sites.add_full_volume("db", setup.length(_VOLUME_BYTES))
         return await _measure_copies(setup, sites, volume, ", 2 ms link")
 
@@ -116,7 +116,7 @@ async def _measure_copies(setup: Setup, sites: Installation, volume: SharedVolum
 
     async def resync() -> None:
         await sites.berlin.manage("pair resync", name=volume.name)
-        await wait_for_state(sites.berlin, volume, "in-sync")
+        await wait_for_state(sites.berlin, volume.name, "in-sync")
 
     await sites.berlin.manage("pair split", name=volume.name, force=True)
     impacts = {}
@@ -186,7 +186,7 @@ async def _run_failover_steps(sites: Installation, volume: SharedVolume, quiet_s
     await record("in sync", asyncio.sleep(quiet_seconds))
     await record("failover", sites.fail_over(volume), is_event=True)
     await record("one site", serve_alone())
-    await record("resync", wait_for_state(sites.paris, volume, "in-sync"), is_event=True)
+    await record("resync", wait_for_state(sites.paris, volume.name, "in-sync"), is_event=True)
     await record("in sync", asyncio.sleep(quiet_seconds))
     await record("backup", sites.paris.manage("backup run", name=volume.name), is_event=True)
     await record("in sync", asyncio.sleep(quiet_seconds))

@@ -18,8 +18,24 @@ from storage_model.protocol.pair_status import HostService, PairStatus
 from target.harness.processes import ProcessFailed, running
 from target.harness.waiting import wait_until
 
-_HOST = f"{INITIATOR}-0"  # the first session of the load generator
+HOST = f"{INITIATOR}-0"  # the first session of the load generator
 _POLL_SECONDS = 0.05
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Hardware:
+    """The simulated hardware. If ``is_distant``, the replication link and the path to a vault are delayed."""
+
+    is_distant: bool = False
+    has_slow_disks: bool = False
+
+    def __str__(self) -> str:
+        link = "2 ms link" if self.is_distant else "loopback"
+        return f"{link}, slow disks" if self.has_slow_disks else link
+
+
+LOOPBACK = Hardware()
+DISTANT = Hardware(is_distant=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,26 +62,27 @@ class Installation:
 
     @classmethod
     @asynccontextmanager
-    async def run(cls, setup: Setup, *, is_distant: bool = False) -> AsyncIterator[Self]:
-        """Start new sites without volumes. If ``is_distant``, their link and the path to a vault are delayed."""
+    async def run(cls, setup: Setup, hardware: Hardware = LOOPBACK) -> AsyncIterator[Self]:
+        """Start new sites without volumes."""
         async with AsyncExitStack() as stack:
             sites = ManagedSites(Path(stack.enter_context(TemporaryDirectory(dir=setup.directory))))
-            setup.build.select(sites.berlin)
-            setup.build.select(sites.paris)
-            if is_distant:  # berlin connects, because it has the lower serial number
+            wrapper = setup.programs.slow_disk_wrapper if hardware.has_slow_disks else ()
+            for site in sites.berlin, sites.paris:
+                site.installed_command = *wrapper, *setup.build.get_command(site.subcommand)
+            if hardware.is_distant:  # berlin connects, because it has the lower serial number
                 assert sites.paris.options.link_port is not None
                 relay_port = await stack.enter_async_context(setup.programs.delayed(sites.paris.options.link_port))
                 sites.paris.advertise_link_port(relay_port)
             await stack.enter_async_context(sites)
-            yield cls(setup, sites, stack, is_distant=is_distant)
+            yield cls(setup, sites, stack, is_distant=hardware.is_distant)
 
     async def add_volume(self, name: str, size_bytes: int) -> SharedVolume:
         """Add an empty volume whose primary site is berlin, give it to the host, and wait until it is protected."""
         added = await self.berlin.manage("volume add", name=name, size=str(size_bytes), mode="active/active")
-        await self.berlin.manage("host add", name=_HOST, volumes=[name], chap=False, force=True)
+        await self.berlin.manage("host add", name=HOST, volumes=[name], chap=False, force=True)
         urls = {each["site"]: each["urls"][0] for each in added["sites"]}
         volume = SharedVolume(name, size_bytes, added["lun"], urls["berlin"], urls["paris"])
-        await wait_for_state(self.berlin, volume, "protected")
+        await wait_for_state(self.berlin, volume.name, "protected")
         return volume
 
     async def add_full_volume(self, name: str, size_bytes: int) -> SharedVolume:
@@ -101,7 +118,7 @@ class Installation:
         await self.berlin.stop()
         await self.berlin.start()
         await self.paris.start()
-        await wait_for_state(self.berlin, volume, "protected")
+        await wait_for_state(self.berlin, volume.name, "protected")
 
     async def fail_over(self, volume: SharedVolume) -> None:
         """Kill berlin's array, and wait until paris serves the volume alone."""
@@ -126,8 +143,8 @@ class Installation:
             await wait_until(is_met, within=TIMEOUT_SECONDS, what=f"{volume.name}: {what}", interval=_POLL_SECONDS)
 
 
-async def wait_for_state(site: ManagedSite, volume: SharedVolume, state: str) -> None:
+async def wait_for_state(site: ManagedSite, volume: str, state: str) -> None:
     """Run ``pair wait``. Raises ProcessFailed if the volume does not reach ``state``."""
-    result = await site.manage("pair wait", name=volume.name, state=state, timeout=TIMEOUT_SECONDS)
+    result = await site.manage("pair wait", name=volume, state=state, timeout=TIMEOUT_SECONDS)
     if problem := result.get("problem"):
-        raise ProcessFailed(f"{volume.name} is not {state}: {problem}")
+        raise ProcessFailed(f"{volume} is not {state}: {problem}")

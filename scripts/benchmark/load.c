@@ -13,7 +13,6 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <time.h>
 #include <unistd.h>
 
 #include "load.h"
@@ -24,12 +23,6 @@ struct options options;
 static long sent, completed, finished_slots;
 static double started, deadline, latencies[MAX_SAMPLES];
 static long *completions_by_tick, last_tick;
-
-static double now(void) {
-    struct timespec time;
-    clock_gettime(CLOCK_MONOTONIC, &time);
-    return time.tv_sec + time.tv_nsec / 1e9;
-}
 
 static double option(char **arguments, const char *name) {
     size_t length = strlen(name);
@@ -98,7 +91,7 @@ void complete(struct slot *slot) {
 static double run(void) {
     struct slot *slots = calloc(options.depth, sizeof *slots);
     for (long i = 0; i < options.depth; i++) {
-        slots[i].number = i;
+        slots[i] = (struct slot){.number = i, .length = options.length, .is_fua = options.is_fua};
         slots[i].data = malloc(options.length);
         for (long byte = 0; byte < options.length; byte++)
             slots[i].data[byte] = random();

@@ -1,6 +1,7 @@
-/* The interface between the load generator, load.c, and its protocol, load_iscsi.c or load_nbd.c. */
+/* The interface between a load generator, load.c or replay.c, and its protocol, load_iscsi.c or load_nbd.c. */
 #include <stdbool.h>
 #include <stdint.h>
+#include <time.h>
 
 enum { RESPONSE_TIMEOUT_MS = 60000 };
 
@@ -19,18 +20,27 @@ extern struct options {
     bool is_reserved;    /* iSCSI only; hold a Write Exclusive, Registrants Only reservation, as fence_scsi does */
 } options;
 
-/* One position in the queue. It has one command in flight until the run ends. */
+/* One position in the queue. It has at most one command in flight. */
 struct slot {
     long number;
     double sent_at;
     bool is_flushing;
+    bool is_fua;
+    long length;
     unsigned char *data;
 };
+
+static inline double now(void) {
+    struct timespec time;
+    clock_gettime(CLOCK_MONOTONIC, &time);
+    return time.tv_sec + time.tv_nsec / 1e9;
+}
 
 /* The functions of the protocol. They exit with 1 if anything fails. */
 void open_volume(const char *url, const char *initiator_name);
 void send_transfer(struct slot *slot, bool is_write, uint64_t offset);
 void send_flush(struct slot *slot);
+void send_unmap(struct slot *slot, uint64_t offset); /* iSCSI only */
 void wait_for_responses(void); /* calls complete() for each response */
 void close_volume(void);
 

@@ -101,9 +101,9 @@ static void on_response(struct iscsi_context *session, int status, void *respons
 void send_transfer(struct slot *slot, bool is_write, uint64_t offset) {
     struct iscsi_context *session = sessions[slot->number % options.sessions];
     uint64_t lba = offset / block_length;
-    if (!(is_write ? iscsi_write16_task(session, lun, lba, slot->data, options.length, block_length,
-                                        0, 0, options.is_fua, 0, 0, on_response, slot)
-                   : iscsi_read16_task(session, lun, lba, options.length, block_length,
+    if (!(is_write ? iscsi_write16_task(session, lun, lba, slot->data, slot->length, block_length,
+                                        0, 0, slot->is_fua, 0, 0, on_response, slot)
+                   : iscsi_read16_task(session, lun, lba, slot->length, block_length,
                                        0, 0, 0, 0, 0, on_response, slot)))
         fail(session, "sending a command");
 }
@@ -111,6 +111,13 @@ void send_transfer(struct slot *slot, bool is_write, uint64_t offset) {
 void send_flush(struct slot *slot) {
     struct iscsi_context *session = sessions[slot->number % options.sessions];
     if (!iscsi_synchronizecache10_task(session, lun, 0, 0, 0, 0, on_response, slot))
+        fail(session, "sending a command");
+}
+
+void send_unmap(struct slot *slot, uint64_t offset) {
+    struct iscsi_context *session = sessions[slot->number % options.sessions];
+    struct unmap_list range = {offset / block_length, slot->length / block_length};
+    if (!iscsi_unmap_task(session, lun, 0, 0, &range, 1, on_response, slot))
         fail(session, "sending a command");
 }
 

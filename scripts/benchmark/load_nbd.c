@@ -32,9 +32,9 @@ static int on_response(void *slot, int *error) {
 
 void send_transfer(struct slot *slot, bool is_write, uint64_t offset) {
     nbd_completion_callback callback = {.callback = on_response, .user_data = slot};
-    uint32_t flags = options.is_fua ? LIBNBD_CMD_FLAG_FUA : 0;
-    if ((is_write ? nbd_aio_pwrite(server, slot->data, options.length, offset, callback, flags)
-                  : nbd_aio_pread(server, slot->data, options.length, offset, callback, 0)) < 0)
+    uint32_t flags = slot->is_fua ? LIBNBD_CMD_FLAG_FUA : 0;
+    if ((is_write ? nbd_aio_pwrite(server, slot->data, slot->length, offset, callback, flags)
+                  : nbd_aio_pread(server, slot->data, slot->length, offset, callback, 0)) < 0)
         fail("sending a command", nbd_get_error());
 }
 

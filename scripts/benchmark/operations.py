@@ -1,14 +1,13 @@
-"""The cost of pair operations: the initial copy, a resync, and RESERVE on a quorum disk.
+"""The cost of pair operations: the initial copy and a resync.
 
-The pairs are active/passive, and their link has no TLS. Each function returns its figures as text, by description.
+The pairs are active/passive, and their link has no TLS. The figures are text, by description.
 """
 
 import re
 import time
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
-from statistics import median, quantiles
 from typing import NamedTuple
 
 from initiator_shim.pair_client import send_pair_control
@@ -20,16 +19,12 @@ from scripts.harness.sites import OPERATOR, STATUS_SECONDS, SiteArray, TwoSites
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
-from target.harness.arrays import Shim
-from target.harness.processes import ProcessFailed, running
+from target.harness.processes import running
 from target.harness.waiting import wait_until
 
 _LUN = 0
 _COPY_SECONDS = 600.0
 _COPIED = re.compile(r"(\d+) bytes sent, (\d+) fetched, in ([\d.]+) s")
-_RESERVE = b"\x16" + bytes(5)
-_RELEASE = b"\x17" + bytes(5)
-_TEST_UNIT_READY = bytes(6)
 
 
 class _Copy(NamedTuple):
@@ -53,11 +48,11 @@ async def _send(array: SiteArray, action: PairOut) -> None:
         await send_pair_control(session, _LUN, PairControlOut(action), b"", STATUS_SECONDS)
 
 
-async def _until(array: SiteArray, state: PairState, interval: float = 0.1) -> None:
+async def _until(array: SiteArray, state: PairState) -> None:
     async def is_reached() -> bool:
         return (await array.status(_LUN)).state is state
 
-    await wait_until(is_reached, within=_COPY_SECONDS, what=f"pair state {state.name}", interval=interval)
+    await wait_until(is_reached, within=_COPY_SECONDS, what=f"pair state {state.name}", interval=0.1)
 
 
 async def _finished_copy(array: SiteArray) -> _Copy:
@@ -97,30 +92,3 @@ async def _time_dd(source: Path) -> float:
     started = time.perf_counter()
     await output_of("dd", f"if={source}", f"of={source}.copy", "bs=1M", "conv=fsync")
     return time.perf_counter() - started
-
-
-async def reserves(build: Build, directory: Path, count: int) -> dict[str, str]:
-    """Time ``count`` RESERVEs through shims. Each site sends two in a row, so every second one swaps the replicas."""
-    async with _two_sites(build, directory, PairSpec("quorum", quorum=True)) as sites, AsyncExitStack() as stack:
-        await _send(sites.a, PairOut.CREATE)
-        await _until(sites.a, PairState.PAIR)
-        await _send(sites.a, PairOut.SPLIT)
-        hosts = []
-        for array in sites.a, sites.b:
-            options = "--listen=127.0.0.1:0", f"--array=127.0.0.1:{array.port}"
-            shim = build.select(Shim(array.directory, *options, name=f"shim-{array.site}"))
-            await stack.enter_async_context(running(shim))
-            hosts.append(stack.enter_context(closing(await shim.connect(f"iqn.2026-11.org.example:{array.site}"))))
-            while (await hosts[-1].execute(_LUN, _TEST_UNIT_READY)).status:
-                pass  # unit attentions
-        milliseconds = []
-        for number in range(count):
-            host = hosts[number // 2 % 2]
-            await _until(sites.a, PairState.PSUS, interval=0.01)
-            started = time.perf_counter()
-            if status := (await host.execute(_LUN, _RESERVE)).status:
-                raise ProcessFailed(f"RESERVE {number} failed with SCSI status {status:02X}h")
-            milliseconds.append((time.perf_counter() - started) * 1000)
-            await host.execute(_LUN, _RELEASE)
-    p99 = quantiles(milliseconds, n=100, method="inclusive")[-1]
-    return {"RESERVE on a quorum disk: median; 99th percentile": f"{median(milliseconds):.1f} ms; {p99:.1f} ms"}

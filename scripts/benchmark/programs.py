@@ -5,12 +5,13 @@ import math
 import secrets
 import shutil
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
+from scripts.benchmark.command_traces import Command, format_trace
 from scripts.benchmark.rows import MIB, ROUND_TRIP_SECONDS, Load
 from storage_model.errors import UserError
 from target.harness.processes import READY_SECONDS, ChildProcess, ProcessFailed, free_port, run_to_end
@@ -87,7 +88,12 @@ class Programs:
             "libiscsi-dev": Path("/usr/include/iscsi/iscsi.h").exists(),
             "tgt": shutil.which("tgtd"),
         }
-        programs = {"load-iscsi": "load.c load_iscsi.c -liscsi", "delay": "delay.c -pthread"}
+        programs = {
+            "load-iscsi": "load.c load_iscsi.c -liscsi",
+            "replay": "replay.c load_iscsi.c -liscsi",
+            "delay": "delay.c -pthread",
+            "slow_disk.so": "slow_disk.c -shared -fPIC",
+        }
         if needs_qemu:
             packages |= {
                 "libnbd-dev": Path("/usr/include/libnbd.h").exists(),
@@ -153,6 +159,17 @@ class Programs:
         load = Load(write_percent=100 * is_write, length=MIB, depth=4, span=span, is_sequential=True)
         await self.run(url, load, count=span // MIB)
 
+    async def replay(self, url: str, commands: Sequence[Command]) -> float:
+        """Send ``commands`` to an iSCSI volume, and return the elapsed seconds. Raises ProcessFailed."""
+        file = self._directory / "replayed.txt"
+        file.write_text(format_trace(commands))
+        return float(await output_of(self._directory / "replay", url, self._initiator, file))
+
+    @property
+    def slow_disk_wrapper(self) -> Sequence[str]:
+        """A command prefix that adds 2 ms to each flush of a server."""
+        return "env", f"LD_PRELOAD={self._directory / 'slow_disk.so'}"
+
     @asynccontextmanager
     async def delayed(self, port: int) -> AsyncIterator[int]:
         """Yield a loopback port that leads to ``port`` with a round trip of ``ROUND_TRIP_SECONDS``."""
@@ -168,7 +185,9 @@ class Programs:
 
 
 @asynccontextmanager
-async def tgt(directory: Path, backing_store: Path | str, store_type: str = "rdwr") -> AsyncIterator[str]:
+async def tgt(
+    directory: Path, backing_store: Path | str, store_type: str = "rdwr", *, wrapper: Sequence[str] = ()
+) -> AsyncIterator[str]:
     """Run tgtd with one volume, and yield the volume's URL. Raises ProcessFailed or WaitTimeout."""
     # A private control socket avoids the system's tgtd. Its path is relative, because it is limited to 107 bytes.
     environment = "env", f"--chdir={directory}", "TGT_IPC_SOCKET=tgtd"
@@ -177,7 +196,8 @@ async def tgt(directory: Path, backing_store: Path | str, store_type: str = "rdw
     async def tgtadm(options: str, *more: object) -> str:
         return await output_of(*environment, "tgtadm", "--lld=iscsi", *options.split(), *more)
 
-    daemon = await ChildProcess.start("tgtd", [*environment, "tgtd", "-f", "--iscsi", f"portal={portal}"], directory)
+    command = [*environment, *wrapper, "tgtd", "-f", "--iscsi", f"portal={portal}"]
+    daemon = await ChildProcess.start("tgtd", command, directory)
     try:
         await wait_until(lambda: tgtadm("--mode=system --op=show"), what="tgtd", retry_on=(ProcessFailed,))
         await tgtadm(f"--mode=target --op=new --tid=1 --targetname={_TGT_TARGET}")

@@ -7,12 +7,13 @@ from pathlib import Path
 
 import msgspec
 
-from scripts.benchmark import chart, timeline
+from scripts.benchmark import chart, commits, timeline
 from scripts.benchmark.background import Background, Impact
 from scripts.benchmark.chart import Contender, format_figure
 from scripts.benchmark.rows import CHART_RUNS, MAIN_ROWS, MIB, OTHER_ROWS, Row
 from scripts.benchmark.scale import Figure, Figures
 from scripts.benchmark.servers import Result
+from scripts.benchmark.workloads import Workloads
 
 PUBLISHED = Path(__file__).with_name("results.json")
 """The results that the documentation shows."""
@@ -38,7 +39,7 @@ class Origin:
 class Report:
     """The results of a run: ``rows`` by the name of their run, and the other figures by description.
 
-    ``background`` has an origin of its own, because it can be published without the other parts.
+    ``background`` and ``workloads`` have origins of their own, because each can be published without the other parts.
     """
 
     origin: Origin
@@ -47,6 +48,8 @@ class Report:
     scale: Figures = field(default_factory=dict)
     background_origin: Origin = Origin()
     background: Background = field(default_factory=Background)
+    workloads_origin: Origin = Origin()
+    workloads: Workloads = field(default_factory=Workloads)
 
     def save(self, path: Path) -> None:
         rows, scale = (
@@ -61,9 +64,7 @@ class Report:
         saved = json.loads(path.read_text())
         rows = {name: Result(**result) for name, result in saved["rows"].items()}
         scale = {name: Figure(**figure) for name, figure in saved.get("scale", {}).items()}
-        background_origin = Origin(**saved["background_origin"])
-        background = msgspec.convert(saved["background"], Background)
-        return cls(Origin(**saved["origin"]), rows, saved["operations"], scale, background_origin, background)
+        return msgspec.convert(saved | {"rows": rows, "scale": scale}, cls)
 
     def table(self, rows: Sequence[Row]) -> str:
         """Return a table of ``rows``, which must have the same kind of reference."""
@@ -93,8 +94,23 @@ class Report:
         columns = ["during", "host IOPS", "undisturbed IOPS", "ratio", "seconds", "MiB/s"]
         return _table(columns, ([name, *_format_impact(each)] for name, each in self.background.impacts.items()))
 
+    def commit_table(self, replays: Sequence[commits.Replay]) -> str:
+        lines = []
+        for replay in replays:
+            result = self.workloads.commits[str(replay)]
+            times = (f"{each.milliseconds:.2f}" for each in (result, result.tgt))
+            lines.append([replay.trace, replay.describe_conditions(), *times, _bold_if_slower(result.tgt.ratio)])
+        return _table(["load", "conditions", "ms per commit", "tgt, ms per commit", "ratio"], lines)
+
+    def snapshot_table(self) -> str:
+        return _figure_table(self.workloads.figures["discard"] | self.workloads.figures["memory"])
+
     def environment_table(self) -> str:
-        parts = {"background work": self.background_origin, "all others": self.origin}
+        parts = {
+            "background work": self.background_origin,
+            "databases, snapshots, quorum disk": self.workloads_origin,
+            "all others": self.origin,
+        }
         lines = ([name, origin.commit, origin.environment] for name, origin in parts.items())
         return _table(["tables", "commit", "machine and software"], lines)
 
@@ -122,6 +138,10 @@ def _add_background_caption(part: _Part) -> _Part:
     return lambda report: part(report) + report.background_origin.format_caption()
 
 
+def _add_workloads_caption(part: _Part) -> _Part:
+    return lambda report: part(report) + report.workloads_origin.format_caption()
+
+
 def _link_timeline(report: Report) -> str:
     return f"![{timeline.describe(report.get_timeline())}\n]({Path(_TIMELINE_CHART).name})\n"
 
@@ -131,6 +151,10 @@ PAGE_PARTS: dict[str, _Part] = {
     "bench-timeline": _add_background_caption(_link_timeline),
     "bench-background-work": _add_background_caption(Report.impact_table),
     "bench-background-costs": _add_background_caption(lambda report: _figure_table(report.background.figures)),
+    "bench-postgresql": _add_workloads_caption(lambda report: report.commit_table(commits.RECORDED)),
+    "bench-commits": _add_workloads_caption(lambda report: report.commit_table(commits.SYNTHETIC)),
+    "bench-snapshots": _add_workloads_caption(Report.snapshot_table),
+    "bench-quorum-disk": _add_workloads_caption(lambda report: _figure_table(report.workloads.figures["quorum"])),
     "bench-versus-qemu": _add_caption(Report.qemu_table),
     "bench-scale": _add_caption(Report.scale_table),
     "bench-versus-tgt": _add_caption(lambda report: report.table(_VERSUS_TGT)),

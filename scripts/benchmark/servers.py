@@ -106,9 +106,9 @@ class Servers:
         enter = self._stack.enter_async_context
         match volume:
             case Volume.TGT:
-                return {volume: await enter(tgt(directory, _create_sparse(image)))}
+                return {volume: await enter(tgt(directory, create_sparse(image)))}
             case Volume.QEMU:
-                images = _create_sparse(image), _create_sparse(image.with_stem("copy"))
+                images = create_sparse(image), create_sparse(image.with_stem("copy"))
                 return {volume: await enter(replicating_qemu(directory, *images))}
             case Volume.UNREPLICATED:
                 options = "--portal=127.0.0.1:0", f"--volume={VOLUME_BYTES},file={image}"
@@ -142,7 +142,7 @@ class Servers:
         return sites.a.url(0), sites.b.url(0)
 
 
-def _create_sparse(image: Path) -> Path:
+def create_sparse(image: Path) -> Path:
     image.touch()
     os.truncate(image, VOLUME_BYTES)
     return image

@@ -15,13 +15,15 @@ from scripts.benchmark import __main__ as command
 from scripts.benchmark import background, operations, scale
 from scripts.benchmark.background import Background, Impact
 from scripts.benchmark.builds import THIS_BUILD
+from scripts.benchmark.command_traces import BLOCK_BYTES, Command, Operation, build_fill
 from scripts.benchmark.programs import Programs, replicating_qemu
 from scripts.benchmark.report import PUBLISHED, Origin, Report
 from scripts.benchmark.rows import KIB, MIB, ROUND_TRIP_SECONDS, Load, Row, Run, Volume
 from scripts.benchmark.servers import Result, Servers
-from target.harness.arrays import ArrayProgram
+from target.harness.arrays import ArrayProgram, NamedTarget
 from target.harness.processes import READY_SECONDS, ROOT, ChildProcess, ProcessFailed, running
 from target.harness.waiting import wait_until
+from tests.support.recording_relay import RecordingRelay
 
 SHORT = "--rounds=1", "--seconds=0.1"
 ROW = Row(Run(Volume.UNREPLICATED, Load()), Run(Volume.TGT, Load()), limit=1)
@@ -187,11 +189,13 @@ async def test_sigterm_stops_the_servers_and_removes_the_volumes(tools: None, tm
     ("argument", "message"),
     [
         ("--only=nothing", "no row has that"),
+        ("--workloads nothing", "no row has that"),
         ("--rounds=0", "at least 1"),
         ("--directory=/none", "not a writable"),
         ("--size=2", "at most 1"),
         ("--against=/none", "no pairvol there"),
         ("--publish --background move", "needs complete tables"),
+        ("--publish --workloads quorum", "needs complete tables"),
     ],
 )
 def test_invalid_argument_is_rejected(argument: str, message: str, capsys: pytest.CaptureFixture[str]) -> None:
@@ -244,7 +248,40 @@ async def test_resync_sends_little_more_than_the_overwritten_regions(programs: P
     assert 0.5 < float(figures["bytes sent by that resync per byte written"]) <= 1.2  # a region may be hit twice
 
 
+async def test_recording_of_a_replay_equals_the_trace(programs: Programs, url: str) -> None:
+    trace = [
+        Command(Operation.WRITE, 16, 32),
+        Command(Operation.FLUSH, overlap=2),
+        Command(Operation.WRITE, 800, 16, overlap=1),
+        Command(Operation.READ, 400, 8),
+        Command(Operation.FUA, 64, 8),
+    ]
+    address = NamedTarget.from_urls("array", [url]).address
+    relay = RecordingRelay(address, delay_seconds=0.2)
+    async with await asyncio.start_server(relay.serve, "127.0.0.1", 0) as server:
+        relay_port = server.sockets[0].getsockname()[1]
+        await programs.replay(url.replace(f":{address[1]}/", f":{relay_port}/"), trace)
+    assert relay.commands == trace
+
+
+async def test_fill_writes_each_addressed_mib(programs: Programs, url: str, tmp_path: Path) -> None:
+    across_two_mib = Command(Operation.WRITE, 2 * MIB // BLOCK_BYTES - 1, 2)
+    await programs.replay(url, build_fill([across_two_mib, Command(Operation.FLUSH)]))
+    data = (tmp_path / "data.img").read_bytes()
+    assert [block for block in range(1024) if any(data[block * 4 * KIB : (block + 1) * 4 * KIB])] == list(
+        range(256, 768)
+    )
+
+
 @pytest.mark.slow
-async def test_reserve_is_timed_at_both_sites(tmp_path: Path) -> None:
-    (figure,) = (await operations.reserves(THIS_BUILD, tmp_path, 6)).values()
-    assert float(figure.split()[0]) > 0
+def test_workloads_have_a_slow_link_and_slow_disks_and_win_the_quorum_disk(tools: None, tmp_path: Path) -> None:
+    directory = tmp_path / "volumes"
+    results = tmp_path / "results.json"
+    directory.mkdir()
+    options = f"--directory={directory}", f"--json={results}", "--size=0.02"
+    row = "pgbench, 8 clients: 2 ms link, slow disks"
+    assert command.main([*SHORT, *options, "--workloads", row, "quorum"]) == 0
+    measured = Report.load(results).workloads
+    assert list(measured.commits) == [row] and len(measured.figures["quorum"]) == 8
+    assert measured.commits[row].milliseconds > 4 and measured.commits[row].tgt.milliseconds > 2
+    assert processes_in(directory) == [] and list(directory.iterdir()) == []

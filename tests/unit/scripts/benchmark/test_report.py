@@ -77,9 +77,12 @@ def test_impact_table_has_a_duration_and_a_speed_only_if_they_are_known() -> Non
 
 def test_each_table_names_the_commit_of_its_own_run() -> None:
     report = replace(Report.load(PUBLISHED), origin=Origin("older"), background_origin=Origin("newer"))
+    report.workloads_origin = Origin("newest")
     commits = {name: re.findall(r"Measured at commit (\w+)", part(report)) for name, part in PAGE_PARTS.items()}
     newer = [name for name, found in commits.items() if found == ["newer"]]
     assert newer == ["bench-timeline", "bench-background-work", "bench-background-costs"]
+    newest = [name for name, found in commits.items() if found == ["newest"]]
+    assert newest == ["bench-postgresql", "bench-commits", "bench-snapshots", "bench-quorum-disk"]
     assert [name for name, found in commits.items() if not found] == ["bench-chart", "bench-environment"]
 
 
