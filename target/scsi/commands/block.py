@@ -319,7 +319,8 @@ async def verify(context: CommandContext) -> TaskOutcome:
 
 async def _is_allocated(lu: LogicalUnit, lba: int, count: int) -> bool:
     extents = await lu.volume.block_status(lba * lu.block_length, count * lu.block_length)
-    return any(extent.is_mapped for extent in extents)
+    hole_bytes = sum(extent.length_bytes for extent in extents if not extent.is_mapped)
+    return hole_bytes < count * lu.block_length  # the extents may cover only the start of the range
 
 
 async def _compare(lu: LogicalUnit, lba: int, expected: Buffer, *, wrap: int = 0) -> None:

@@ -1,12 +1,13 @@
 """MEDIUM ERROR names the block that could not be read or written (SBC-3 4.18.1, SPC-4 4.5.2.2, 4.5.3)."""
 
 import os
+from unittest.mock import AsyncMock
 
 import pytest
 
 from storage_model.standards.scsi_sense import DESCRIPTOR_CURRENT, FIXED_CURRENT, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
-from storage_model.volume import MediumFailure
+from storage_model.volume import Extent, MediumFailure
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.volumes.file_volume import FileVolume
@@ -21,6 +22,13 @@ async def test_information_field_holds_the_failing_lba(bench, method, cdb, code)
     bench.volume.fail(method, MediumFailure("injected", offset_bytes=0x13 * 512 + 100))
     sense = await bench.refused(cdb, b"x" * 4096)
     assert (sense.sense_key, sense.asc_ascq, sense.information) == (0x3, code, 0x13)
+
+
+async def test_verify_reads_the_blocks_beyond_a_short_block_status(bench):
+    bench.volume.block_status = AsyncMock(return_value=[Extent(0x10 * 512, 512, False)])
+    bench.volume.fail("read", MediumFailure("injected", offset_bytes=0x13 * 512))
+    sense = await bench.refused("2f 00 00000010 00 0008")
+    assert (sense.asc_ascq, sense.information) == (0x1100, 0x13)
 
 
 async def test_valid_bit_is_clear_if_the_failing_lba_is_unknown(bench):
