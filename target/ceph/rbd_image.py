@@ -9,11 +9,12 @@ import errno
 import json
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
+from storage_model.pair.extents import Extents
 from storage_model.volume import MediumFailure, VolumeError
 from target.ceph.connection import REQUIRED_SETTINGS, CephConnection, ImageName, ImageUnusable, name_record_object
 from target.ceph.record import GatewayHeartbeat, GatewayRecord
@@ -31,6 +32,10 @@ _NOTIFY_TIMEOUT_MS = 1000
 """The notify timeout. Ceph rounds down to whole seconds and treats 0 as its default of 30 s."""
 _MAX_UNDO_BYTES = 2 << 20
 _SNAPSHOT_READERS = 4
+_MAX_QUERIED_OBJECTS = 64
+"""The most objects, normally 256 MiB, that one block status query examines at the OSDs. Each costs a round trip."""
+_MAX_MAP_OBJECTS = 4096
+"""The most objects that one block status query looks up in the object map."""
 _COALESCE_DIVISOR = 3
 _COALESCE_SECONDS = 0.002
 """Completion coalescing: wake the loop when a third of the requests have completed, or after 2 ms.
@@ -54,6 +59,13 @@ class _LibrbdThreadState(threading.local):
 
 
 _THREAD = _LibrbdThreadState()
+
+
+class MappedRanges(NamedTuple):
+    """The (offset, length) of the ranges that may have data, and the byte offset at which the search has ended."""
+
+    ranges: list[tuple[int, int]]
+    end: int
 
 
 class RbdImage(CephConnection):
@@ -203,10 +215,36 @@ class RbdImage(CephConnection):
 
         return self._call(self._image_threads, resize)
 
-    def read_mapped_ranges(self, offset_bytes: int, length_bytes: int) -> "asyncio.Future[list[tuple[int, int]]]":
-        """Return (offset, length) of the allocated parts of a range. Costs one round trip per existing object."""
-        query = partial(_list_ranges, self._image, offset_bytes, length_bytes, None, whole_object=False)
+    def read_mapped_ranges(self, offset_bytes: int, length_bytes: int) -> "asyncio.Future[MappedRanges]":
+        """Return the parts of a range that may have data. Call this only with the image's lock."""
+
+        def query() -> MappedRanges:
+            ranges, reached = self._find_mapped(self._image, offset_bytes, length_bytes)
+            end = offset_bytes + length_bytes
+            if reached < end and not self._has_object_map(self._image):
+                # The rest counts as data, because hosts may be waiting for the caller's search.
+                return MappedRanges([*ranges, (reached, end - reached)], end)
+            return MappedRanges(ranges, reached)
+
         return self._call(self._image_threads, query)
+
+    def _find_mapped(self, image: Any, offset_bytes: int, length_bytes: int) -> MappedRanges:
+        """Examine a short range exactly. Of a long one, report whole objects after the first."""
+        exact_bytes = min(length_bytes, _MAX_QUERIED_OBJECTS * self.object_bytes)
+        end = offset_bytes + exact_bytes
+        objects = []
+        if exact_bytes < length_bytes and self._has_object_map(image):
+            exact_bytes = self.object_bytes - offset_bytes % self.object_bytes
+            start = offset_bytes + exact_bytes
+            end = min(offset_bytes + length_bytes, start + _MAX_MAP_OBJECTS * self.object_bytes)
+            objects = _list_ranges(image, start, end - start, None, whole_object=True)
+        return MappedRanges(_list_ranges(image, offset_bytes, exact_bytes, None, whole_object=False) + objects, end)
+
+    def _has_object_map(self, image: Any) -> bool:
+        """Return True if ``image`` can list its objects without querying each, and an absent one is a hole."""
+        invalid = self._rbd.RBD_FLAG_OBJECT_MAP_INVALID | self._rbd.RBD_FLAG_FAST_DIFF_INVALID
+        is_valid = bool(image.features() & self._rbd.RBD_FEATURE_FAST_DIFF) and not image.flags() & invalid
+        return is_valid and image.stripe_count() == 1 and not image.overlap()  # with the parent of a clone
 
     async def probe_monitors(self) -> None:
         """Wait for a round trip to the monitors. Concurrent and abandoned calls share one thread."""
@@ -249,29 +287,49 @@ class RbdImage(CephConnection):
 
         return await self._call(self._snapshot_threads, read, {errno.ENOENT: f"there is no snapshot {name}"})
 
-    async def list_snapshot_ranges(self, name: str, offset_bytes: int, length_bytes: int) -> list[tuple[int, int]]:
-        """Return (offset, length) of the allocated parts of a snapshot's range. Raises ImageUnusable if it is gone."""
+    async def list_snapshot_ranges(self, name: str, offset_bytes: int, length_bytes: int) -> MappedRanges:
+        """Return the parts of a snapshot's range that may have data. Raises ImageUnusable if it is gone."""
 
-        def query() -> list[tuple[int, int]]:
+        def query() -> MappedRanges:
             with self._borrow_reader(name) as reader:
-                found = _list_ranges(reader, offset_bytes, length_bytes, None, whole_object=False)
+                found = self._find_mapped(reader, offset_bytes, length_bytes)
                 self._check_snapshot_exists(name, reader)
                 return found
 
         return await self._call(self._snapshot_threads, query, {errno.ENOENT: f"there is no snapshot {name}"})
 
-    async def list_differences(self, name: str, offset_bytes: int, length_bytes: int) -> list[tuple[int, int]]:
-        """Return (offset, length) of the parts of a range that may differ from a snapshot.
+    async def list_objects(self, name: str, offsets: range) -> Sequence[int]:
+        """Return those byte ``offsets`` of adjacent objects at which a snapshot or the image may have data.
 
-        This queries every object instead of trusting the object map. Raises ImageUnusable if there is no such snapshot.
+        Raises ImageUnusable if there is no such snapshot.
         """
+
+        def query() -> Sequence[int]:
+            with self._borrow_reader(name) as reader, self._open_view(None) as view:
+                if not (self._has_object_map(reader) and self._has_object_map(view)):
+                    return offsets
+                found: set[int] = set()
+                for image in (reader, view):
+                    ranges = _list_ranges(image, offsets.start, offsets.stop - offsets.start, None, whole_object=True)
+                    found.update(at for start, length in ranges for at in range(start, start + length, offsets.step))
+                self._check_snapshot_exists(name, reader)
+                return sorted(found)
+
+        return await self._call(self._snapshot_threads, query, {errno.ENOENT: f"there is no snapshot {name}"})
+
+    async def list_differences(self, name: str, extents: Extents) -> list[tuple[int, int]]:
+        """Return (offset, length) of the parts of ``extents`` that may differ from a snapshot.
+
+        This queries every object instead of trusting fast-diff. Raises ImageUnusable if there is no such snapshot.
+        """
+        ranges = [(start, end - start) for start, end in extents]
 
         def query() -> list[tuple[int, int]]:
             with self._borrow_reader(name) as reader, self._open_view(None) as view:
                 with suppress(self._rbd.ImageNotFound):
                     reader.parent_id()
-                    return [(offset_bytes, length_bytes)]  # a clone can also change through its link to the parent
-                found = _list_ranges(view, offset_bytes, length_bytes, name, whole_object=False)
+                    return ranges  # a clone can also change through its link to the parent
+                found = [part for each in ranges for part in _list_ranges(view, *each, name, whole_object=False)]
                 self._check_snapshot_exists(name, reader)
                 return found
 

@@ -11,15 +11,17 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from itertools import zip_longest
 from typing import TypeVar
 
 from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import DirtyBitmap
+from storage_model.pair.extents import merge_extents
 from storage_model.snapshot import RESYNC_IMAGE_NAME, SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import Buffer, Extent, InStandby, InTransition, MediumFailure, VolumeError
 from target.ceph.connection import ImageUnusable
-from target.ceph.rbd_volume import MAX_STATUS_OBJECTS, RbdVolume
+from target.ceph.rbd_volume import RbdVolume
 from target.snapshots.interfaces import Invalidate, ReadFromPeer, SideFileStore, SnapshotLost, read_from_nowhere
 from target.snapshots.overlay import Overlays
 from target.snapshots.write_back import write_back
@@ -39,7 +41,9 @@ _POLL_DUTY_DIVISOR = 20
 _RECLAIM_SECONDS = 15.0
 _RECLAIM_RETRY_SECONDS = 0.5
 """How long writes to a full cluster are repeated after a temporary snapshot is dropped, and their interval."""
+_LISTED_OBJECTS = 1 << 16
 _DIFF_OBJECTS = 256
+"""The most objects that one call looks up in the object maps, and that one call compares at the OSDs."""
 
 
 def format_rbd_name(record: SnapshotRecord) -> str:
@@ -217,28 +221,33 @@ class RbdSnapshots:
         )
 
     async def block_status(self, number: int, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
-        volume = self._volume
-        length = min(length_bytes, MAX_STATUS_OBJECTS * volume.image.object_bytes)
-        mapped = await self._query(number, lambda name: volume.image.list_snapshot_ranges(name, offset_bytes, length))
-        return build_extents(offset_bytes, offset_bytes + length, mapped, volume.block_length)
+        mapped, end = await self._query(
+            number, lambda name: self._volume.image.list_snapshot_ranges(name, offset_bytes, length_bytes)
+        )
+        return build_extents(offset_bytes, end, mapped, self._volume.block_length)
 
     async def list_changes(self, number: int) -> list[tuple[int, int]]:
         volume = self._volume
         size_bytes = self._require(number).size_bytes
-        step = _DIFF_OBJECTS * volume.image.object_bytes
+        offsets = range(0, size_bytes, volume.image.object_bytes)
         found: list[tuple[int, int]] = []
-        for start in range(0, size_bytes, step):
-            found += await self._list_differences(number, start, min(step, size_bytes - start))
+        for first in range(0, len(offsets), _LISTED_OBJECTS):
+            found += await self._list_differences(number, offsets[first : first + _LISTED_OBJECTS])
         extents = build_extents(0, size_bytes, found, volume.block_length)
         changes = [(each.offset_bytes, each.length_bytes) for each in extents if each.is_mapped]
         if size_bytes < volume.size_bytes:
             changes.append((size_bytes, volume.size_bytes - size_bytes))
         return changes
 
-    async def _list_differences(self, number: int, offset_bytes: int, length_bytes: int) -> list[tuple[int, int]]:
-        return await self._query(
-            number, lambda name: self._volume.image.list_differences(name, offset_bytes, length_bytes)
-        )
+    async def _list_differences(self, number: int, offsets: range) -> list[tuple[int, int]]:
+        """Compare the objects at the byte ``offsets``, except those that neither the snapshot nor the image has."""
+        existing = await self._query(number, partial(self._volume.image.list_objects, offsets=offsets))
+
+        found: list[tuple[int, int]] = []
+        for first in range(0, len(existing), _DIFF_OBJECTS):
+            extents = merge_extents((at, at + offsets.step) for at in existing[first : first + _DIFF_OBJECTS])
+            found += await self._query(number, partial(self._volume.image.list_differences, extents=extents))
+        return found
 
     async def check_restore(self, number: int) -> None:
         record = self._require(number)

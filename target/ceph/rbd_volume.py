@@ -12,8 +12,6 @@ from storage_model.volume import Buffer, Extent, InTransition, SpaceExhausted, V
 from target.ceph.rbd_image import RbdImage
 from target.volumes.network_volume import REQUEST_TIMEOUT_SECONDS, DoneCallback, NetworkVolume, build_extents
 
-MAX_STATUS_OBJECTS = 64
-"""The number of objects that one block status query examines, normally 256 MiB. The rest counts as mapped."""
 _OFFSET_BYTES = 8
 _DISCARD_BYTES = 1 << 30
 
@@ -79,10 +77,8 @@ class RbdVolume(NetworkVolume):
         await self._request(partial(self._submit, "aio_write_zeroes", offset_bytes, length_bytes))
 
     async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
-        queried_bytes = min(length_bytes, MAX_STATUS_OBJECTS * self.image.object_bytes)
-        mapped = await self._request_in_thread(lambda: self.image.read_mapped_ranges(offset_bytes, queried_bytes))
-        rest = offset_bytes + queried_bytes, length_bytes - queried_bytes
-        return build_extents(offset_bytes, offset_bytes + length_bytes, [*mapped, rest], self.block_length)
+        mapped, end = await self._request_in_thread(lambda: self.image.read_mapped_ranges(offset_bytes, length_bytes))
+        return build_extents(offset_bytes, end, mapped, self.block_length)
 
     async def write_atomic(self, offset_bytes: int, data: Buffer) -> None:
         """Write atomically, even if the range spans several RADOS objects.

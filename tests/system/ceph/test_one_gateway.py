@@ -80,10 +80,7 @@ async def test_writes_unmap_and_resize_are_reflected_in_data_and_extents(gateway
     await wait_until(lambda: "has grown" in gateways.arrays[1].log, within=SECONDS, what="the growth")
     assert result_of(await host.session.execute(0, bytes(6))) == (6, 0x2A09)
     assert await host.blocks() == 1 << 31 and await host.write((1 << 31) - 8, X) == GOOD
-    assert await host.extents(2 * OBJECT) == [
-        (2 * OBJECT, 64 * OBJECT, False),
-        (66 * OBJECT, (1 << 31) - 66 * OBJECT, True),
-    ]
+    assert await host.extents(2 * OBJECT) == [(2 * OBJECT, 4097 * OBJECT, False)]  # as far as one query goes
 
 
 async def test_crash_keeps_serial_and_keys_and_rolls_back_a_torn_write(gateways: Gateways, tmp_path: Path) -> None:

@@ -6,17 +6,20 @@ import random
 import struct
 from contextlib import suppress
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
-from target.ceph import rbd_snapshots
+from storage_model.volume import Extent
+from target.ceph import rbd_image, rbd_snapshots
 from target.ceph.gateway import Gateway
 from target.ceph.rbd_snapshots import RbdSnapshots, format_rbd_name
 from target.ceph.record import GatewayMember
 from target.harness.waiting import wait_until
+from target.replication.data_path.holes import find_holes
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.interfaces import SnapshotLost
 from target.snapshots.rollback import SnapshotRollback
@@ -80,6 +83,48 @@ async def test_changes_restore_and_space_are_right_and_a_removed_snapshot_is_nev
                 while True:
                     assert await rbd.read(number, 0, len(X)) == X
         await removal
+    finally:
+        await snapshots.detach("disk")
+        await volume.close()
+
+
+@pytest.mark.parametrize("has_object_map", [True, False])
+async def test_searches_of_a_large_image_find_its_data_and_skip_absent_objects(
+    has_object_map: bool, gateways: Gateways, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rbd_snapshots, "CREATE_TIMEOUT_SECONDS", SECONDS)
+    if not has_object_map:
+        gateways.ceph.run("rbd", "feature", "disable", gateways.image, "object-map")
+    size_bytes = (70_000 if has_object_map else 300) * OBJECT_BYTES + len(X)
+    kept, removed, added, last = 100 * OBJECT_BYTES, 101 * OBJECT_BYTES, 200 * OBJECT_BYTES, size_bytes - len(X)
+    volume = (await Gateway.open(gateways.name, GatewayMember("1", [1], {}), 512, is_exclusive=True)).volume
+    files = FakeSideFiles(Power(0))
+    snapshots = ArraySnapshots(FakeCatalog(Power(0)), lambda: 0, asyncio.sleep)
+    rbd = RbdSnapshots(volume, files, has_durable_catalog=True)
+    try:
+        await volume.grow(size_bytes)
+        await snapshots.attach("disk", volume, files, native=rbd)
+        for offset_bytes in (kept, removed, last):
+            await volume.write(offset_bytes, X)
+        await snapshots.create(["disk"], "disk", "older")  # so that fast-diff counts these objects as clean
+        number = await snapshots.create(["disk"], "disk", "one")
+        await volume.unmap(removed, OBJECT_BYTES)
+        for offset_bytes in (added, last):
+            await volume.write(offset_bytes, Y)
+
+        with patch.object(rbd_image, "_list_ranges", wraps=rbd_image._list_ranges) as list_ranges:
+            assert [start for start, _ in await rbd.list_changes(number)] == [removed, added, last]
+            holes, _ = await find_holes(volume, 512, size_bytes)
+            extents = await rbd.block_status(number, 512, size_bytes - 512)
+
+        if has_object_map:
+            assert holes == ((512, kept), (removed, added), (added + OBJECT_BYTES, last))
+            assert [each for each in extents if each.is_mapped] == [Extent(kept, 2 * OBJECT_BYTES, True)]
+            queried = [call.args[2] for call in list_ranges.call_args_list if not call.kwargs["whole_object"]]
+            assert sum(queried) < 30 * OBJECT_BYTES
+        else:
+            assert holes == ((512, 512 + 64 * OBJECT_BYTES),)
+            assert extents == [Extent(512, 64 * OBJECT_BYTES, False)]
     finally:
         await snapshots.detach("disk")
         await volume.close()

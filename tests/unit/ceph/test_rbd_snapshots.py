@@ -9,11 +9,12 @@ from typing import cast
 import pytest
 
 from storage_model.errors import UserError
+from storage_model.pair.extents import Extents
 from storage_model.snapshot import SnapshotExport, SnapshotKind, SnapshotState
 from storage_model.volume import InStandby, InTransition, SpaceExhausted
 from target.ceph import rbd_snapshots
 from target.ceph.connection import ImageName, ImageUnusable
-from target.ceph.rbd_image import RbdImage
+from target.ceph.rbd_image import MappedRanges, RbdImage
 from target.ceph.rbd_snapshots import RbdSnapshots, format_rbd_name
 from target.ceph.rbd_volume import RbdVolume
 from target.harness.waiting import wait_until
@@ -82,9 +83,16 @@ class FakeImage:
             raise ImageUnusable("no such snapshot")
         return self.snapshots[name][offset_bytes : offset_bytes + length_bytes]
 
-    async def list_differences(self, name: str, offset_bytes: int, length_bytes: int) -> list[tuple[int, int]]:
-        old = await self.read_snapshot(name, offset_bytes, length_bytes)
-        return [(at, 1) for at, byte in enumerate(old, offset_bytes) if self.data[at] != byte]
+    def read_mapped_ranges(self, offset_bytes: int, length_bytes: int) -> "asyncio.Future[MappedRanges]":
+        mapped = MappedRanges([(offset_bytes, length_bytes)], offset_bytes + length_bytes)
+        return asyncio.create_task(asyncio.sleep(0, mapped))
+
+    async def list_objects(self, name: str, offsets: range) -> range:
+        return offsets
+
+    async def list_differences(self, name: str, extents: Extents) -> list[tuple[int, int]]:
+        old = await self.read_snapshot(name, 0, len(self.data))
+        return [(at, 1) for start, end in extents for at in range(start, end) if self.data[at] != old[at]]
 
     async def estimate_snapshot_bytes(self, name: str, successor: str | None) -> int:
         return 1 if successor else 2
