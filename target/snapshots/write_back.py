@@ -7,7 +7,7 @@ the marker's region tells a restore that has not begun from one that has finishe
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from dataclasses import dataclass
 from hashlib import sha256
 from itertools import pairwise
@@ -15,7 +15,7 @@ from itertools import pairwise
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.pair.zeros import find_zero_mask, split_at_zeros
 from storage_model.snapshot import RestoreSize, SnapshotRecord
-from storage_model.volume import Buffer, Volume, VolumeError
+from storage_model.volume import Buffer, CachedVolume, Volume, VolumeError
 from target.snapshots.interfaces import RegionLost, VolumeSnapshots
 
 _STEP_BYTES = 64 * REGION_BYTES
@@ -125,8 +125,8 @@ async def write_back(
     changes = await snapshots.list_changes(number)
     unyielded_bytes = 0
     limit = base.size_bytes if marker_offset_bytes is None else marker_offset_bytes
-    for start, length in _split(changes, _STEP_BYTES):
-        if start < limit:
+    async for start, length, is_needed in _list_steps(changes, size_bytes, base):
+        if is_needed and start < limit:
             await copy(start, min(start + length, limit))
         on_progress(length)
         if (unyielded_bytes := unyielded_bytes + length) >= _STEP_BYTES:  # I/O in the page cache never suspends
@@ -137,6 +137,26 @@ async def write_back(
         start = limit - limit % REGION_BYTES
         await copy(start if limit < size_bytes else max(start, size_bytes), limit + base.block_length)
         await base.flush()
+
+
+async def _list_steps(
+    changes: Iterable[tuple[int, int]], size_bytes: int, base: Volume
+) -> AsyncIterator[tuple[int, int, bool]]:
+    """Yield the offset and the length of each step of a restore, and whether it must be written.
+
+    A hole beyond the snapshot's ``size_bytes`` is right already, unless it may hide a lost write.
+    """
+    for start, length in changes:
+        end = start + length
+        step_bytes = _STEP_BYTES  # queries grow with a hole, because a store lists all extents of a fragmented range
+        while start < end:
+            hole_bytes = 0
+            if start >= size_bytes and not (isinstance(base, CachedVolume) and base.has_lost_writes):
+                first, *_ = await base.block_status(start, min(end - start, 16 * step_bytes, _MAX_STATUS_BYTES))
+                hole_bytes = 0 if first.is_mapped else first.length_bytes
+            step_bytes = hole_bytes or min(_STEP_BYTES, end - start)
+            yield start, step_bytes, not hole_bytes
+            start += step_bytes
 
 
 async def read_with_zeros(

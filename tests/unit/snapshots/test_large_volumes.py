@@ -98,3 +98,27 @@ async def test_long_operations_on_cached_data_let_the_event_loop_run() -> None:
     assert await count_turns(volume.chain.check_restore(older)) >= scan_turns + 10
     assert await count_turns(volume.chain.restore(older, lambda _: None)) >= scan_turns + 10
     assert await read_all() == {bytes(512)}
+
+
+async def test_restore_of_a_grown_volume_writes_only_where_the_added_part_has_data() -> None:
+    snapshots = ArraySnapshots(FakeCatalog(Power(0)), lambda: 0.0, lambda _: asyncio.sleep(0))
+    disk = MemoryVolume(1 << 20)
+    volume = await snapshots.attach("v", disk, MemorySideFiles())
+    small = await snapshots.create(["v"], "v", "small")
+    await disk.grow(1 << 30)
+    await disk.write(500 << 20, DATA)
+    grown = await snapshots.create(["v"], "v", "grown")
+
+    steps: list[int] = []
+    await volume.chain.restore(small, steps.append)
+
+    assert disk.used_bytes == 0
+    assert sum(steps) == (1 << 30) - (1 << 20)
+    assert await volume.chain.list_changes(grown) == [(500 << 20, 4 << 20)]
+    assert await volume.chain.read(grown, 500 << 20, len(DATA)) == DATA
+
+    # A lost write may be in any hole.
+    await snapshots.delete(grown)
+    vars(disk).update(has_lost_writes=True, clear_lost_writes=lambda: True, unmap=(unmap := AsyncMock()))
+    await volume.chain.restore(small, lambda _: None)
+    assert sum(call.args[1] for call in unmap.await_args_list) == sum(steps)
