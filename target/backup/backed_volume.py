@@ -34,7 +34,7 @@ from target.model.backup.protocol import BATCH_REGIONS, MAX_SCAN_REGIONS
 from target.runtime.background_tasks import RunningTasks
 from target.snapshots.copy_on_write import CopyOnWrite
 from target.snapshots.interfaces import SideFileStore
-from target.snapshots.side_file import count_regions, list_runs
+from target.snapshots.side_file import count_regions
 from target.volumes.zeroing import write_zeros
 
 _MAGIC = b"PVBACK01"
@@ -120,8 +120,8 @@ class BackedVolume(CopyOnWrite):
         if self._space_limit is not None:
             await self._space_limit.check_space(copied_bytes, is_overlay=True)
 
-    async def _write_marks(self, offset_bytes: int, sector: Buffer) -> None:
-        await self._map_file.write(offset_bytes, sector, fua=True)
+    async def _write_marks(self, offset_bytes: int, sectors: Buffer) -> None:
+        await self._map_file.write(offset_bytes, sectors, fua=True)
 
     async def load(self) -> None:
         await super().load()
@@ -207,7 +207,7 @@ class BackedVolume(CopyOnWrite):
     @property
     def is_complete(self) -> bool:
         """True if the store has all regions."""
-        return self.has(0, self._base_bytes)
+        return self.used_bytes >= self._base_bytes and self.has(0, self._base_bytes)
 
     def list_missing(self) -> DirtyBitmap:
         """Return the regions that the store lacks."""
@@ -237,7 +237,7 @@ class BackedVolume(CopyOnWrite):
         if not (new := await self._list_missing(regions)):
             return
         with self._copying(new):
-            for run in list_runs(new):
+            for run in new:
                 offset, length = self._locate(run.start, len(run))
                 if is_zeros:
                     await self.store.unmap(offset, length)

@@ -10,18 +10,34 @@ from abc import ABC, abstractmethod
 from asyncio import Event, Lock
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import groupby
 
-from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.dirty_bitmap import PAGE_REGIONS, REGION_BYTES, DirtyBitmap
 from storage_model.volume import Buffer, Extent, Volume
 from target.snapshots.side_file import SECTOR_BYTES, SideFileDamaged, count_regions
 
 _PRESENT = 0xA5
+_MARKS = bytes([0, _PRESENT])
+_TO_DIGITS = bytes.maketrans(_MARKS, b"01")
+_FROM_DIGITS = bytes.maketrans(b"01", _MARKS)
+_NO_MARKS = bytes(PAGE_REGIONS)
+_LOAD_BYTES = 1 << 20
 
 
 def measure_map(base_bytes: int) -> int:
     """Return the size in bytes of the map for a base of ``base_bytes``. It is a whole number of regions."""
     return count_regions(SECTOR_BYTES + count_regions(base_bytes)) * REGION_BYTES
+
+
+def _parse_marks(marks: bytes) -> int:
+    """Return a part of a map as bits, with the first region as bit 0. Raises SideFileDamaged."""
+    if marks.translate(None, _MARKS):
+        raise SideFileDamaged("its map is damaged")
+    return int(marks.translate(_TO_DIGITS)[::-1], 2)
+
+
+def _encode_marks(bits: int, count: int) -> bytes:
+    """Return the lowest ``count`` bits as a part of a map."""
+    return f"{bits:0{count}b}"[::-1][:count].encode().translate(_FROM_DIGITS)
 
 
 class CopyOnWrite(ABC):
@@ -35,11 +51,15 @@ class CopyOnWrite(ABC):
         self._header = identity.ljust(SECTOR_BYTES, b"\0")
         self._base_bytes = base_bytes
         self._data_at = data_at
-        self._marks = bytearray(measure_map(base_bytes) - SECTOR_BYTES)
-        self._copies: dict[int, Event] = {}  # the regions whose first write is in flight
+        self._marks = DirtyBitmap(base_bytes)
+        self._copies = DirtyBitmap(base_bytes)  # the regions whose first write is in flight
+        self._copy_ended = Event()
         self._mark_lock = Lock()
-        self.used_bytes = 0
+
+    @property
+    def used_bytes(self) -> int:
         """The size of the regions that the store has. Unmapped blocks in them take no space."""
+        return len(self._marks) * REGION_BYTES
 
     @property
     @abstractmethod
@@ -65,11 +85,15 @@ class CopyOnWrite(ABC):
 
     async def load(self) -> None:
         """Read and check the marks."""
-        stored = bytes(await self._map.read(0, measure_map(self._base_bytes)))
-        self._marks[:] = stored[SECTOR_BYTES:]
-        if not stored.startswith(self._header) or self._marks.translate(None, bytes([0, _PRESENT])):
-            raise SideFileDamaged("its header or its map is damaged")
-        self.used_bytes = self._marks.count(_PRESENT) * REGION_BYTES
+        if await self._map.read(0, SECTOR_BYTES) != self._header:
+            raise SideFileDamaged("its header is damaged")
+
+        end = measure_map(self._base_bytes) - SECTOR_BYTES
+        for first in range(0, end, _LOAD_BYTES):
+            marks = bytes(await self._map.read(SECTOR_BYTES + first, min(_LOAD_BYTES, end - first)))
+            for start in range(0, len(marks), PAGE_REGIONS):
+                if not marks.startswith(_NO_MARKS, start):
+                    self._marks.add_bits(first + start, _parse_marks(marks[start : start + PAGE_REGIONS]))
 
     def _find_regions(self, offset_bytes: int, length_bytes: int) -> range:
         """Return the regions of the base that a range touches."""
@@ -79,17 +103,28 @@ class CopyOnWrite(ABC):
     def has(self, offset_bytes: int, length_bytes: int) -> bool:
         """Return True if a range can be read and written in the store, without the base or the map."""
         regions = self._find_regions(offset_bytes, length_bytes)
-        is_marked = self._marks.find(0, regions.start, regions.stop) < 0
-        return is_marked and not (self._copies and any(region in self._copies for region in regions))
+        missing = ~self._marks.get_bits(regions.start, regions.stop) & ((1 << len(regions)) - 1)
+        return not missing and not self._is_copying(regions)
+
+    def _is_copying(self, regions: range) -> bool:
+        return self._copies.next_dirty(regions.start, regions.stop) is not None
+
+    def _split(self, regions: range) -> Iterator[tuple[bool, range]]:
+        """Split ``regions`` into runs. Yield whether the store has a run, and the run."""
+        while regions:
+            if is_present := regions.start in self._marks:
+                run = self._marks.next_run(regions.start, len(regions))
+            else:
+                run = range(regions.start, self._marks.next_dirty(regions.start, regions.stop) or regions.stop)
+            yield is_present, run
+            regions = regions[len(run) :]
 
     def _list_runs(self, offset_bytes: int, length_bytes: int) -> Iterator[tuple[bool, int, int]]:
         """Split a range. Yield whether the store has a part, and the offset and the length of that part in bytes."""
         end = offset_bytes + length_bytes
-        while regions := self._find_regions(offset_bytes, end - offset_bytes):
-            mark = self._marks[regions.start]
-            other = self._marks.find(mark ^ _PRESENT, regions.start, regions.stop)
-            stop = min(end, self._base_bytes) if other < 0 else other * REGION_BYTES
-            yield bool(mark), offset_bytes, stop - offset_bytes
+        for is_present, run in self._split(self._find_regions(offset_bytes, length_bytes)):
+            stop = min(end, self._base_bytes, run.stop * REGION_BYTES)
+            yield is_present, offset_bytes, stop - offset_bytes
             offset_bytes = stop
         if offset_bytes < end:
             yield True, offset_bytes, end - offset_bytes
@@ -115,7 +150,7 @@ class CopyOnWrite(ABC):
         if not (new := await self._list_missing(self._find_regions(offset_bytes, length_bytes))):
             await apply()
             return
-        edges = map(self._locate, dict.fromkeys((new[0], new[-1])))
+        edges = map(self._locate, dict.fromkeys((new[0][0], new[-1][-1])))
         end = offset_bytes + length_bytes
         partial = [(start, length) for start, length in edges if start < offset_bytes or end < start + length]
         with self._copying(new):
@@ -130,39 +165,37 @@ class CopyOnWrite(ABC):
         start = region * REGION_BYTES
         return start, min(count * REGION_BYTES, self._base_bytes - start)
 
-    async def _list_missing(self, regions: range) -> list[int]:
-        """Wait for the first writes to ``regions``, and return those that the store still lacks."""
-        while copy := next(filter(None, map(self._copies.get, regions)), None):
-            await copy.wait()
-        if self._marks.find(0, regions.start, regions.stop) < 0:
-            return []
-        return [region for region in regions if not self._marks[region]]
+    async def _list_missing(self, regions: range) -> list[range]:
+        """Wait for the first writes to ``regions``, and return the runs of those that the store still lacks."""
+        while self._is_copying(regions):
+            await self._copy_ended.wait()
+        return [run for is_present, run in self._split(regions) if not is_present]
 
     @contextmanager
-    def _copying(self, regions: Sequence[int]) -> Iterator[None]:
-        """Hold other writes to ``regions``, which :meth:`_list_missing` has just returned, during the block."""
-        copy = Event()
-        self._copies |= dict.fromkeys(regions, copy)
+    def _copying(self, runs: Sequence[range]) -> Iterator[None]:
+        """Hold other writes to ``runs``, which :meth:`_list_missing` has just returned, during the block."""
+        for run in runs:
+            self._copies.set_range(run)
         try:
             yield
         finally:
-            for region in regions:
-                del self._copies[region]
-            copy.set()
+            for run in runs:
+                self._copies.clear_range(run)
+            self._copy_ended.set()
+            self._copy_ended.clear()
 
-    async def _commit(self, regions: Sequence[int]) -> None:
-        """Flush the store, and mark the ascending ``regions``. The next flush of the map makes the marks durable."""
+    async def _commit(self, runs: Sequence[range]) -> None:
+        """Flush the store, and mark the ``runs`` of :meth:`_list_missing`. The map's next flush makes that durable."""
+        regions = range(runs[0].start, runs[-1].stop)  # those between the runs are marked already
+        first = regions.start - regions.start % SECTOR_BYTES
+        end = regions.stop + -regions.stop % SECTOR_BYTES
+        added = ((1 << len(regions)) - 1) << (regions.start - first)
+
         await self._store.flush()
         async with self._mark_lock:
-            for index, group in groupby(regions, lambda region: region // SECTOR_BYTES):
-                start = index * SECTOR_BYTES
-                added = list(group)
-                sector = self._marks[start : start + SECTOR_BYTES]
-                for region in added:
-                    sector[region - start] = _PRESENT
-                await self._write_marks(SECTOR_BYTES + start, sector)
-                self._marks[start : start + SECTOR_BYTES] = sector
-                self.used_bytes += len(added) * REGION_BYTES
+            sectors = _encode_marks(self._marks.get_bits(first, end) | added, end - first)
+            await self._write_marks(SECTOR_BYTES + first, sectors)
+            self._marks.set_range(regions)
 
-    async def _write_marks(self, offset_bytes: int, sector: Buffer) -> None:
-        await self._map.write(offset_bytes, sector)
+    async def _write_marks(self, offset_bytes: int, sectors: Buffer) -> None:
+        await self._map.write(offset_bytes, sectors)

@@ -80,7 +80,8 @@ class SideFileStore(Protocol):
 class ExportOverlay(Protocol):
     """A snapshot with the writes to its export. The methods are those of ``Volume``."""
 
-    used_bytes: int
+    @property
+    def used_bytes(self) -> int: ...
 
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer: ...
     async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]: ...

@@ -2,7 +2,10 @@
 
 import asyncio
 import random
+import tracemalloc
 from contextlib import suppress
+from functools import partial
+from unittest.mock import patch
 
 import pytest
 
@@ -12,6 +15,7 @@ from storage_model.volume import DirectVolume, MediumFailure, SpaceExhausted
 from target.backup.backed_volume import BackedVolume
 from target.snapshots.copy_on_write import measure_map
 from target.snapshots.side_file import SideFileDamaged
+from target.volumes.memory_volume import MemoryVolume
 from tests.support.fake_disk import FakeDisk
 from tests.support.snapshot_storage import FakeSideFiles, Power
 
@@ -202,3 +206,27 @@ async def test_map_of_another_store_is_rejected() -> None:
     await bench.create()
     with pytest.raises(SideFileDamaged):
         await bench.make("other").load()
+
+
+async def test_map_of_a_large_volume_is_sparse_in_memory_and_takes_one_write_for_a_long_run() -> None:
+    size_bytes = 1 << 40
+    store = MemoryVolume(size_bytes)
+    map_file = MemoryVolume(measure_map(size_bytes))
+    make = partial(BackedVolume, store, map_file, "own", size_bytes, lambda: Point(Power(0)), None)
+    volume = make()
+    await volume.format()
+    missing = volume.list_missing()
+
+    with patch.object(map_file, "write", wraps=map_file.write) as write:
+        for run in (range(4095, 4097), range(3, 20_000), range(missing.region_count)[-2:]):
+            await volume.fill(run, is_zeros=True)
+            missing.clear_range(run)
+    assert write.await_count == 3
+
+    tracemalloc.start()
+    restarted = make()
+    await restarted.load()
+    _, peak_bytes = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert peak_bytes < map_file.size_bytes // 4
+    assert restarted.list_missing().compress() == missing.compress()

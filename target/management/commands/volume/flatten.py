@@ -23,14 +23,18 @@ from target.model.backup.protocol import BATCH_REGIONS, LIST, ListRequest
 from target.model.management.plan import Loss, LossKind, Plan
 from target.model.management.progress import Progress
 from target.model.management.volumes import VOLUME_FLATTEN, VolumeFlattenRequest, VolumeFlattenResult
+from target.replication.data_path.holes import is_hole
 from target.runtime.pacer import PacedJob
+from target.snapshots.side_file import locate_run
 
 log = logging.getLogger("pairvol.backup")
 
 POLL_SECONDS = 3.0
 """The pause between two rounds of the background job. A new volume waits for one, while its hosts start."""
 _MAX_DATA_REGIONS = 4 * BATCH_REGIONS
-_MAX_HOLE_REGIONS = 4096
+_MAX_ZEROED_REGIONS = 4096
+_MAX_HOLE_REGIONS = 1 << 18
+"""The longest step (16 GiB) through a hole that the store has already. Each step takes two flushes."""
 _MAX_LISTED_RANGES = 4
 
 
@@ -113,12 +117,18 @@ class _Flattening:
         for regions, limit in ((self._data, _MAX_DATA_REGIONS), (holes, _MAX_HOLE_REGIONS)):
             run = range(0)
             while run := regions.next_run(run.stop, limit):
+                if len(run) > _MAX_ZEROED_REGIONS and not await self._is_hole_in_file(run):
+                    run = run[:_MAX_ZEROED_REGIONS]  # host writes to the run wait while the store zeroes it
                 with await pacing.begin_step(min(len(run), _MAX_DATA_REGIONS) * REGION_BYTES):
                     await self._check_space()
                     await self._backed.fill(run, is_zeros=regions is holes)
                 self._done_bytes += 0 if regions is holes else len(run) * REGION_BYTES
                 if is_background:
                     self._volume.flattening = self.progress
+
+    async def _is_hole_in_file(self, run: range) -> bool:
+        is_file = self._volume.backend.regular_file is not None
+        return is_file and await is_hole(self._backed.store, *locate_run(run, self.point.size_bytes))
 
     def check_can_zero(self) -> None:
         """Raise UserError if there is damage and a replica, which the zeros would not reach."""
