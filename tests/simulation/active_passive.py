@@ -334,6 +334,7 @@ class ActivePassiveCluster:
             and all(
                 _is_settled(control.replica)
                 and not control.replica.is_in_doubt
+                and not control.replica.range_lock.list_locked()  # a write may be waiting for a snapshot
                 and control.replica.is_connected
                 and control.replica.size_bytes == control.replica.volume.size_bytes
                 for control in controls
