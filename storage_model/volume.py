@@ -18,6 +18,8 @@ UNMAP_PIECE_BYTES = 16 << 20
 
 A disk must copy this much to a snapshot within a pair's timeouts.
 """
+Pieces: TypeAlias = Sequence[tuple[int, int]]
+"""Pieces of a split unmap, in ascending order: the first byte and the end (exclusive) of each."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -256,6 +258,10 @@ class SlowUnmapVolume(Protocol):
 
     def is_unmap_slow(self, *, is_first_piece: bool) -> bool:
         """Return True if the next piece of a range may need such a copy, so that ``UNMAP_PIECE_BYTES`` limits it."""
+        ...
+
+    async def skip_holes(self, pieces: Pieces) -> Pieces:
+        """Return some of the ``pieces`` that an unmap would not change. They count as unmapped by this call."""
         ...
 
 

@@ -45,6 +45,11 @@ def intersect_extents(first: Extents, second: Extents) -> Extents:
     return tuple(common)
 
 
+def select_covered(ranges: Iterable[tuple[int, int]], extents: Extents) -> list[tuple[int, int]]:
+    """Return those ``ranges`` (start, end) that lie entirely in ``extents``."""
+    return [(start, end) for start, end in ranges if any(low <= start and end <= high for low, high in extents)]
+
+
 def find_gaps(extents: Extents, start: int, end: int) -> Extents:
     """Return the bytes from ``start`` to ``end`` that are not in ``extents``, which must lie in that range."""
     edges = [start, *(edge for extent in extents for edge in extent), end]

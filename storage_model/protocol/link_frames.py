@@ -324,6 +324,11 @@ class Frame:
         return self.offset_bytes == 1
 
     @property
+    def has_no_snapshots(self) -> bool:
+        """In the reply to HOLES: the opposite of :attr:`has_snapshots`, but always False with link format 7."""
+        return self.offset_bytes == 1
+
+    @property
     def regions_left(self) -> int:
         """STATE: the number of regions that are out of sync."""
         return self.offset_bytes

@@ -11,6 +11,7 @@ from target.replication.link.interface import LinkDown
 from target.replication.replica.disk_health import DiskWatchdog
 from target.replication.replica.replica import Replica
 from target.runtime.background_tasks import gather_all
+from target.snapshots.snapshot_volume import has_snapshots
 
 MAX_SCANNED_EXTENTS = 32
 """The number of extents after which a search for holes starts no further query. Host writes may be waiting for it."""
@@ -44,12 +45,14 @@ async def is_hole(volume: Volume, offset_bytes: int, length_bytes: int) -> bool:
 async def answer_holes(volume: Volume, frame: Frame) -> Frame:
     """Answer a HOLES frame. Raises RemoteProtocolError or VolumeError."""
     _, end = decode_holes(frame.payload, frame.offset_bytes, volume.size_bytes)
-    return Frame(FrameType.ANSWER, payload=encode_holes(*await find_holes(volume, frame.offset_bytes, end)))
+    payload = encode_holes(*await find_holes(volume, frame.offset_bytes, end))
+    return Frame(FrameType.ANSWER, offset_bytes=int(not has_snapshots(volume)), payload=payload)
 
 
 async def find_peer_holes(replica: Replica, start: int, end: int, flags: int = 0) -> tuple[Extents, int]:
     """Run :func:`find_holes` on the S-VOL. Raises LinkDown."""
     reply = await request_done(replica, replica.make_frame(FrameType.HOLES, start, 0, flags, encode_holes((), end)))
+    replica.peer.note_holes(reply)
     try:
         return decode_holes(reply.payload, start, end)
     except RemoteProtocolError as error:

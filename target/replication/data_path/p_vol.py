@@ -21,7 +21,7 @@ from typing import Final, TypeAlias
 from storage_model.errors import CheckCondition
 from storage_model.pair.digests import SPAN_REGIONS
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from storage_model.pair.extents import merge_extents
+from storage_model.pair.extents import merge_extents, select_covered
 from storage_model.pair.record import MIRRORED_STATES
 from storage_model.pair.states import FenceLevel, PairRole, PairState
 from storage_model.pair.zeros import split_at_zeros
@@ -38,8 +38,9 @@ from storage_model.protocol.link_frames import (
 )
 from storage_model.site_names import SiteNames
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
-from storage_model.volume import Buffer, MediumFailure, NotReady, SpaceExhausted, VolumeError, Writes
+from storage_model.volume import Buffer, MediumFailure, NotReady, Pieces, SpaceExhausted, VolumeError, Writes
 from target.replication.data_path.comparison import copy_differences, find_differences, is_comparing
+from target.replication.data_path.holes import find_peer_holes
 from target.replication.data_path.host_access import check_read, check_unmirrored_write, check_write
 from target.replication.data_path.in_doubt_writes import LocalWrite, LocalWrites
 from target.replication.data_path.resync_deferral import ResyncDeferral
@@ -51,7 +52,7 @@ from target.replication.replica.unreadable import SKIP_BYTES, SourceUnreadable, 
 from target.runtime import eager
 from target.runtime.background_tasks import BackgroundTasks
 from target.runtime.batching import Batcher
-from target.snapshots.snapshot_volume import SnapshotVolume
+from target.snapshots.snapshot_volume import SnapshotVolume, has_snapshots
 
 # Enum operations are slow in Python 3.11.
 _ZEROS = int(WriteFlag.ZEROS)
@@ -240,6 +241,40 @@ class PrimaryVolume:
             writes = () if data is None else [(offset_bytes, data)]
             once = self.local_writes.by_offset.get(offset_bytes)
             await self._apply(_Batch(writes, extents, length_bytes if writes or allocate else 0, flags, kept, once))
+
+    async def skip_holes(self, pieces: Pieces) -> Pieces:
+        """Return the ``pieces`` of a P-VOL or an unpaired volume that need no unmap. The caller holds the write gate.
+
+        The range lock excludes writes that only one replica has yet. A hole need not be durable, because the unmap that
+        made it keeps its regions dirty until both replicas are flushed.
+        """
+        replica = self._replica
+        if self._filter is None:
+            return ()
+        start = pieces[0][0]
+        length = pieces[-1][1] - start
+
+        held = await replica.range_lock.acquire(start, length)
+        try:
+            holes = self._filter.select_holes(pieces, await replica.watched_disk.block_status(start, length))
+            check_write(replica)
+            if holes and replica.state in MIRRORED_STATES:
+                return await self._select_peer_holes(holes)
+            if holes and replica.role is PairRole.P_VOL:
+                await self._record_unmirrored(held)  # the S-VOL may have data there, which the resync must remove
+            return holes
+        except (LinkDown, MediumFailure):
+            return ()  # the unmap handles a fault that persists
+        finally:
+            replica.range_lock.release(held)
+
+    async def _select_peer_holes(self, pieces: Pieces) -> Pieces:
+        """Return the ``pieces`` that are holes of the S-VOL, which answers only in the same epoch. Raises LinkDown."""
+        replica = self._replica
+        peer_holes, _ = await find_peer_holes(replica, pieces[0][0], pieces[-1][1])
+        if not (has_snapshots(replica.volume) or replica.peer.has_snapshots):
+            return ()  # an unmap needs no copy, and frees unwritten extents, which only look like holes
+        return select_covered(pieces, peer_holes)
 
     async def _apply(self, batch: _Batch) -> None:
         """Apply ``batch`` to the P-VOL and, while mirroring, to the S-VOL. Then release its range lock."""
@@ -445,13 +480,17 @@ class PrimaryVolume:
         return replace(batch, writes=writes, extents=extents, length_bytes=length)
 
     async def _write_unmirrored(self, batch: _Batch) -> None:
+        await self._record_unmirrored(batch.extents)
+        await self._write_local(batch)
+
+    async def _record_unmirrored(self, extents: Extents) -> None:
+        """Admit a change of ``extents`` that the S-VOL does not get, and mark them out of sync."""
         replica = self._replica
         if replica.state is PairState.PSUE:
             await self.admit_unmirrored_write()
         elif replica.state is PairState.PSUS:
             await self._mark_peer_stale()
-        await replica.dirty.mark_out_of_sync(list_regions(batch.extents))
-        await self._write_local(batch)
+        await replica.dirty.mark_out_of_sync(list_regions(extents))
 
     async def admit_unmirrored_write(self) -> None:
         """Raise an exception unless a write that only the P-VOL has may be acknowledged.

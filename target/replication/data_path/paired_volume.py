@@ -18,6 +18,7 @@ from storage_model.volume import (
     FileRange,
     InTransition,
     MediumFailure,
+    Pieces,
     VectoredVolume,
     Writes,
 )
@@ -210,6 +211,17 @@ class PairedVolume:
             return True
         may_resync = replica.state is PairState.COPY or replica.host_gate.close_count > 0
         return replica.role is PairRole.P_VOL and (is_first_piece or replica.peer.has_snapshots or may_resync)
+
+    async def skip_holes(self, pieces: Pieces) -> Pieces:
+        """Return the ``pieces`` that need no unmap (``SlowUnmapVolume``). There are none during a pair change."""
+        replica = self._replica
+        if replica.role is PairRole.S_VOL or replica.host_gate.close_count or not replica.is_stable:
+            return ()
+        replica.host_gate.enter_nowait()
+        try:
+            return await self._primary.skip_holes(pieces)
+        finally:
+            replica.host_gate.leave()
 
     async def _write_or_unmap(
         self,

@@ -6,20 +6,24 @@ A fully provisioned LU (LBPME 0) rejects UNMAP and the UNMAP bit of WRITE SAME, 
 These commands carry no data, so neither the SAN nor the replication link limits how much of a volume hosts change at
 once: fstrim sends 32 commands of 512 MiB. With a snapshot, all of that is copied first, and a pair would take the wait
 for a stalled disk. The commands therefore run in pieces, and wait in the LU's queue instead of the disk's.
+Most of such a range is usually a hole already. An unmap finds those pieces with one query, and skips them.
 """
 
 from asyncio import Event
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial
+from itertools import islice
 from struct import Struct
 from typing import cast
 
 from storage_model.errors import CheckCondition
+from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.standards import scsi_pages as pages
 from storage_model.standards.scsi_cdb import ANCHOR, NDOB, UNMAP_ANCHOR, UNMAP_BIT, OperationCode, decode_block_cdb
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
-from storage_model.volume import UNMAP_PIECE_BYTES, SlowUnmapVolume, Volume, ZeroingVolume
+from storage_model.volume import UNMAP_PIECE_BYTES, Pieces, SlowUnmapVolume, Volume, ZeroingVolume
+from target.runtime.inflight_limit import InflightLimit
 from target.scsi.commands.block import (
     CHUNK_BYTES,
     check_range,
@@ -35,6 +39,8 @@ from target.scsi.unit.task import ScsiTask, TaskOutcome
 
 _UNMAP_DESCRIPTOR = Struct(">QI4x")  # SBC-3 5.28.2: LBA, number of blocks
 _MAXIMUM_STATUS_DESCRIPTORS = 1024
+_MAX_SEARCHED_PIECES = 64
+"""The number of pieces in one search for holes. Writes to them wait for it."""
 
 
 def _is_slow(volume: Volume, *, is_first_piece: bool) -> bool:
@@ -42,18 +48,17 @@ def _is_slow(volume: Volume, *, is_first_piece: bool) -> bool:
 
 
 @asynccontextmanager
-async def _slow_piece(lu: LogicalUnit, task: ScsiTask, count: int) -> AsyncIterator[None]:
-    """Wait until the LU admits a piece of ``count`` blocks, or until ``task`` is aborted. Raises CheckCondition.
+async def _admitted(lu: LogicalUnit, task: ScsiTask, limit: InflightLimit, length_bytes: int) -> AsyncIterator[None]:
+    """Wait until ``limit`` admits a piece of ``length_bytes``, or until ``task`` is aborted. Raises CheckCondition.
 
     The caller must hold no range lock, because an admitted piece may be waiting for it. Pieces are admitted in order
     of arrival, so a command cannot fall behind its own retry on another path.
     """
-    limit = lu.slow_pieces
     epoch = lu.pair_epoch
     wakeup = Event()
     task.on_abort = wakeup.set
     try:
-        held = await limit.acquire_until(count * lu.block_length, wakeup)
+        held = await limit.acquire_until(length_bytes, wakeup)
     finally:
         task.on_abort = None
     try:
@@ -65,35 +70,84 @@ async def _slow_piece(lu: LogicalUnit, task: ScsiTask, count: int) -> AsyncItera
             limit.release(held)
 
 
-async def _zero_blocks(lu: LogicalUnit, task: ScsiTask, lba: int, count: int, *, is_unmap: bool) -> None:
-    """Unmap a range, or write zeros to it on a ``ZeroingVolume``.
+def _split(start: int, end: int) -> Iterator[tuple[int, int]]:
+    """Split a byte range into pieces (start, end) at multiples of their size, unless it fits into one."""
+    while end - start > UNMAP_PIECE_BYTES:
+        boundary = start - start % UNMAP_PIECE_BYTES + UNMAP_PIECE_BYTES
+        yield start, boundary
+        start = boundary
+    if start < end:
+        yield start, end
 
-    Zeros are written in short pieces, because a store may have to write each of them. An unmap uses such pieces while
-    the volume unmaps slowly, and then one for the rest.
-    """
-    first = lba
-    end = lba + count
-    step = UNMAP_PIECE_BYTES // lu.block_length
-    zero = lu.volume.unmap if is_unmap else cast(ZeroingVolume, lu.volume).write_zeros
-    while first < end and not task.is_aborted and (not is_unmap or _is_slow(lu.volume, is_first_piece=first == lba)):
-        boundary = end if end - first <= step else first - first % step + step
-        async with _slow_piece(lu, task, boundary - first):
-            await _zero_piece(lu, task, first, boundary, zero)
-        first = boundary
-    if first < end:
-        await _zero_piece(lu, task, first, end, zero)
-    if lu.is_write_through and not task.is_aborted:
-        await lu.volume.flush()
+
+async def _zero_blocks(lu: LogicalUnit, task: ScsiTask, lba: int, count: int, *, is_unmap: bool) -> None:
+    """Unmap a range, or write zeros to it on a ``ZeroingVolume``."""
+    start = lba * lu.block_length
+    end = start + count * lu.block_length
+
+    # A retry on another path could skip more holes than the original, which would then erase the host's next write.
+    same_range = lu.zeroed_ranges.setdefault((lba, count), InflightLimit(1, 0))
+    async with _admitted(lu, task, same_range, 0):
+        await (_unmap_range if is_unmap else _write_zeros)(lu, task, start, end)
+        if lu.is_write_through and not task.is_aborted:
+            await lu.volume.flush()
+
+
+async def _write_zeros(lu: LogicalUnit, task: ScsiTask, start: int, end: int) -> None:
+    """Write zeros to a byte range in pieces, because a store may have to write each of them."""
+    write_zeros = cast(ZeroingVolume, lu.volume).write_zeros
+    for low, high in _split(start, end):
+        if task.is_aborted:
+            return
+        async with _admitted(lu, task, lu.slow_pieces, high - low):
+            await _zero_piece(lu, task, low, high, write_zeros)
+
+
+async def _unmap_range(lu: LogicalUnit, task: ScsiTask, start: int, end: int) -> None:
+    """Unmap a byte range: in pieces and without its holes while the volume unmaps slowly, and then all the rest."""
+    volume = lu.volume
+    # The peer reports no shorter hole, and a search would double the round trips of a command that it awaits.
+    can_skip = end - start >= REGION_BYTES and not is_awaited(lu, task)
+    searched_to = start
+    skipped: Pieces = ()
+    is_first_piece = True
+
+    for low, high in _split(start, end):
+        if can_skip and low >= searched_to and _is_slow(volume, is_first_piece=False):
+            pieces = list(islice(_split(low, end), _MAX_SEARCHED_PIECES))
+            searched_to = pieces[-1][1]
+            skipped = await _skip_holes(lu, task, pieces)
+        if task.is_aborted:
+            return
+        if (low, high) in skipped:
+            continue
+
+        if not _is_slow(volume, is_first_piece=is_first_piece):
+            await _zero_piece(lu, task, low, end, volume.unmap)
+            return
+        async with _admitted(lu, task, lu.slow_pieces, high - low):
+            await _zero_piece(lu, task, low, high, volume.unmap)
+        is_first_piece = False
+
+
+async def _skip_holes(lu: LogicalUnit, task: ScsiTask, pieces: Pieces) -> Pieces:
+    """Return the ``pieces`` that need no unmap. There are none if an unmap would have to wait for an earlier write."""
+    first = pieces[0][0] // lu.block_length
+    end = pieces[-1][1] // lu.block_length
+    if task.is_aborted or lu.range_lock.has_exclusive(first, end):
+        return ()
+    return await cast(SlowUnmapVolume, lu.volume).skip_holes(pieces)
 
 
 async def _zero_piece(
-    lu: LogicalUnit, task: ScsiTask, first: int, end: int, zero: Callable[[int, int], Awaitable[None]]
+    lu: LogicalUnit, task: ScsiTask, offset: int, end_offset: int, zero: Callable[[int, int], Awaitable[None]]
 ) -> None:
-    """Call ``zero`` for blocks under a range lock, so that COMPARE AND WRITE excludes it like a write."""
+    """Call ``zero`` for a byte range under a range lock, so that COMPARE AND WRITE excludes it like a write."""
     ranges = lu.range_lock
     epoch = lu.pair_epoch
-    offset = first * lu.block_length
-    write = partial(zero, offset, (end - first) * lu.block_length)
+    first = offset // lu.block_length
+    end = end_offset // lu.block_length
+    write = partial(zero, offset, end_offset - offset)
     is_flagged = is_awaited(lu, task) and not lu.is_write_through  # the peer must wait for the flush
     held = await (ranges.acquire_exclusive if is_flagged else ranges.acquire_shared)(first, end)
     try:
@@ -199,7 +253,8 @@ async def _fill(lu: LogicalUnit, task: ScsiTask, lba: int, count: int, pattern: 
         if task.is_aborted:
             return
         blocks = min(step, lba + count - first)
-        async with _slow_piece(lu, task, blocks) if _is_slow(lu.volume, is_first_piece=True) else nullcontext():
+        is_slow = _is_slow(lu.volume, is_first_piece=True)
+        async with _admitted(lu, task, lu.slow_pieces, blocks * lu.block_length) if is_slow else nullcontext():
             await write_blocks(lu, task, first, chunk[: blocks * lu.block_length], fua=False)
 
 

@@ -6,6 +6,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, Protocol
+from weakref import WeakValueDictionary
 
 from storage_model.nexus import ITNexus
 from storage_model.pair.request import PairRequest
@@ -473,6 +474,8 @@ class LogicalUnit:
 
         Each volume gets its own limit, because a piece may hang on the one that it replaces.
         """
+        self.zeroed_ranges: WeakValueDictionary[tuple[int, int], InflightLimit] = WeakValueDictionary()
+        """The queue of the commands in flight that unmap or zero the same range, by its LBA and block count."""
 
     def _set_limits(self, *, is_atomic: bool) -> None:
         features = self.features
