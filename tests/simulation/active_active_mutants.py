@@ -20,6 +20,7 @@ from target.replication.control.growth import Growth
 from target.replication.control.scsi2_reserve import ReserveHolder
 from target.replication.control.settings_change import SettingsChange
 from target.replication.data_path.forwarded_writes import ForwardedWrites
+from target.replication.data_path.p_vol import PrimaryVolume
 from target.replication.failover.self_fencing import SelfFencing
 from target.replication.failover.tiebreak import PartitionClaims
 from target.replication.link.scheduler import LinkScheduler
@@ -132,6 +133,14 @@ def _signature_not_checked(original: Method) -> Method:
     return lambda self, key, value, identities: value.rpartition(" ")[0]
 
 
+def _peer_holes_ignored(original: Method) -> Method:
+    async def select(self: Any, pieces: Any) -> Any:
+        await original(self, pieces)
+        return pieces
+
+    return select
+
+
 def _always_verified(original: property) -> property:
     return property(lambda self: True)
 
@@ -147,6 +156,7 @@ ACTIVE_ACTIVE_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "stale-replica-keeps-wwid": ((target.replication.control.requests, "_forced_epoch", _deleting_array_keeps_wwid),),
     "conflict-from-stale-replica": ((PairControl, "confirm_rejection", _returns_at_once),),
     "link-not-scheduled": ((LinkScheduler, "set_window", _does_nothing),),
+    "hole-at-one-replica-skipped": ((PrimaryVolume, "_select_peer_holes", _peer_holes_ignored),),
     "tiebreak-per-pair": ((PartitionClaims, "set_if_absent", _one_request_per_register),),
     "no-handover-at-stop": ((PairGroup, "hand_over", _returns_at_once),),
     "quorum-owner-survives-reset": ((ReserveHolder, "on_reset", _returns_at_once),),

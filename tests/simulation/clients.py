@@ -8,7 +8,7 @@ from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
 from storage_model.nexus import ITNexus
-from storage_model.standards.scsi_cdb import OperationCode, PrInAction, PrOutAction
+from storage_model.standards.scsi_cdb import UNMAP_BIT, OperationCode, PrInAction, PrOutAction
 from storage_model.volume import Buffer
 from tests.simulation.arrays import IQN
 
@@ -85,6 +85,16 @@ def _ten(code: OperationCode, lba: int, count: int) -> bytes:
 def write_cdb(lba: int, count: int, *, fua: bool = False) -> bytes:
     cdb = bytearray(_ten(OperationCode.WRITE_10, lba, count))
     cdb[1] = 0x08 if fua else 0
+    return bytes(cdb)
+
+
+def unmap_cdb(length: int) -> bytes:
+    return _ten(OperationCode.UNMAP, 0, length)
+
+
+def unmapping_write_same_cdb(lba: int, count: int) -> bytes:
+    cdb = bytearray(_ten(OperationCode.WRITE_SAME_10, lba, count))
+    cdb[1] = UNMAP_BIT
     return bytes(cdb)
 
 

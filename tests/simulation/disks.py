@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from random import Random
 from typing import Any, cast
 
-from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.volume import Extent, MediumFailure, NotStarted, SpaceExhausted, VolumeError, Writes
 from target.volumes.shared_flushes import FlushableVolume, SharedFlushes
 from target.volumes.unflushed_writes import UnflushedWrites
@@ -103,6 +103,8 @@ class Disk:
         """Whether the next flush fails. That flush resets the flag."""
         self.leftover = 0
         """The write number in the blocks by which a volume grows. With 0, they are a hole."""
+        self.frees_zeros = False
+        """Whether a region of zeros becomes a hole at once, before that is durable."""
         self.tardy = 0.0
         """Probability that a write is delayed by retries in the drive, so that later writes overtake it."""
         self.landed: Callable[[str, int], None] = lambda volume, value: None
@@ -169,6 +171,8 @@ class SimulatedVolume:
         self._in_flight: dict[int, tuple[int, bytes]] = {}
         self._count = 0
         self._flushed_values: set[int] = set()
+        self.stray_regions: set[int] = set()
+        """Regions that are allocated until they are unmapped, although no write of the array has put data there."""
         self.reset_process_state()
 
     def reset_process_state(self) -> None:
@@ -317,6 +321,7 @@ class SimulatedVolume:
 
     async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
         await self._write(offset_bytes, bytes(length_bytes), fua=False)
+        self.stray_regions -= set(DirtyBitmap.regions(offset_bytes, length_bytes))
 
     async def _write(self, offset: int, data: bytes, *, fua: bool) -> None:
         self._count += 1
@@ -404,12 +409,14 @@ class SimulatedVolume:
             raise SpaceExhausted("simulated") if self._disk.random.random() < 0.3 else MediumFailure("simulated")
 
     async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
+        if self._disk.frees_zeros:
+            self._find_mapped()
         extents = []
         end = offset_bytes + length_bytes
         for region in range(offset_bytes // REGION_BYTES, (end - 1) // REGION_BYTES + 1):
             start = max(offset_bytes, region * REGION_BYTES)
             stop = min(end, (region + 1) * REGION_BYTES)
-            extents.append(Extent(start, stop - start, self._mapped[region]))
+            extents.append(Extent(start, stop - start, self._mapped[region] or region in self.stray_regions))
         return extents
 
     async def close(self) -> None:

@@ -34,7 +34,7 @@ class Durability:
 
     def begin_write(self, pair: str, value: int) -> MirroredWrite:
         self._order.on_sent(value)
-        return MirroredWrite(pair, value, self._identify_mirroring(pair))
+        return MirroredWrite(pair, value, self.identify_mirroring(pair))
 
     def on_write_acknowledged(self, write: MirroredWrite, *, fua: bool) -> None:
         self._order.on_acknowledged(write.value)
@@ -51,7 +51,7 @@ class Durability:
         """Report a violation unless ``writes`` are durable at both arrays."""
         for pair, value, mirroring in writes:
             self._order.on_flushed(value)
-            if mirroring is None or mirroring != self._identify_mirroring(pair):
+            if mirroring is None or mirroring != self.identify_mirroring(pair):
                 continue
             self._journal.outcomes["durability checked"] += 1
             for array in self._arrays:
@@ -60,7 +60,7 @@ class Durability:
                         f"{pair}: {command} got GOOD, but a power loss at array {array.serial} could undo write {value}"
                     )
 
-    def _identify_mirroring(self, pair: str) -> object:
+    def identify_mirroring(self, pair: str) -> object:
         replicas = [array.controls[pair].replica for array in self._arrays if pair in array.controls]
         if len(replicas) < len(self._arrays) or any(replica.state is not PairState.PAIR for replica in replicas):
             return None

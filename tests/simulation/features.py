@@ -104,6 +104,11 @@ class Features:
         return self.is_active_active or self.reports_staleness
 
     @property
+    def has_discards(self) -> bool:
+        """Whether a host discards blocks at the end of the data volume, which therefore must not grow."""
+        return self.has_snapshots and self.change is None
+
+    @property
     def data_pairs(self) -> list[str]:
         """The pairs that have a random workload of small commands."""
         return [pair for pair in self.pairs if pair in (DATA, LOG)]

@@ -1,10 +1,12 @@
 """One run of the simulator: build the system from a seed, inject faults, repair them, and check the result."""
 
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 
 from tests.simulation.active_active import ActiveActiveCluster
 from tests.simulation.active_passive import ActivePassiveCluster
 from tests.simulation.arrays import substituted
+from tests.simulation.discards import DiscardingHost, counting_skips
 from tests.simulation.features import Features, draw_features, draw_quorum_features
 from tests.simulation.promises import checking_promises
 from tests.simulation.quorum_cluster import QuorumCluster
@@ -33,6 +35,7 @@ def run_seed(
     sites = Sites(seed, features or draw_features(seed))
     cluster = _make_cluster(sites)
     journal = sites.journal
+    discarding = DiscardingHost(sites, seed) if sites.features.has_discards else None
 
     async def scenario() -> None:
         journal.note(sites.features)
@@ -41,10 +44,16 @@ def run_seed(
         await cluster.start()
         if sites.features.has_snapshots:
             UserSnapshots(sites, seed).start()
-        await (script(cluster) if script and isinstance(cluster, ActiveActiveCluster) else cluster.inject_faults())
+        with discarding.running() if discarding else nullcontext():
+            await (script(cluster) if script and isinstance(cluster, ActiveActiveCluster) else cluster.inject_faults())
         await cluster.finish()
 
-    with substituted(sites.random), checking_promises(sites), surroundings(sites, seed, verbose=verbose):
+    with (
+        substituted(sites.random),
+        checking_promises(sites),
+        counting_skips(sites),
+        surroundings(sites, seed, verbose=verbose),
+    ):
         run_until_violation(sites, scenario())
     return summarize_run(sites, seed, cluster.checked, digest=digest, tail=tail)
 
