@@ -18,7 +18,6 @@ from struct import Struct
 from typing import cast
 
 from storage_model.errors import CheckCondition
-from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.standards import scsi_pages as pages
 from storage_model.standards.scsi_cdb import ANCHOR, NDOB, UNMAP_ANCHOR, UNMAP_BIT, OperationCode, decode_block_cdb
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
@@ -106,8 +105,8 @@ async def _write_zeros(lu: LogicalUnit, task: ScsiTask, start: int, end: int) ->
 async def _unmap_range(lu: LogicalUnit, task: ScsiTask, start: int, end: int) -> None:
     """Unmap a byte range: in pieces and without its holes while the volume unmaps slowly, and then all the rest."""
     volume = lu.volume
-    # The peer reports no shorter hole, and a search would double the round trips of a command that it awaits.
-    can_skip = end - start >= REGION_BYTES and not is_awaited(lu, task)
+    # A search does not pay if many such ranges share the queue, or if it doubles the round trips of a peer's command.
+    can_skip = end - start > UNMAP_PIECE_BYTES // 16 and not is_awaited(lu, task)
     searched_to = start
     skipped: Pieces = ()
     is_first_piece = True
