@@ -172,8 +172,8 @@ def check_new_size(config: VolumeConfig, size_bytes: int, file_bytes: int, sourc
 
 def describe_changes(old: ArrayConfig, new: ArrayConfig) -> list[str]:
     """Return one line for each added or removed section and each changed key, such as ``volume db: added``."""
-    before = dict(_label_tables(_make_document(old)))
-    after = dict(_label_tables(_make_document(new)))
+    before = dict(_label_tables(_make_document(_omit_unchanged(old, new))))
+    after = dict(_label_tables(_make_document(_omit_unchanged(new, old))))
     lines = [f"{label}: removed" for label in before if label not in after]
     for label, table in after.items():
         if label not in before:
@@ -188,6 +188,13 @@ def describe_changes(old: ArrayConfig, new: ArrayConfig) -> list[str]:
     if not lines and old.access != new.access:
         lines.append("access rules: reordered")
     return lines
+
+
+def _omit_unchanged(config: ArrayConfig, other: ArrayConfig) -> ArrayConfig:
+    """Return ``config`` without the volumes and pairs that are the same in ``other``, which can be thousands."""
+    others = {*other.volumes, *other.pairs}
+    volumes = tuple(each for each in config.volumes if each not in others)
+    return replace(config, volumes=volumes, pairs=tuple(each for each in config.pairs if each not in others))
 
 
 def _make_document(config: ArrayConfig) -> Document:

@@ -10,7 +10,7 @@ import sqlite3
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
-from functools import cached_property, partial
+from functools import cached_property, lru_cache, partial
 from hashlib import sha256
 from pathlib import Path
 from types import TracebackType
@@ -198,6 +198,15 @@ def _read_format(database: sqlite3.Connection, path: Path | None) -> int:
     else:
         return int(number)
     raise UserError(f"{path}: written by {writer} (format {number}, not {latest}); nothing was changed", fix=fix)
+
+
+@lru_cache(maxsize=2048)  # each reload reads all pairs several times
+def _decode_stored_pair(record: str, parameters: str) -> StoredPair:
+    pair = PairRecord.decode(record)
+    original = PairParameters.decode(parameters)
+    size_bytes = max(pair.required_bytes, pair.grown_bytes) or original.size_bytes  # either volume may be larger
+    group = (pair.settings or original).group
+    return StoredPair(pair.state, replace(original, size_bytes=size_bytes, group=group))
 
 
 class MetadataStore:
@@ -409,11 +418,8 @@ class MetadataStore:
     def load_pair(self, name: str) -> PairRecord:
         """Return the record of a pair, or an empty record if the pair is unknown. Raises UserError."""
         row = self._database.fetch_one("SELECT record FROM pair WHERE name = ?", name)
-        return PairRecord() if row is None else self._decode_record(name, row[0])
-
-    def _decode_record(self, name: str, record: str) -> PairRecord:
         try:
-            return PairRecord.decode(record)
+            return PairRecord() if row is None else PairRecord.decode(row[0])
         except ValueError as error:
             raise self._database.unreadable_error(f"the metadata of pair {name}", error) from None
 
@@ -429,12 +435,7 @@ class MetadataStore:
         )
         for name, record, parameters in rows:
             try:
-                pair = self._decode_record(name, record)
-                original = PairParameters.decode(parameters)
-                # Either volume may be larger than the pair.
-                size_bytes = max(pair.required_bytes, pair.grown_bytes) or original.size_bytes
-                group = (pair.settings or original).group
-                known[str(name)] = StoredPair(pair.state, replace(original, size_bytes=size_bytes, group=group))
+                known[str(name)] = _decode_stored_pair(record, parameters)
             except ValueError as error:
                 raise self._database.unreadable_error(f"the metadata of pair {name}", error) from None
         return known

@@ -107,6 +107,8 @@ class ServedFiles:
 
     def find_other_user(self, volume_id: str, name: str, volumes: Iterable[VolumeConfig]) -> str:
         """Return the name of the one of ``volumes``, other than ``name``, whose store has this ID, or ""."""
+        if not self.has_served(volume_id):  # the usual case, which then resolves no paths
+            return ""
         for other in volumes:
             entry = self.find(other)
             if volume_id and other.name != name and entry and entry.is_configured and entry.volume_id == volume_id:

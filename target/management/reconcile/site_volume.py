@@ -155,7 +155,8 @@ class SiteVolume:
 
     def list_locations(self) -> dict[str, str]:
         """Return the name of each volume of the site that has a backing store, by the path or URL of that."""
-        stores = {each.name: find_store(each, self.base) for each in self._reloader.config.volumes}
+        base = self.base
+        stores = {each.name: find_store(each, base) for each in self._reloader.config.volumes}
         return {store.location: name for name, store in stores.items() if store is not None}
 
     async def create(
