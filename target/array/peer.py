@@ -426,6 +426,8 @@ class Peer:
 
     def list_won_registers(self) -> Mapping[str, str]:
         """Implement ``LocalArray``."""
+        if all(control.replica.is_connected for control in self.controls.values()):  # saves time at each poll
+            return {}
         return list_won_registers(self.replicas)
 
     async def confirm_mirroring(self) -> bool:

@@ -239,6 +239,8 @@ class FileVolume:
     @property
     def is_stalled(self) -> bool:
         """True while the disk blocks a write, in a callback of the event loop or in a worker thread."""
+        if not self.is_writing:
+            return False
         now = monotonic()
         return self._is_writing_inline or any(
             now - since > _HUNG_SECONDS for since in self._changing_since.copy().values()

@@ -149,7 +149,8 @@ class FailoverMonitor:
         while True:
             self.send_heartbeat()
             has_witness = self._witness.is_usable and self._witness.is_usable_by_peer
-            for control in [each for each in self._controls.values() if each.replica.has_auto_failover]:
+            due = [each for each in self._controls.values() if each.replica.watched_disk.is_busy or not has_witness]
+            for control in [each for each in due if each.replica.has_auto_failover]:
                 control.replica.watched_disk.tick()
                 if not has_witness:
                     control.group.replicas.changes.notify()  # for ArbiterSelection

@@ -162,8 +162,15 @@ class DiskWatchdog:
         return self._timed_out_count > 0
 
     @property
+    def is_busy(self) -> bool:
+        """True while an operation is being timed. Only then does the watchdog need its ticks."""
+        return bool(self._in_flight)
+
+    @property
     def is_slow(self) -> bool:
         """True while a request has been pending for a second. A flush gets as much longer as its timeout is."""
+        if not self._in_flight:
+            return False
         return any(io.deadline_tick - self._ticks < DISK_IO_TIMEOUT_TICKS - _SLOW_TICKS for io in self._in_flight)
 
     def check_not_stalled(self) -> None:
