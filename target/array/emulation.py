@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
+from functools import cached_property
 
 from storage_model.standards import scsi_pages as pages
 from storage_model.standards.scsi_cdb import OperationCode
@@ -23,7 +24,7 @@ _PS = 0x80
 _PROVISIONING_WITHOUT_UNMAP = bytes((0, pages.THIN_PROVISIONING_BODY[1] & ~LBPU)) + pages.THIN_PROVISIONING_BODY[2:]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class _EmulatedIdentity(UnitIdentity):
     """The INQUIRY data and the VPD page bodies of a device profile. ``vpd`` always has page 00h."""
 
@@ -37,7 +38,7 @@ class _EmulatedIdentity(UnitIdentity):
             return self.vpd.get(VpdPage.UNIT_SERIAL_NUMBER)
         return self.designators[0].value if self.designators else self.vpd.get(VpdPage.DEVICE_IDENTIFICATION) or None
 
-    @property
+    @cached_property
     def attachment_wwid(self) -> str:
         """The emulated WWID and the volume's own, because the former may be kept, all zeros or too short to change."""
         return self.unit_designators()[0].value.hex() + UnitIdentity(self.serial).attachment_wwid

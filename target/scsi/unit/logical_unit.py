@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass
 from enum import StrEnum
+from functools import cached_property
 from typing import Any, Protocol
 from weakref import WeakValueDictionary
 
@@ -317,7 +318,7 @@ IMPORTED_WWID_PREFIX = "naa."
 """The start of a serial number whose remainder is the NAA designator of a disk from another target, in hexadecimal."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class UnitIdentity:
     """The INQUIRY identity of a logical unit. Both replicas of a pair share it, so that a host sees one volume.
 
@@ -345,7 +346,7 @@ class UnitIdentity:
         """Like :meth:`present_inquiry`, for the body of a VPD page. None means that the page does not exist."""
         return own
 
-    @property
+    @cached_property
     def attachment_wwid(self) -> str:
         """The WWID whose change makes hosts stale: the first designator in VPD page 83h, in hexadecimal.
 
@@ -353,7 +354,7 @@ class UnitIdentity:
         """
         return self.unit_designators()[0].value.hex()
 
-    @property
+    @cached_property
     def linux_wwid(self) -> str:
         """The WWID as ``multipath -ll`` and /dev/disk/by-id show it: "3", then the NAA designator."""
         found = (each for each in self.unit_designators() if each.designator_type == DesignatorType.NAA)
