@@ -119,7 +119,7 @@ class Array:
         self.portal.peer_portals = self.server.peer_portals
         self.server.transports.append(self.portal)
         list_hosts = partial(list_quorum_hosts, self.portal)
-        self._health = HealthMonitor(self.volumes, self.remote, access, self.list_initiators, list_hosts)
+        self._health = HealthMonitor(self.volumes, self.remote, access, self.list_initiators, list_hosts, self.history)
         self._verify_schedule = VerifySchedule(self.volumes, storage.verifications, self._health.decode_peer_facts)
         self._management: RpcHandler = reject_call
         self._started_at = time.time()
@@ -175,10 +175,6 @@ class Array:
         nexuses = self.server.attachments.list_users(self.units[lun])
         return [nexus.initiator_name for nexus in nexuses if lun in self.server.visible_units(nexus)]
 
-    def is_health_due(self, number: int) -> bool:
-        """Return False if the ``number``-th periodic evaluation should be skipped, because a large array is quiet."""
-        return self._health.is_due(number)
-
     def health(self) -> Health:
         """Return the health of this array and its peer. Waits for neither a disk nor the peer."""
         return self._health.evaluate()
@@ -187,13 +183,13 @@ class Array:
         """Send this array's health facts to the peer without waiting for the next sample."""
         self._health.publish()
 
-    def report(self, nexus: ITNexus) -> ArrayReport:
-        """Return the array's status report, limited to the LUs and sessions that ``nexus`` may see."""
+    def report(self, nexus: ITNexus, luns: Collection[int] | None = None) -> ArrayReport:
+        """Return the array's status report, limited to the LUs and sessions that ``nexus`` may see, and to ``luns``."""
         config = replace(self.config, volumes=(*self.config.volumes, *self.volumes.offline.volumes))
         evaluate = self._health.evaluate
         get_used = self.volumes.usage.get_used_bytes
         return build_array_report(
-            config, self._started_at, self.server, self.portal, evaluate, get_used, nexus, self.peer
+            config, self._started_at, self.server, self.portal, evaluate, get_used, nexus, self.peer, luns
         )
 
     async def start(self, management: RpcHandler = reject_call) -> None:

@@ -1,6 +1,8 @@
 """The health monitor, which gathers the facts of an array, sends them to the peer and evaluates both sets. [IO]
 
-A report uses only what is in memory, so it waits for neither a disk nor the peer.
+A report uses only what is in memory, so it waits for neither a disk nor the peer. A command always gets fresh
+facts. In the background, one periodic sample serves both the peer and the event history, and it is sent or evaluated
+only if it has changed.
 """
 
 from __future__ import annotations
@@ -14,11 +16,12 @@ from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, 
 from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache, partial
-from itertools import count, groupby
+from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from storage_model.nexus import normalise_name
+from storage_model.pair.protection import Protection
 from storage_model.pair.record import Restart
 from storage_model.pair.replica_state import DataState
 from storage_model.pair.states import PairRole, PairState
@@ -27,7 +30,8 @@ from storage_model.protocol.hello_frames import VERSIONS
 from storage_model.protocol.pair_status import HostService, PairStatus
 from storage_model.release import Release
 from storage_model.snapshot import SnapshotKind, SnapshotRecord, describe_lost_regions
-from target.array.offline_volumes import OfflineCause
+from target.array.health_events import HealthEvents
+from target.array.health_pace import HealthPace, compute_slowdown
 from target.array.remote_sites import RemoteSites
 from target.array.served_volume import ServedVolume
 from target.array.snapshots.exports import SnapshotExports
@@ -35,8 +39,9 @@ from target.array.snapshots.sources import find_unfinished
 from target.array.unavailable_addresses import list_unavailable_addresses
 from target.array.volumes import ServedVolumes
 from target.configuration.volumes import Pending, VolumeConfig
+from target.events.history import EventHistory
 from target.iscsi.access import AccessControl, AccessRule
-from target.model.health.evaluate import evaluate_health
+from target.model.health.evaluate import PeriodicEvaluation, evaluate_health
 from target.model.health.facts import (
     AccessFacts,
     CauseKind,
@@ -69,6 +74,7 @@ from target.volumes.store_access import StoreUnresponsive, access_store
 if TYPE_CHECKING:
     from target.array.peer import Peer
     from target.replication.control.control import PairControl
+    from target.replication.control.group import PairGroup
     from target.replication.replica.replica import Replica
 
 
@@ -86,10 +92,8 @@ SECOND_LOGIN_SECONDS = 30.0
 """How long a host may use an active/active volume at only one site before that is reported."""
 ACCESS_CHANGE_SECONDS = 5.0
 """How long after a change of the access rules they are not compared with the peer's."""
-_VOLUMES_PER_SECOND = 256
-"""An array with more volumes samples less often, so that sampling takes at most two percent of its time."""
-_QUIET_SECONDS = 25.0
-_MAX_QUIET_SLOWDOWN = 4
+_FREE_SPACE_BITS = 11
+"""The precision of free space, about 0.1 %. Otherwise each line of any log file would change the facts."""
 _SERVICES = {
     HostService.READ_WRITE: Service.READ_WRITE,
     HostService.READ_ONLY: Service.READ_ONLY,
@@ -144,7 +148,9 @@ def measure_file_systems(
 
 def _measure(directory: Path) -> FileSystemFacts:
     space = os.statvfs(directory)
-    return FileSystemFacts(str(directory), space.f_blocks * space.f_frsize, space.f_bavail * space.f_frsize)
+    step = 1 << max(0, space.f_bavail.bit_length() - _FREE_SPACE_BITS)
+    free_blocks = space.f_bavail // step * step  # rounded down, so that no warning comes late
+    return FileSystemFacts(str(directory), space.f_blocks * space.f_frsize, free_blocks * space.f_frsize)
 
 
 class History:
@@ -224,7 +230,7 @@ class HealthMonitor:
     """The health of the array that serves ``volumes`` and is connected to the ``remote`` sites.
 
     ``list_initiators`` returns the names of the initiators that use a LUN, and ``list_quorum_hosts`` those that may
-    write the quorum disk at a LUN.
+    write the quorum disk at a LUN. Changes of the health level are added to ``events``.
     """
 
     def __init__(
@@ -234,19 +240,23 @@ class HealthMonitor:
         access: AccessControl,
         list_initiators: Callable[[int], Collection[str]],
         list_quorum_hosts: Callable[[int], tuple[QuorumHost, ...]],
+        events: EventHistory,
     ) -> None:
         self._volumes = volumes
         self._remote = remote
         self._access = access
         self._list_initiators = list_initiators
         self._list_quorum_hosts = list_quorum_hosts
+        self._events = events
+        self._level_events = HealthEvents(events)
+        self._evaluation = PeriodicEvaluation()
         self._history = History()
         self._decode = lru_cache(1)(SiteFacts.decode)  # the peer's report rarely changes
         self._observe_access(0.0)  # the rules at the start are no recent change
         self._file_systems: tuple[FileSystemFacts, ...] = ()
         self._tasks = BackgroundTasks("health")
         self._is_running = False
-        self._changed_at = 0.0
+        self._pace = HealthPace()
         self._published: tuple[Peer, SiteFacts] | None = None
         self._is_publication_scheduled = False
 
@@ -273,22 +283,26 @@ class HealthMonitor:
     def evaluate(self, luns: Collection[int] | None = None) -> Health:
         """Return the health of both sites or, for an initiator that sees only ``luns``, of those volumes."""
         peer = self.decode_peer_facts()
-        local = self._gather(peer)
-        statuses = {status.pair_name: status for status in self._list_statuses()}
+        local = self._gather(peer, luns)
         if luns is not None:
-            local = local.restrict_to([volume for volume in local.volumes if volume.lun in luns])
+            local = local.restrict_to(local.volumes)
             pairs = {volume.pair for volume in local.volumes if volume.pair}
             peer = peer and peer.restrict_to([volume for volume in peer.volumes if volume.pair in pairs])
-            statuses = {name: status for name, status in statuses.items() if name in pairs}
-        return evaluate_health(local, peer, statuses, time.time())
+        return evaluate_health(local, peer, self._read_statuses(local), time.time())
 
-    def _list_statuses(self) -> Iterator[PairStatus]:
-        yield from (
-            unit.offline.status for unit in self._volumes.units.values() if unit.offline and unit.offline.status
-        )
-        for group in [] if self._remote.peer is None else self._remote.peer.groups:
-            protection = group.replicas.get_protection()  # once, because it examines every pair of the group
-            yield from (build_pair_status(replica, protection) for replica in group.replicas.values())
+    def _read_statuses(self, local: SiteFacts) -> dict[str, PairStatus]:
+        """Return the status of each pair of ``local``, by name."""
+        statuses = {}
+        controls = {} if self._remote.peer is None else self._remote.peer.controls
+        protections: dict[PairGroup, Protection] = {}  # each examines every pair of its group
+        for volume in local.volumes:
+            if (control := controls.get(volume.pair)) is not None:
+                if control.group not in protections:
+                    protections[control.group] = control.group.replicas.get_protection()
+                statuses[volume.pair] = build_pair_status(control.replica, protections[control.group])
+            elif (offline := self._volumes.units[volume.lun].offline) and offline.status:
+                statuses[volume.pair] = offline.status
+        return statuses
 
     def decode_peer_facts(self) -> SiteFacts | None:
         """Return the latest report of the peer, or None unless that is connected."""
@@ -302,13 +316,14 @@ class HealthMonitor:
             return None
         return replace(facts, site=peer.sites.peer_site)
 
-    def publish(self) -> None:
-        """Gather this array's facts, and send them to the peer if they have changed."""
+    def publish(self) -> SiteFacts:
+        """Gather and return this array's facts, and send them to the peer if they have changed."""
         facts = self._gather(self.decode_peer_facts())
         peer = self._remote.peer
         if peer is not None and self._published != (peer, facts):
             self._published = peer, facts
             peer.publish_facts(facts.encode())
+        return facts
 
     def on_session_changed(self, mask: LunMask) -> None:
         """Publish the facts without waiting for the next sample, if the session is that of a shim or of its host.
@@ -325,35 +340,41 @@ class HealthMonitor:
             self.publish()
 
     async def _sample_forever(self) -> None:
-        last_state = None
-        for number in count():
+        last_activity = None
+        while True:
             blocked = {name for name, volume in self._volumes.items() if _is_blocked(volume)}
             self._history.add_disk_sample(blocked)
-            peer = self._remote.peer
-            state = self._volumes.config, peer and self._observe_pairs(peer)
-            if blocked or state != last_state:
-                last_state = state
-                self._changed_at = time.monotonic()
-            if self.is_due(number):
-                self.publish()
+            activity = self._observe_activity()
+            if blocked or activity != last_activity:
+                self._pace.note_activity(time.monotonic())
+            last_activity = activity
+
+            should_sample, should_check = self._pace.tick(len(self._volumes.units), time.monotonic())
+            if should_sample:
+                facts = self.publish()
                 self._history.expire()
+                if should_check:
+                    self._check_level(facts)
             await asyncio.sleep(SAMPLE_SECONDS * self._slowdown)
 
-    @staticmethod
-    def _observe_pairs(peer: Peer) -> object:
-        return peer.link.is_up, peer.is_witness_responding, [each.replica.record for each in peer.controls.values()]
+    def _observe_activity(self) -> object:
+        """Return a value that is cheap to compute, and that changes with each event and each failed store."""
+        served = self._volumes
+        roles = [unit.gateway.role for unit in served.units.values() if unit.gateway is not None]
+        failed = [volume.name for volume in served.values() if _has_lost_writes(volume)]
+        local = served.config, self._events.local.cursor, roles, failed
+        if (peer := self._remote.peer) is None:
+            return local
+        records = [each.replica.record for each in peer.controls.values()]
+        return local, self._events.peer_copy.cursor, peer.link.is_up, peer.is_witness_responding, records
+
+    def _check_level(self, facts: SiteFacts) -> None:
+        health = self._evaluation.update(facts, self.decode_peer_facts(), self._read_statuses(facts), time.time())
+        self._level_events.record(health, time.monotonic())
 
     @property
     def _slowdown(self) -> float:
-        return max(1, len(self._volumes.units) / _VOLUMES_PER_SECOND)
-
-    def is_due(self, number: int) -> bool:
-        """Return whether a periodic pass over all volumes should run for the ``number``-th time, or be skipped.
-
-        A large array skips most passes while its configuration, pairs, link, witness and disks do not change.
-        """
-        is_quiet = time.monotonic() > self._changed_at + _QUIET_SECONDS
-        return not (is_quiet and number % min(round(self._slowdown), _MAX_QUIET_SLOWDOWN))
+        return compute_slowdown(len(self._volumes.units))
 
     async def _measure_space_forever(self) -> None:
         while True:
@@ -383,32 +404,31 @@ class HealthMonitor:
                     found += await access_store(paths[0], partial(measure_file_systems, state_dir, files, directories))
         return tuple(found)
 
-    def _gather(self, peer_facts: SiteFacts | None) -> SiteFacts:
+    def _gather(self, peer_facts: SiteFacts | None, luns: Collection[int] | None = None) -> SiteFacts:
+        """Return this array's facts. With ``luns``, they lack the other volumes and the list of snapshots."""
         served = self._volumes
-        now = time.time()
         config = served.config
-        offline = served.offline
-        peer = self._remote.peer
-        records = served.snapshots.table.list_records()
-        with_snapshots = {each.volume for each in records if each.is_usable and not each.kind.is_temporary}
-        volumes = [
-            self._observe_volume(volume, unit, offline.volumes.get(volume), now, volume.name in with_snapshots)
-            for volume in sorted((*config.volumes, *offline.volumes), key=lambda volume: volume.lun)
-            if (unit := served.units.get(volume.lun)) is not None
-        ]
-        facts = SiteFacts(config.site, config.serial, tuple(volumes), file_systems=self._file_systems)
-        facts = replace(facts, orphans=tuple(offline.describe_orphans()), join_problem=self._remote.join_problem)
-        facts = replace(facts, catalog_problems=self._remote.catalog_problems, conflicts=self._remote.conflicts)
-        facts = replace(facts, snapshots=tuple(list_snapshot_facts(served.snapshots, served.exports)))
-        facts = replace(facts, release=Release(VERSION, VERSIONS), schedules=self._remote.schedules)
-        facts = replace(facts, vault=self._remote.vault)
-        facts = replace(facts, unavailable_addresses=tuple(list_unavailable_addresses(self._remote.sockets, config)))
-        if peer is None:
+        remote = self._remote
+        now = time.time()
+        facts = SiteFacts(
+            config.site,
+            config.serial,
+            tuple(self._observe_volumes(served.units if luns is None else luns, peer_facts, now)),
+            file_systems=self._file_systems,
+            orphans=tuple(served.offline.describe_orphans()),
+            join_problem=remote.join_problem,
+            snapshots=tuple(list_snapshot_facts(served.snapshots, served.exports)) if luns is None else (),
+            catalog_problems=remote.catalog_problems,
+            conflicts=remote.conflicts,
+            release=Release(VERSION, VERSIONS),
+            schedules=remote.schedules,
+            vault=remote.vault,
+            unavailable_addresses=tuple(list_unavailable_addresses(remote.sockets, config)),
+        )
+        if (peer := remote.peer) is None:
             return facts
-        at_peer = {} if peer_facts is None else {volume.pair: volume for volume in peer_facts.volumes}
         return replace(
             facts,
-            volumes=tuple(self._add_peer_facts(volume, at_peer.get(volume.pair), now) for volume in volumes),
             access=self._observe_access(now),
             link=self._observe_link(peer, now),
             witness=self._observe_witness(peer, now),
@@ -419,24 +439,30 @@ class HealthMonitor:
             isolation_since=self._history.since("isolation", bool(peer.isolation_reason), now),
         )
 
+    def _observe_volumes(self, luns: Collection[int], peer: SiteFacts | None, now: float) -> Iterator[VolumeFacts]:
+        served = self._volumes
+        with_snapshots = {each.volume for each in served.snapshots.table.list_usable() if not each.kind.is_temporary}
+        at_peer = {} if peer is None else {volume.pair: volume for volume in peer.volumes}
+        configs = (each for each in (*served.config.volumes, *served.offline.volumes) if each.lun in luns)
+        for config in sorted(configs, key=lambda each: each.lun):
+            if (unit := served.units.get(config.lun)) is not None:
+                facts = self._observe_volume(config, unit, at_peer, now, config.name in with_snapshots)
+                yield self._add_peer_restore(facts, at_peer.get(facts.pair))
+
     def _observe_volume(
-        self, config: VolumeConfig, unit: LogicalUnit, offline: OfflineCause | None, now: float, has_snapshots: bool
+        self,
+        config: VolumeConfig,
+        unit: LogicalUnit,
+        at_peer: Mapping[str, VolumeFacts],
+        now: float,
+        has_snapshots: bool,
     ) -> VolumeFacts:
         name = config.name
+        causes = self._volumes.offline.volumes
+        offline = causes.get(config) if causes else None  # hashing a configuration is slow
         volume = self._volumes.get(config.name)
         store, control = (None, None) if volume is None else (volume.store, volume.control)
-        if offline is not None:
-            service = Service.OFFLINE
-            cause = str(offline.error)
-            cause_kind = offline.kind
-        elif unit.is_restoring:
-            service = Service.REFUSED
-            is_point = name in self._volumes.point_restores.by_volume
-            cause = f"the restore of a {'recovery point' if is_point else 'snapshot'} has not finished"
-            cause_kind = CauseKind.RESTORE
-        else:
-            service, cause = self._find_service(unit, control)
-            cause_kind = CauseKind.OTHER
+        service, cause, cause_kind = self._observe_service(name, unit, control, offline)
         disk = self._assess_disk(name, volume)
         stored = unit.offline and unit.offline.status
         pair = control.replica.identity.name if control else stored.pair_name if stored else ""
@@ -448,6 +474,7 @@ class HealthMonitor:
         is_won_by_claim = control is not None and control.replica.identity.is_won_by_claim
         group = self._volumes.groups.members[name].group
         tiebreak = None if control is None else control.group.tiebreak
+        hosts, single_site_hosts = self._observe_hosts(config, control, at_peer.get(pair), now)
         return VolumeFacts(
             name,
             config.lun,
@@ -461,7 +488,7 @@ class HealthMonitor:
             self._history.since(("disk", name), disk, now),
             is_current=offline is None and (control is None or control.replica.current.data is DataState.UP_TO_DATE),
             mismatch=mismatch,
-            verification=replace(self._volumes.verifications.get(pair), is_precaution=False),
+            verification=self._volumes.verifications.get(pair).for_peer(),
             peer_size_bytes=advertised.size_bytes if advertised else None,
             growth_problem="" if control is None else control.growth.problem,
             stale_hosts=tuple(self._volumes.list_refused_hosts(unit)),
@@ -472,6 +499,8 @@ class HealthMonitor:
             image_problem="" if control is None else control.replica.record.image_problem,
             is_resync_held=control is not None and control.replica.peer.lacks_image_room,
             has_snapshots=has_snapshots,
+            hosts=hosts,
+            single_site_hosts=single_site_hosts,
             restore_command="" if restore is None else f"pairvol {restore.command}",
             can_continue_restore=restore is None or restore.can_continue,
             has_taken_over=control is not None and control.replica.record.committed.superseded not in ("", serial),
@@ -490,16 +519,26 @@ class HealthMonitor:
             is_file_deleted=self._volumes.usage.is_file_deleted(name),
         )
 
+    def _observe_service(
+        self, name: str, unit: LogicalUnit, control: PairControl | None, offline: OfflineCause | None
+    ) -> tuple[Service, str, CauseKind]:
+        if offline is not None:
+            return Service.OFFLINE, str(offline.error), offline.kind
+        if unit.is_restoring:
+            source = "recovery point" if name in self._volumes.point_restores.by_volume else "snapshot"
+            return Service.REFUSED, f"the restore of a {source} has not finished", CauseKind.RESTORE
+        return *self._find_service(unit, control), CauseKind.OTHER
+
     def _needs_unique_wwid(self, volume: VolumeConfig) -> bool:
         """Return False for a hidden volume, a store that several arrays may serve, and an emulated disk."""
         is_shared = volume.write_protected or self._volumes.config.is_shared_image(volume)
         return volume.pending is None and not is_shared and volume.emulate is None
 
     def _assess_disk(self, name: str, volume: ServedVolume | None) -> DiskState:
-        store, control = (None, None) if volume is None else (volume.store, volume.control)
+        control = None if volume is None else volume.control
         if control is not None and (control.replica.watched_disk.is_stalled or control.pair.s_vol.is_stalled):
             return DiskState.STALLED
-        if isinstance(store, FileVolume) and store.has_lost_writes:
+        if volume is not None and _has_lost_writes(volume):
             return DiskState.FAILED
         return self._history.assess_disk(name)
 
@@ -510,22 +549,29 @@ class HealthMonitor:
         backups = {each.name for each in self._remote.schedules if each.kind is ScheduleKind.BACKUP}
         return scope if backups.isdisjoint((config.name, scope)) else ""
 
-    def _add_peer_facts(self, facts: VolumeFacts, at_peer: VolumeFacts | None, now: float) -> VolumeFacts:
-        """Return ``facts`` with the volume's hosts and the effect of a restore at the peer, if it is active/active."""
+    def _add_peer_restore(self, facts: VolumeFacts, at_peer: VolumeFacts | None) -> VolumeFacts:
+        """Return ``facts`` without service, if the volume forwards its commands to a peer that is restoring it."""
+        if at_peer is None or at_peer.cause_kind is not CauseKind.RESTORE or facts.service is not Service.READ_WRITE:
+            return facts
         volume = self._volumes.get(facts.name)
-        if volume is None or volume.control is None or not volume.control.replica.identity.is_active_active:
+        replica = None if volume is None or volume.control is None else volume.control.replica
+        if replica is None or not replica.identity.is_active_active or replica.role is not PairRole.S_VOL:
             return facts
-        is_forwarding = volume.control.replica.role is PairRole.S_VOL and facts.service is Service.READ_WRITE
-        if is_forwarding and at_peer is not None and at_peer.cause_kind is CauseKind.RESTORE:
-            facts = replace(facts, service=Service.REFUSED, cause=f"{at_peer.cause} at the other site")
-        hosts = set(self._list_initiators(facts.lun))
-        if not hosts:
-            return facts
-        is_in_sync = volume.control.replica.state is PairState.PAIR
-        missing = hosts.difference(at_peer.hosts) if at_peer is not None and is_in_sync else set()
-        since = {name: self._history.since(("single site", facts.name, name), True, now) for name in missing}
-        overdue = (name for name in missing if now - since[name] >= SECOND_LOGIN_SECONDS)
-        return replace(facts, hosts=tuple(sorted(hosts)), single_site_hosts=tuple(sorted(overdue)))
+        return replace(facts, service=Service.REFUSED, cause=f"{at_peer.cause} at the other site")
+
+    def _observe_hosts(
+        self, config: VolumeConfig, control: PairControl | None, at_peer: VolumeFacts | None, now: float
+    ) -> tuple[tuple[str, ...], tuple[str, ...]]:
+        """Return the hosts of an active/active volume, and those of them that are overdue at the peer."""
+        if control is None or not control.replica.identity.is_active_active:
+            return (), ()
+        hosts = tuple(sorted(set(self._list_initiators(config.lun))))
+        if not hosts or at_peer is None or control.replica.state is not PairState.PAIR:
+            return hosts, ()
+
+        missing = (name for name in hosts if name not in at_peer.hosts)
+        since = {name: self._history.since(("single site", config.name, name), True, now) for name in missing}
+        return hosts, tuple(name for name in since if now - since[name] >= SECOND_LOGIN_SECONDS)
 
     def _observe_access(self, now: float) -> tuple[AccessFacts, ...] | None:
         rules = tuple(map(_describe_rule, self._access.rules))
@@ -588,6 +634,10 @@ def _describe_rule(rule: AccessRule) -> AccessFacts:
     mask = rule.mask or NO_RULES
     luns = None if mask.luns is None else tuple(sorted(mask.luns))
     return AccessFacts(normalise_name(rule.initiator), luns, bool(rule.addresses), is_admin=mask.role is Role.ADMIN)
+
+
+def _has_lost_writes(volume: ServedVolume) -> bool:
+    return isinstance(store := volume.store, FileVolume) and store.has_lost_writes
 
 
 def _is_blocked(volume: ServedVolume) -> bool:

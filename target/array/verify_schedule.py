@@ -9,13 +9,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from storage_model.pair.states import PairRole
 from storage_model.volume import VolumeError
+from target.array.health_pace import compute_slowdown
 from target.array.volumes import ServedVolumes
 from target.model.health.facts import SiteFacts
 from target.model.health.verification import Outcome, Verification, VerifyResult, is_verify_due
@@ -53,6 +54,7 @@ class VerifySchedule:
         self._records = records
         self._get_peer_facts = get_peer_facts
         self._seen: dict[str, _Seen] = {}
+        self._is_verifying = False
         self._tasks = BackgroundTasks("verify schedule")
 
     def start(self) -> None:
@@ -63,7 +65,8 @@ class VerifySchedule:
 
     async def _run(self) -> None:
         while True:
-            await asyncio.sleep(TICK_SECONDS)
+            slowdown = 1 if self._is_verifying else compute_slowdown(len(self._seen))
+            await asyncio.sleep(TICK_SECONDS * slowdown)
             with suppress(VolumeError):  # the change applies in memory
                 await self._tick()
 
@@ -75,16 +78,34 @@ class VerifySchedule:
         for name in self._records.records.keys() - pairs.keys() - self._volumes.offline.pairs.keys():
             await self._records.save(name, Verification())
         for name, control in pairs.items():
-            await self._records.save(name, self._update(control.replica, at_peer.get(name) or Verification()))
+            reported = at_peer.get(name) or Verification()
+            if self._has_news(name, control.replica, reported):
+                await self._records.save(name, self._update(control.replica, reported))
+
+        self._is_verifying = any(_is_verifying(each.replica) for each in pairs.values())
+        if not self._is_verifying:
+            self._start_next(at_peer)
+
+    def _start_next(self, at_peer: Mapping[str, Verification]) -> None:
         pairs = self._list_pairs()  # again, after the saves
-        due = (each for name, each in pairs.items() if name in at_peer and self._is_due(each.replica, at_peer[name]))
-        if not any(_is_verifying(each.replica) for each in pairs.values()) and (chosen := next(due, None)):
-            log.info("pair %s: starting a scheduled verify", chosen.replica.identity.name)
-            chosen.verify()
+        for rank, (name, control) in enumerate(pairs.items()):
+            if name in at_peer and self._is_due(control.replica, at_peer[name], rank / len(pairs)):
+                log.info("pair %s: starting a scheduled verify", name)
+                control.verify()
+                self._is_verifying = True
+                return
 
     def _list_pairs(self) -> dict[str, PairControl]:
         controls = filter(None, (volume.control for volume in self._volumes.values()))
         return {each.replica.identity.name: each for each in controls if each.replica.role is not PairRole.SMPL}
+
+    def _has_news(self, name: str, replica: Replica, at_peer: Verification) -> bool:
+        """Return False if :meth:`_update` would leave the record as it is."""
+        own = self._records.get(name)
+        seen = self._seen[name]
+        if own.last is None or own.doubted_at is not None or at_peer.last not in (None, own.last):
+            return True
+        return seen.verify is not replica.copy.verify_progress or seen.copy is not replica.copy.progress
 
     def _update(self, replica: Replica, at_peer: Verification) -> Verification:
         """Return the record of a pair with the newest result of either site."""
@@ -121,10 +142,11 @@ class VerifySchedule:
         seen.copy = copy
         return copy.total_regions == replica.dirty.bitmap.region_count
 
-    def _is_due(self, replica: Replica, at_peer: Verification) -> bool:
+    def _is_due(self, replica: Replica, at_peer: Verification, position: float) -> bool:
+        """Return True if the pair's verify can start. ``position`` is its place among the pairs, from 0 to 1."""
         own = self._records.get(replica.identity.name)
         seen = self._seen.get(replica.identity.name)
-        if own.last is None or seen is None or not _can_verify(replica):
+        if own.last is None or seen is None:
             return False
         if seen.verify is not replica.copy.verify_progress or time.monotonic() < seen.paused_until:
             return False
@@ -132,9 +154,8 @@ class VerifySchedule:
         every_seconds = self._volumes.config.verify_every
         if own.last.outcome is Outcome.COPIED:
             # Pairs are often created together, so their first verifies are spread over the interval's second half.
-            rank = list(self._seen).index(replica.identity.name)
-            every_seconds -= every_seconds * rank // (2 * len(self._seen))
-        return is_verify_due(own.last, _list_doubts(own, at_peer), every_seconds, time.time())
+            every_seconds -= int(every_seconds * position / 2)
+        return is_verify_due(own.last, _list_doubts(own, at_peer), every_seconds, time.time()) and _can_verify(replica)
 
 
 def _can_verify(replica: Replica) -> bool:

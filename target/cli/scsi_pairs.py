@@ -57,7 +57,7 @@ class ScsiPairs:
             return Rejection(refused.refusal, str(refused))
         return None
 
-    async def report_array(self) -> ArrayReport:
+    async def report_array(self, luns: Collection[int] | None = None) -> ArrayReport:
         lun = min(await report_luns(self._executor, self._timeout), default=0)
         return await report_array(self._executor, lun, self._timeout, ArrayReport)
 

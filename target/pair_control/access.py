@@ -44,7 +44,8 @@ class PairAccess(Protocol):
     async def send(self, lun: int, command: PairControlOut, parameter_list: bytes = b"") -> Rejection | None:
         """Execute ``command`` once, and return None if it has succeeded."""
 
-    async def report_array(self) -> ArrayReport: ...
+    async def report_array(self, luns: Collection[int] | None = None) -> ArrayReport:
+        """Return the array's report. If ``luns`` is given, only their units and volume summaries are certain."""
 
     async def fetch_usage(self, units: Sequence[PairUnit]) -> PairUsage:
         """Return the hosts and the unreplicated writes of the pairs, at each site that reports them."""

@@ -142,7 +142,8 @@ async def _add_wwid_changes(
 
 
 async def _summarize(pairs: PairAccess, units: Sequence[PairUnit]) -> tuple[VolumeHealth, ...]:
-    by_lun = {each.lun: each for each in (await pairs.report_array()).health.volumes}
+    report = await pairs.report_array([unit.lun for unit in units])
+    by_lun = {each.lun: each for each in report.health.volumes}
     return tuple(by_lun[unit.lun] for unit in units if unit.lun in by_lun)
 
 

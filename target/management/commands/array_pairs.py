@@ -99,8 +99,8 @@ class ArrayPairs:
         rejected = await peer.run(control, _ControlRequest(self._remote[lun], command.encode(), parameter_list))
         return None if rejected is None else Rejection(Refusal.__members__.get(rejected.refusal), rejected.text)
 
-    async def report_array(self) -> ArrayReport:
-        return self._context.array.report(UNRESTRICTED_NEXUS)
+    async def report_array(self, luns: Collection[int] | None = None) -> ArrayReport:
+        return self._context.array.report(UNRESTRICTED_NEXUS, luns)
 
     async def fetch_usage(self, units: Sequence[PairUnit]) -> PairUsage:
         return await gather_usage(self._context, UsageRequest(tuple(unit.status.pair_name for unit in units)))

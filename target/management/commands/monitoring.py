@@ -1,40 +1,20 @@
-"""The command ``events``, and the tasks that record health changes and the peer's events. [IO]"""
+"""The command ``events``, and the task that copies the peer's events. [IO]"""
 
 import asyncio
-import logging
 from contextlib import suppress
-from itertools import count
 
 from storage_model.errors import UnknownName, UserError, suggest_name
 from storage_model.nexus import is_full_name
-from target.array.array import Array
 from target.events.history import MAX_EVENTS, select_events
 from target.management.commands.status_document import report_array
 from target.management.execution.context import Context, handles, step
 from target.model.api import MAX_REPLY_BYTES, JsonObject
-from target.model.health.report import Health, Kind, Level
 from target.model.management.command import Request
 from target.model.management.events import EVENTS, Cursor, Event, EventsRequest, EventsResult
 from target.model.management.groups import Groups
 
 COPY_INTERVAL_SECONDS = 2.0
 """How often an array fetches its peer's new events. If a site is lost, the copy lacks the events of this period."""
-TRANSIENT_SECONDS = 10.0
-"""How long the findings that a normal ``volume add``, ``grow`` or ``remove`` causes must last to become an event."""
-_TRANSIENT_KINDS = frozenset(
-    {
-        Kind.ONE_SITE_ONLY,
-        Kind.NOT_CREATED,
-        Kind.SIZES_DIFFER,
-        Kind.COPYING,
-        Kind.ONLY_REPLICA,
-        Kind.NOT_PROTECTED,
-        Kind.QUORUM_BLOCKED,
-    }
-)
-_HEALTH_INTERVAL_SECONDS = 1.0
-_HEALTH_SECONDS_PER_VOLUME = 0.02  # with many volumes, this limits the evaluations to about 1% of the CPU time
-_LOG_LEVELS = {Level.HEALTHY: logging.INFO, Level.AT_RISK: logging.WARNING, Level.NO_SERVICE: logging.ERROR}
 _PAGE_EVENTS = 100  # RPC frames bypass the link's scheduler, so they must be small
 _EVENT_OVERHEAD_BYTES = 256  # the JSON of an event without its text
 
@@ -89,33 +69,6 @@ def _count_excess(events: list[Event]) -> int:
         if free_bytes < 0:
             return index + 1
     return 0
-
-
-async def record_health_changes(array: Array) -> None:
-    """Add an event whenever the health level changes, until cancelled. The log already has the causes."""
-    clock = asyncio.get_running_loop().time
-    before = Level.HEALTHY.label
-    transient_since = None
-    for number in count():
-        await asyncio.sleep(max(_HEALTH_INTERVAL_SECONDS, len(array.units) * _HEALTH_SECONDS_PER_VOLUME))
-        if not array.is_health_due(number):
-            continue
-        health = array.health()
-        if before == Level.HEALTHY.label and _may_be_transient(health):
-            transient_since = transient_since or clock()
-            if clock() - transient_since < TRANSIENT_SECONDS:
-                continue
-        transient_since = None
-        if health.title != before:
-            text = f"health: {before} -> {health.format_headline()}"
-            array.history.record(_LOG_LEVELS[health.level], "health", health.level, text)
-            before = health.title
-
-
-def _may_be_transient(health: Health) -> bool:
-    """Return True if a running volume command can explain every risk. A failure has a finding of its own."""
-    risks = (each for each in health.findings if each.level is not Level.HEALTHY)
-    return health.level is Level.AT_RISK and all(each.kind in _TRANSIENT_KINDS for each in risks)
 
 
 async def keep_peer_events(context: Context) -> None:

@@ -1,7 +1,7 @@
 """The handlers of the commands on pairs, ``health`` and ``status``. Their logic is in ``target.pair_control``. [IO]"""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from functools import partial
 
@@ -103,7 +103,7 @@ class _PairsWithOneReport(ArrayPairs):
 
     _report: ArrayReport | None = None
 
-    async def report_array(self) -> ArrayReport:
+    async def report_array(self, luns: Collection[int] | None = None) -> ArrayReport:
         self._report = self._report or await super().report_array()
         return self._report
 

@@ -6,6 +6,7 @@ from typing import Any
 from storage_model.nexus import ITNexus
 from storage_model.protocol.pair_json import pair_as_json
 from target.array.array import Array
+from target.model.array_report import ArrayReport
 
 UNRESTRICTED_NEXUS = ITNexus("", bytes(6))
 """A nexus that no access rule applies to, so that the report includes every logical unit."""
@@ -13,7 +14,11 @@ UNRESTRICTED_NEXUS = ITNexus("", bytes(6))
 
 def report_array(array: Array) -> dict[str, Any]:
     """Return all volumes and sessions of the array, in the form of ``pairvol status -v --json`` without the health."""
-    return {key: value for key, value in array.report(UNRESTRICTED_NEXUS).as_json().items() if key != "health"}
+    return _omit_health(array.report(UNRESTRICTED_NEXUS))
+
+
+def _omit_health(report: ArrayReport) -> dict[str, Any]:
+    return {key: value for key, value in report.as_json().items() if key != "health"}
 
 
 def build_status(array: Array) -> dict[str, Any]:
@@ -27,9 +32,10 @@ def build_status(array: Array) -> dict[str, Any]:
         if (status := unit.pair.status() if unit.pair is not None else unit.offline and unit.offline.status)
     ]
     link = None if array.peer is None else {"peer": array.peer.link.hello.peer_serial, "up": array.peer.link.is_up}
+    report = array.report(UNRESTRICTED_NEXUS)
     return {
-        "array": report_array(array),
-        "health": array.health().as_json(),
+        "array": _omit_health(report),
+        "health": report.health.as_json(),
         "link": link,
         "witness": {
             "usable": array.peer is not None and array.peer.is_witness_responding,

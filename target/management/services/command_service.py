@@ -12,7 +12,7 @@ from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.reload import Reloader
 from target.events.command_log import describe_command
-from target.management.commands.monitoring import keep_peer_events, record_health_changes
+from target.management.commands.monitoring import keep_peer_events
 from target.management.execution.context import LOCK, UNLOCK, Context, Operation, Step, require_trusted_link
 from target.management.execution.jobs import Job, Jobs
 from target.management.execution.space import SpaceLedger
@@ -149,7 +149,6 @@ class ManagementService:
     def start(self) -> None:
         """Run the commands and steps that have arrived while the array was starting, and all later ones."""
         self._is_started.set()
-        _ = self._spawn(record_health_changes(self._array))
         _ = self._spawn(keep_peer_events(self.new_context("the event history")))
         if self._catalog is not None:
             from target.management.reconcile.reconciler import Reconciler  # see import_deferred_modules

@@ -6,7 +6,7 @@ from dataclasses import replace
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.states import PairRole
 from storage_model.protocol.pair_json import seconds_left
-from storage_model.protocol.pair_status import PairStatus, StatusFlag, mark_shared_names
+from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, mark_shared_names
 from storage_model.release import Release
 from target.model.health.binding import Binder, rewrite_commands
 from target.model.health.clusters import assess_clusters
@@ -14,7 +14,7 @@ from target.model.health.facts import Service, SiteFacts
 from target.model.health.headline import add_headline, find_start
 from target.model.health.host_findings import check_hosts
 from target.model.health.pair_findings import check_pair, check_protection
-from target.model.health.report import QUORUM_DISK, Finding, Health, Kind, SiteSummary, VolumeHealth, list_names
+from target.model.health.report import QUORUM_DISK, Finding, Health, Kind, Level, SiteSummary, VolumeHealth, list_names
 from target.model.health.schedule_findings import (
     check_missing_backups,
     check_schedules,
@@ -43,7 +43,7 @@ def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str
     """Return the health of both sites, as far as the local array can know it.
 
     ``peer`` is the latest report of the connected peer, if any. ``pairs`` has the status of each local replica, by pair
-    name. ``now`` is in Unix seconds.
+    name. ``now`` is in Unix seconds; each check that depends on it must also be in ``_list_timed_verdicts``.
     """
     sites = [local] if peer is None else [local, peer]
     views = _build_views(local, peer, pairs, now)
@@ -73,6 +73,29 @@ def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str
         clusters=tuple(cluster for cluster, _ in clusters),
     )
     return add_headline(rewrite_commands(health, Binder(health).bind))
+
+
+class PeriodicEvaluation:
+    """``evaluate_health`` for a periodic reader. It is repeated only if the findings can differ."""
+
+    def __init__(self) -> None:
+        self._inputs: object = None
+        self._health = Health()
+
+    def update(self, local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str, PairStatus], now: float) -> Health:
+        """Return the present health, except that the ages in its texts and schedules may be out of date."""
+        inputs = local, peer, pairs, _list_timed_verdicts(local, peer, now)
+        is_held = any(each.host_service is HostService.HELD for each in pairs.values())  # the tiebreak may be overdue
+        if is_held or inputs != self._inputs:
+            self._health = evaluate_health(local, peer, pairs, now)
+            self._inputs = inputs
+        return self._health
+
+
+def _list_timed_verdicts(local: SiteFacts, peer: SiteFacts | None, now: float) -> list[tuple[Kind, Level, str]]:
+    sites = [local] if peer is None else [local, peer]
+    findings = *check_certificates(sites, now), *check_schedules(sites, (), now)
+    return [(each.kind, each.level, each.subject) for each in findings]
 
 
 def _build_views(

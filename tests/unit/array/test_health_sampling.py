@@ -1,18 +1,20 @@
-"""A large array skips periodic health passes only while it is quiet."""
-
-import math
-import time
-from types import SimpleNamespace
-from typing import Any, cast
+"""A large array skips periodic health samples only while it is quiet."""
 
 import pytest
 
-from target.array.health import HealthMonitor
+from target.array.health_pace import QUIET_SECONDS, HealthPace
 
 
-@pytest.mark.parametrize(("volumes", "is_quiet", "passes"), [(256, True, 8), (1000, False, 8), (1000, True, 2)])
-def test_passes_are_skipped_only_by_a_large_quiet_array(volumes: int, is_quiet: bool, passes: int) -> None:
-    stub = cast(Any, SimpleNamespace(units=range(volumes), rules=()))
-    monitor = HealthMonitor(stub, stub, stub, lambda lun: (), lambda lun: ())
-    monitor._changed_at = -math.inf if is_quiet else time.monotonic()
-    assert sum(map(monitor.is_due, range(8))) == passes
+@pytest.mark.parametrize(
+    ("volumes", "is_quiet", "samples", "checks"),
+    [(49, True, 40, 40), (100, False, 40, 20), (100, True, 10, 10), (1000, False, 40, 8), (1000, True, 10, 2)],
+)
+def test_samples_are_skipped_only_by_a_large_quiet_array(
+    volumes: int, is_quiet: bool, samples: int, checks: int
+) -> None:
+    pace = HealthPace()
+    pace.note_activity(0)
+    assert pace.tick(volumes, 0) == (True, False)
+
+    ticks = [pace.tick(volumes, QUIET_SECONDS + is_quiet) for _ in range(40)]
+    assert list(map(sum, zip(*ticks, strict=True))) == [samples, checks]

@@ -1,0 +1,101 @@
+"""The work of an idle array and of the readers of its health, as counts, in virtual time."""
+
+import asyncio
+import logging
+import os
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from itertools import count
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+from target.array import health_pace
+from target.array.health import SAMPLE_SECONDS, HealthMonitor
+from target.array.health_pace import QUIET_SECONDS, HealthPace
+from target.array.peer import Peer
+from target.array.verify_schedule import VerifySchedule
+from target.management.commands.status_document import build_status
+from target.model.health import evaluate
+from target.model.health.report import Level
+from tests.simulation.management.restore_scenarios import Scenario
+from tests.simulation.management.world import World
+
+_IDLE_SECONDS = 20
+
+
+def _spy(owner: object, name: str) -> AbstractContextManager[Any]:
+    return patch.object(owner, name, autospec=True, side_effect=getattr(owner, name))
+
+
+async def idle_sites_only_sample_although_a_log_file_grows(world: World) -> None:
+    free_blocks = count((1 << 24) - 1, -1)
+
+    def statvfs(path: object) -> object:
+        return SimpleNamespace(f_frsize=4096, f_blocks=1 << 25, f_bavail=next(free_blocks))
+
+    with patch.object(os, "statvfs", statvfs):
+        await asyncio.sleep(_IDLE_SECONDS)
+        with (
+            _spy(HealthMonitor, "_gather") as samples,
+            _spy(evaluate, "_build_views") as evaluations,
+            _spy(Peer, "publish_facts") as publications,
+            _spy(VerifySchedule, "_update") as updates,
+        ):
+            await asyncio.sleep(_IDLE_SECONDS)
+    assert 0 < samples.call_count <= 2 * (_IDLE_SECONDS / SAMPLE_SECONDS + 1)
+    assert (evaluations.call_count, publications.call_count, updates.call_count) == (0, 0, 0)
+
+
+async def change_reaches_commands_at_once_and_the_events_with_the_next_sample(world: World) -> None:
+    array = world.sites["berlin"].array
+    await asyncio.sleep(_IDLE_SECONDS)
+    assert array.health().level is Level.HEALTHY
+
+    array.remote.join_problem = "the token has expired"
+    assert array.health().level is Level.AT_RISK
+    await asyncio.sleep(1.5 * SAMPLE_SECONDS)
+    assert "HEALTHY -> AT RISK" in array.history.local.list_after("")[-1].text
+
+
+async def logged_failure_ends_the_pauses_of_a_large_quiet_array(world: World) -> None:
+    array = world.sites["berlin"].array
+    with patch.object(health_pace, "_VOLUMES_PER_QUIET_SAMPLE", 1):
+        await asyncio.sleep(2 * QUIET_SECONDS)
+        with _spy(array._health, "publish") as samples:
+            await asyncio.sleep(9 * SAMPLE_SECONDS)
+            assert samples.call_count <= 3
+
+            samples.reset_mock()
+            array.history.record(logging.ERROR, "volume", "solo", "volume solo: a write has failed")
+            await asyncio.sleep(9 * SAMPLE_SECONDS)
+            assert samples.call_count >= 8
+
+
+async def wait_examines_its_own_volume_and_the_web_ui_each_volume_once(world: World) -> None:
+    await world.must("pair wait db protected")
+    with (
+        patch.object(HealthPace, "tick", return_value=(False, False)),
+        _spy(HealthMonitor, "_observe_volume") as observed,
+    ):
+        assert "in sync" in await world.must("pair wait db in-sync")
+        assert [call.args[1].name for call in observed.call_args_list] == ["db"]
+
+        observed.reset_mock()
+        assert build_status(world.sites["berlin"].array)["health"]["headline"]
+        assert sorted(call.args[1].name for call in observed.call_args_list) == ["db", "log", "solo"]
+
+
+@pytest.mark.parametrize(
+    "scenario",
+    [
+        idle_sites_only_sample_although_a_log_file_grows,
+        change_reaches_commands_at_once_and_the_events_with_the_next_sample,
+        logged_failure_ends_the_pauses_of_a_large_quiet_array,
+        wait_examines_its_own_volume_and_the_web_ui_each_volume_once,
+    ],
+)
+def test_scenario(simulate: Callable[[Scenario], None], scenario: Scenario) -> None:
+    simulate(scenario)
