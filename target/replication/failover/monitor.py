@@ -107,6 +107,7 @@ class FailoverMonitor:
         self._sleep = sleep
         self._self_fencing = self_fencing
         self._is_witness_responding_at_peer = False
+        self._busy_pairs: set[str] = set()  # those that may have disk I/O in flight
         self._heartbeats: Task[None] | None = None
         self._self_fencing_tasks = BackgroundTasks("self-fencing")
 
@@ -131,6 +132,7 @@ class FailoverMonitor:
                     self._can_save,
                     self._controls,
                     claims=self._claims,
+                    busy_pairs=self._busy_pairs,
                 )
                 group.replicas.on_saved = selection.select_first_arbiter
                 group.replicas.get_protection = partial(self._assess_protection, group)
@@ -148,13 +150,20 @@ class FailoverMonitor:
     async def _heartbeat_loop(self) -> None:
         while True:
             self.send_heartbeat()
-            has_witness = self._witness.is_usable and self._witness.is_usable_by_peer
-            due = [each for each in self._controls.values() if each.replica.watched_disk.is_busy or not has_witness]
-            for control in [each for each in due if each.replica.has_auto_failover]:
-                control.replica.watched_disk.tick()
-                if not has_witness:
-                    control.group.replicas.changes.notify()  # for ArbiterSelection
+            self._tick_watchdogs()
+            if not (self._witness.is_usable and self._witness.is_usable_by_peer):
+                for control in self._controls.values():
+                    if control.replica.has_auto_failover:
+                        control.group.replicas.changes.notify()  # for ArbiterSelection
             await self._sleep(HEARTBEAT_INTERVAL_SECONDS)
+
+    def _tick_watchdogs(self) -> None:
+        for name in sorted(self._busy_pairs):
+            control = self._controls.get(name)
+            if control is None or not control.replica.watched_disk.is_busy:
+                self._busy_pairs.remove(name)
+            elif control.replica.has_auto_failover:
+                control.replica.watched_disk.tick()
 
     def send_heartbeat(self) -> None:
         """Send a heartbeat to the peer.
@@ -214,16 +223,20 @@ def enable_failover(
     can_save: Callable[[], bool] = lambda: True,
     controls: Mapping[str, PairControl] = MappingProxyType({}),
     claims: TiebreakRegisters | None = None,
+    busy_pairs: set[str] | None = None,
 ) -> ArbiterSelection:
     """Give a group its tiebreak and start its background tasks.
 
     ``can_save`` returns False while this array cannot write to its state directory, and so must not take over.
     ``controls`` is the live mapping of the array's pairs. A group without a quorum owner follows those of the others.
     ``claims``, if given, is the tiebreak's access to the witness.
+    ``busy_pairs``, if given, collects the names of the pairs whose disk watchdogs need ticks.
     """
 
     def prepare_pair(pair: Pair) -> None:
         pair.replica.peer.use_heartbeat(heartbeat)
+        if busy_pairs is not None:
+            pair.replica.watched_disk.request_ticks(busy_pairs)
         if pair.replica.has_auto_failover:
             pair.replica.saving.clean.enable()
         if pair.replica.identity.is_quorum and group.is_active_active:

@@ -151,6 +151,12 @@ class DiskWatchdog:
         self._ticks = 0
         self._in_flight: set[WatchedIo] = set()
         self._timed_out_count = 0  # abandoned operations that have not completed yet
+        self._busy_pairs: set[str] = set()
+
+    def request_ticks(self, busy_pairs: set[str]) -> None:
+        """Add the pair's name to ``busy_pairs`` now, and whenever an operation begins."""
+        self._busy_pairs = busy_pairs
+        busy_pairs.add(self._name)
 
     def set_watched(self, watched: bool) -> None:
         """Change ``watched``, because the pair has gained or lost automatic failover."""
@@ -187,6 +193,7 @@ class DiskWatchdog:
         """
         io = WatchedIo(self._ticks + timeout_ticks, on_timeout)
         self._in_flight.add(io)
+        self._busy_pairs.add(self._name)
         return io
 
     def end_io(self, io: WatchedIo) -> None:

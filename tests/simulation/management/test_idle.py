@@ -12,6 +12,7 @@ from unittest.mock import patch
 
 import pytest
 
+from storage_model.pair.timeouts import DISK_IO_TIMEOUT_TICKS, HEARTBEAT_INTERVAL_SECONDS
 from target.array import health_pace
 from target.array.health import SAMPLE_SECONDS, HealthMonitor
 from target.array.health_pace import QUIET_SECONDS, HealthPace
@@ -74,6 +75,20 @@ async def logged_failure_ends_the_pauses_of_a_large_quiet_array(world: World) ->
             assert samples.call_count >= 8
 
 
+async def watchdog_gets_ticks_only_while_its_disk_is_busy(world: World) -> None:
+    (control,) = world.sites["berlin"].array.volumes.list_controls(["db"])
+    watchdog = control.replica.watched_disk
+    await asyncio.sleep(_IDLE_SECONDS)
+    with _spy(watchdog, "tick") as ticks:
+        await asyncio.sleep(_IDLE_SECONDS)
+    assert not ticks.called
+
+    io = watchdog.begin_io(lambda error: None)
+    await asyncio.sleep((DISK_IO_TIMEOUT_TICKS + 2) * HEARTBEAT_INTERVAL_SECONDS)
+    assert io.has_timed_out
+    watchdog.end_io(io)
+
+
 async def wait_examines_its_own_volume_and_the_web_ui_each_volume_once(world: World) -> None:
     await world.must("pair wait db protected")
     with (
@@ -94,6 +109,7 @@ async def wait_examines_its_own_volume_and_the_web_ui_each_volume_once(world: Wo
         idle_sites_only_sample_although_a_log_file_grows,
         change_reaches_commands_at_once_and_the_events_with_the_next_sample,
         logged_failure_ends_the_pauses_of_a_large_quiet_array,
+        watchdog_gets_ticks_only_while_its_disk_is_busy,
         wait_examines_its_own_volume_and_the_web_ui_each_volume_once,
     ],
 )
