@@ -120,7 +120,7 @@ class Array:
         self.server.transports.append(self.portal)
         list_hosts = partial(list_quorum_hosts, self.portal)
         self._health = HealthMonitor(self.volumes, self.remote, access, self.list_initiators, list_hosts, self.history)
-        self._verify_schedule = VerifySchedule(self.volumes, storage.verifications, self._health.decode_peer_facts)
+        self._verify_schedule = VerifySchedule(self.volumes, storage.verifications, self._health)
         self._management: RpcHandler = reject_call
         self._started_at = time.time()
         self._has_crashed = False

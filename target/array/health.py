@@ -12,6 +12,7 @@ import logging
 import os
 import stat
 import time
+from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -32,6 +33,7 @@ from storage_model.release import Release
 from storage_model.snapshot import SnapshotKind, SnapshotRecord, describe_lost_regions
 from target.array.health_events import HealthEvents
 from target.array.health_pace import HealthPace, compute_slowdown
+from target.array.offline_volumes import OfflineCause
 from target.array.remote_sites import RemoteSites
 from target.array.served_volume import ServedVolume
 from target.array.snapshots.exports import SnapshotExports
@@ -123,6 +125,7 @@ def measure_file_systems(
     that cannot be examined.
     """
     found: dict[int, FileSystemFacts] = {}
+    holes: Counter[int] = Counter()
     for path in (*filter(None, [state_dir]), *volume_files):
         try:
             status = path.stat()
@@ -132,18 +135,14 @@ def measure_file_systems(
             facts = found.get(status.st_dev) or _measure(path if is_directory else path.resolve().parent)
         except OSError:
             continue
-        holes = 0 if is_directory else status.st_size - count_allocated_bytes(status)
-        found[status.st_dev] = replace(
-            facts,
-            unallocated_bytes=facts.unallocated_bytes + holes,
-            has_state_directory=facts.has_state_directory or is_directory,
-        )
+        found[status.st_dev] = replace(facts, has_state_directory=True) if is_directory else facts
+        holes[status.st_dev] += 0 if is_directory else status.st_size - count_allocated_bytes(status)
     for volume, path in side_files:
         with suppress(OSError):
             device = path.stat().st_dev
             facts = found.get(device) or _measure(path)
             found[device] = replace(facts, snapshot_volumes=(*facts.snapshot_volumes, volume))
-    return tuple(found.values())
+    return tuple(replace(facts, unallocated_bytes=holes[device]) for device, facts in found.items())
 
 
 def _measure(directory: Path) -> FileSystemFacts:
@@ -257,6 +256,7 @@ class HealthMonitor:
         self._tasks = BackgroundTasks("health")
         self._is_running = False
         self._pace = HealthPace()
+        self.sample_count = 0
         self._published: tuple[Peer, SiteFacts] | None = None
         self._is_publication_scheduled = False
 
@@ -342,7 +342,7 @@ class HealthMonitor:
     async def _sample_forever(self) -> None:
         last_activity = None
         while True:
-            blocked = {name for name, volume in self._volumes.items() if _is_blocked(volume)}
+            blocked = {volume.name for volume in self._volumes.values() if _is_blocked(volume)}
             self._history.add_disk_sample(blocked)
             activity = self._observe_activity()
             if blocked or activity != last_activity:
@@ -351,10 +351,12 @@ class HealthMonitor:
 
             should_sample, should_check = self._pace.tick(len(self._volumes.units), time.monotonic())
             if should_sample:
+                self.sample_count += 1
                 facts = self.publish()
                 self._history.expire()
                 if should_check:
                     self._check_level(facts)
+                    last_activity = self._observe_activity()  # a health event does not count as activity
             await asyncio.sleep(SAMPLE_SECONDS * self._slowdown)
 
     def _observe_activity(self) -> object:
@@ -366,7 +368,8 @@ class HealthMonitor:
         if (peer := self._remote.peer) is None:
             return local
         records = [each.replica.record for each in peer.controls.values()]
-        return local, self._events.peer_copy.cursor, peer.link.is_up, peer.is_witness_responding, records
+        at_peer = self.decode_peer_facts()
+        return local, at_peer and at_peer.volumes, peer.link.is_up, peer.is_witness_responding, records
 
     def _check_level(self, facts: SiteFacts) -> None:
         health = self._evaluation.update(facts, self.decode_peer_facts(), self._read_statuses(facts), time.time())

@@ -9,16 +9,15 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from storage_model.pair.states import PairRole
 from storage_model.volume import VolumeError
-from target.array.health_pace import compute_slowdown
+from target.array.health import HealthMonitor
 from target.array.volumes import ServedVolumes
-from target.model.health.facts import SiteFacts
 from target.model.health.verification import Outcome, Verification, VerifyResult, is_verify_due
 from target.replication.replica.throttle import CopyProgress, VerifyProgress
 from target.runtime.background_tasks import BackgroundTasks
@@ -45,14 +44,12 @@ class _Seen:
 
 
 class VerifySchedule:
-    """The verifies of the pairs of ``volumes``. ``get_peer_facts`` returns None unless the peer is connected."""
+    """The verifies of the pairs of ``volumes``. Unless one runs, it examines them only as often as ``health`` does."""
 
-    def __init__(
-        self, volumes: ServedVolumes, records: Verifications, get_peer_facts: Callable[[], SiteFacts | None]
-    ) -> None:
+    def __init__(self, volumes: ServedVolumes, records: Verifications, health: HealthMonitor) -> None:
         self._volumes = volumes
         self._records = records
-        self._get_peer_facts = get_peer_facts
+        self._health = health
         self._seen: dict[str, _Seen] = {}
         self._is_verifying = False
         self._tasks = BackgroundTasks("verify schedule")
@@ -64,14 +61,16 @@ class VerifySchedule:
         await self._tasks.stop()
 
     async def _run(self) -> None:
+        last_sample = 0
         while True:
-            slowdown = 1 if self._is_verifying else compute_slowdown(len(self._seen))
-            await asyncio.sleep(TICK_SECONDS * slowdown)
-            with suppress(VolumeError):  # the change applies in memory
-                await self._tick()
+            await asyncio.sleep(TICK_SECONDS)
+            if self._is_verifying or self._health.sample_count != last_sample:
+                last_sample = self._health.sample_count
+                with suppress(VolumeError):  # the change applies in memory
+                    await self._tick()
 
     async def _tick(self) -> None:
-        facts = self._get_peer_facts()
+        facts = self._health.decode_peer_facts()
         at_peer = {} if facts is None else {each.pair: each.verification for each in facts.volumes}
         pairs = self._list_pairs()
         self._seen = {name: self._seen.get(name) or _Seen() for name in pairs}

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping, Sequence, ValuesView
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -124,6 +124,9 @@ class ServedVolumes(Mapping[str, ServedVolume]):
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._served)
+
+    def values(self) -> ValuesView[ServedVolume]:
+        return self._served.values()  # several times as fast as the inherited view
 
     def __len__(self) -> int:
         return len(self._served)

@@ -93,7 +93,7 @@ class SideFileDirectory:
     @property
     def is_stalled(self) -> bool:
         """True while the disk blocks a write to a side file."""
-        return any(file.is_stalled for file in self._files)
+        return bool(self._files) and any(file.is_stalled for file in self._files)
 
     def scan(self, records: Sequence[SnapshotRecord], *, is_writable: bool) -> None:
         """Find the side files, and open those that the snapshots ``records`` need. Blocks, and changes nothing.
