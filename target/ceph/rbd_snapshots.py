@@ -102,6 +102,9 @@ class RbdSnapshots:
     def expect_writes(self, regions: DirtyBitmap) -> None:
         """Do nothing, for the same reason."""
 
+    def note_write(self, offset_bytes: int, length_bytes: int, *, is_unmap: bool = False) -> None:
+        """Do nothing, for the same reason."""
+
     def release(self, number: int, regions: DirtyBitmap) -> None:
         """Do nothing, because an RBD snapshot always covers the whole image."""
 

@@ -138,6 +138,10 @@ class VolumeSnapshots(Protocol):
         """Note that a resync will overwrite some or all of ``regions`` in ascending order. This is only a hint."""
         ...
 
+    def note_write(self, offset_bytes: int, length_bytes: int, *, is_unmap: bool = False) -> None:
+        """Note that a range is about to change, so that the next ones can be copied ahead. It may be repeated."""
+        ...
+
     def release(self, number: int, regions: DirtyBitmap) -> None:
         """Stop preserving ``regions`` for a TRANSFER snapshot. Reading them from it may then raise ``SnapshotLost``."""
         ...

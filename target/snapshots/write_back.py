@@ -17,6 +17,7 @@ from storage_model.pair.zeros import find_zero_mask, split_at_zeros
 from storage_model.snapshot import RestoreSize, SnapshotRecord
 from storage_model.volume import Buffer, CachedVolume, Volume, VolumeError
 from target.snapshots.interfaces import RegionLost, VolumeSnapshots
+from target.snapshots.write_streams import MAX_AHEAD_REGIONS
 
 _STEP_BYTES = 64 * REGION_BYTES
 _MAX_STATUS_BYTES = 1 << 30
@@ -72,13 +73,25 @@ async def measure_changes(
     return RestoreSize(changed, min(unmapped, stored_bytes), overwritten, copied)
 
 
-async def choose_marker(snapshots: VolumeSnapshots, number: int, base: Volume) -> int | None:
-    """Return the byte offset for the marker, whose data is then preserved, or None if the restore changes nothing."""
-    if not (changes := await snapshots.list_changes(number)):
-        return None
-    offset_bytes = sum(changes[-1]) - base.block_length
+async def choose_marker(snapshots: VolumeSnapshots, record: SnapshotRecord, base: Volume) -> tuple[int | None, str]:
+    """Return the byte offset for the marker, whose data is then preserved, and the digest of the old data there.
+
+    The offset is None if the restore changes nothing.
+    """
+    if not (changes := await snapshots.list_changes(record.number)):
+        return None, ""
+
+    # The last regions may have been copied ahead in vain. They have not changed, so their digest would prove nothing.
+    start, length = changes[-1]
+    for end in range(start + length, start, -REGION_BYTES)[: MAX_AHEAD_REGIONS + 1]:
+        offset_bytes = end - base.block_length
+        if digest := await _digest_old_data(snapshots, record, base, offset_bytes):
+            break
+    else:
+        offset_bytes = start + length - base.block_length
+
     await snapshots.preserve([(offset_bytes, base.block_length)])
-    return offset_bytes
+    return offset_bytes, digest
 
 
 async def digest_marker_region(base: Volume, offset_bytes: int) -> str:
@@ -89,7 +102,7 @@ async def digest_marker_region(base: Volume, offset_bytes: int) -> str:
         return ""
 
 
-async def digest_old_data(snapshots: VolumeSnapshots, record: SnapshotRecord, base: Volume, offset_bytes: int) -> str:
+async def _digest_old_data(snapshots: VolumeSnapshots, record: SnapshotRecord, base: Volume, offset_bytes: int) -> str:
     """Like :func:`digest_marker_region`, but return "" if the restore of ``record`` leaves that region as it is."""
     start, length_bytes = _locate_marker_region(base, offset_bytes)
     restored: Buffer = b""
@@ -128,6 +141,8 @@ async def write_back(
     async for start, length, is_needed in _list_steps(changes, size_bytes, base):
         if is_needed and start < limit:
             await copy(start, min(start + length, limit))
+        if is_needed and start + length > limit + base.block_length:
+            await copy(max(start, limit + base.block_length), start + length)
         on_progress(length)
         if (unyielded_bytes := unyielded_bytes + length) >= _STEP_BYTES:  # I/O in the page cache never suspends
             unyielded_bytes = 0

@@ -54,6 +54,7 @@ class Faults:
         if not sites.features.needs_arbiter:  # those have a schedule of their own for this
             sites.images.overwriting = self._on_overwriting
             sites.images.restoring = self._on_restoring
+        sites.copying_ahead = self._on_copying_ahead
 
     def _all_kinds(self) -> dict[str, Callable[[], None]]:
         features = self._sites.features
@@ -139,6 +140,18 @@ class Faults:
         if self._is_running and self._random.random() < 0.4:
             seconds = 0.01 * array.disk.device.slowness * self._random.random()
             self._loop.call_later(seconds, self._cut_power, array, context=Context())
+
+    def _on_copying_ahead(self, array: SimulatedArray) -> None:
+        """Possibly cut the power during a copy ahead, or just after it."""
+
+        def strike() -> None:
+            if not self._over and array.name not in self._busy and self._may_lose_power():
+                self._journal.outcomes["copy ahead with a power loss"] += 1
+                self._array_down(array, power=True)
+
+        if self._is_running and self._random.random() < 0.6:
+            seconds = 0.006 * array.disk.device.slowness * self._random.random()
+            self._loop.call_later(seconds, strike, context=Context())
 
     def _cut_power(self, array: SimulatedArray) -> None:
         if not self._over:
@@ -243,10 +256,13 @@ class Faults:
         self._begin(kind, array.name, array.start, 4.0)
 
     def _power_lost(self) -> None:
-        """Cut an array's power. With automatic failover, it must not have the only copy of a cached write."""
-        features = self._sites.features
-        if not features.needs_arbiter or features.writes_through or self._sites.is_failover_ready:
+        if self._may_lose_power():
             self._array_down(self._random.choice(self._arrays), power=True)
+
+    def _may_lose_power(self) -> bool:
+        """Return False if an array with automatic failover may have the only copy of a cached write."""
+        features = self._sites.features
+        return not features.needs_arbiter or features.writes_through or self._sites.is_failover_ready
 
     def _roll_back_array(self, backups: Backups) -> None:
         """Cut an array's power and restore its disk from a backup before it restarts."""

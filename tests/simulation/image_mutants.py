@@ -11,6 +11,7 @@ from storage_model.pair.states import PairState
 from target.replication.replica.replica_group import ReplicaGroup
 from target.replication.resync import images
 from target.replication.resync.images import ResyncImages
+from target.snapshots.chain import SnapshotChain
 from target.snapshots.side_file import SideFile
 from target.snapshots.snapshot_volume import SnapshotVolume
 from tests.simulation.active_active_mutants import Method, Patch
@@ -86,6 +87,14 @@ def _unchecked(original: Method) -> Method:
     return lambda self, writes: self.backing.write_now(writes)
 
 
+def _read_from_previous_region(original: Method) -> Method:
+    async def read(self: Any, file: Any, regions: list[int]) -> Any:
+        data = await original(self, file, [region - 1 for region in regions])
+        return {region + 1: each[: file.region_bytes(region + 1)] for region, each in data.items()}
+
+    return read
+
+
 IMAGE_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "no-resync-image": ((ResyncImages, "_take_missing", _not_taken),),
     "second-image-on-restart": (
@@ -95,6 +104,7 @@ IMAGE_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "bit-before-data-flush": ((SideFile, "store", _stored_without_flush(1)),),
     "write-before-bit-flush": ((SideFile, "store", _stored_without_flush(2)),),
     "fast-path-bypasses-image": ((SnapshotVolume, "_write_now", _unchecked),),
+    "wrong-region-copied-ahead": ((SnapshotChain, "_read_predicted", _read_from_previous_region),),
     "image-released-before-group": ((ReplicaGroup, "_save", _released_in_pair),),
     "restored-regions-unmarked": ((images, "DirtyBitmap", _always_empty),),
     "restore-not-flushed": ((target.snapshots.chain, "write_back", _restored_without_flush),),

@@ -57,6 +57,8 @@ class Sites(Environment):
         self.operator = Process("operator", self.network.machine("operator"), self.loop)
         self.lost_power: Callable[[str], None] = lambda serial: None
         """Called with the serial number of an array that has lost power."""
+        self.copying_ahead: Callable[[SimulatedArray], None] = lambda array: None
+        """Called when an array starts to copy regions to a snapshot ahead of a writer."""
         for path in self.link:  # higher latencies widen the race windows
             path.delay = random.choice((0.0003, 0.0003, 0.005, 0.05))
         for array in self.arrays:

@@ -6,6 +6,7 @@ from contextlib import nullcontext
 from tests.simulation.active_active import ActiveActiveCluster
 from tests.simulation.active_passive import ActivePassiveCluster
 from tests.simulation.arrays import substituted
+from tests.simulation.copies_ahead import observing_copies_ahead
 from tests.simulation.discards import DiscardingHost, counting_skips
 from tests.simulation.features import Features, draw_features, draw_quorum_features
 from tests.simulation.promises import checking_promises
@@ -52,6 +53,7 @@ def run_seed(
         substituted(sites.random),
         checking_promises(sites),
         counting_skips(sites),
+        observing_copies_ahead(sites),
         surroundings(sites, seed, verbose=verbose),
     ):
         run_until_violation(sites, scenario())

@@ -7,6 +7,7 @@ import pytest
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.snapshot import SnapshotKind, SnapshotState
+from target.snapshots import write_streams
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.interfaces import SnapshotLost
 from target.snapshots.rollback import SnapshotRollback
@@ -163,7 +164,8 @@ class World:
 
 @pytest.mark.parametrize("seed", range(12))
 @pytest.mark.parametrize("transfer_share", [0, 0.5])
-async def test_snapshots_keep_their_contents(seed: int, transfer_share: float) -> None:
+async def test_snapshots_keep_their_contents(seed: int, transfer_share: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(write_streams, "HOST_WINDOW_SHARE", 2)  # so that these small volumes have copies ahead
     world = World(seed, transfer_share)
     before = asyncio.all_tasks()
     for _ in range(4):

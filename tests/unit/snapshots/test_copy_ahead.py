@@ -1,27 +1,183 @@
-"""The copying of regions to a side file in batches, and before a resync needs them."""
+"""The copying of regions to a side file in batches, and before a sequential writer needs them."""
 
 import asyncio
+from collections.abc import Iterable
+from itertools import count
+
+import pytest
 
 from storage_model.pair.dirty_bitmap import PAGE_REGIONS, REGION_BYTES, DirtyBitmap
+from storage_model.snapshot import SnapshotKind
+from storage_model.volume import SpaceExhausted
 from target.snapshots.array_snapshots import ArraySnapshots
-from target.snapshots.chain import MAX_AHEAD_REGIONS, choose_ahead
+from target.snapshots.rollback import SnapshotRollback
+from target.snapshots.write_streams import MAX_AHEAD_REGIONS, MAX_STREAMS, WriteStreams
 from target.volumes.memory_volume import MemoryVolume
-from tests.support.snapshot_storage import FakeCatalog, FakeSideFiles, Power
+from tests.support.fake_disk import FakeDisk
+from tests.support.snapshot_storage import Bench, FakeCatalog, FakeSideFiles, Power, block
 
 STEP = PAGE_REGIONS // 4
 EXPECTED = DirtyBitmap(1000 * STEP * REGION_BYTES)
 EXPECTED.set_each(range(0, 1000 * STEP, STEP))
+OLD = b"".join(bytes([region + 1]) * REGION_BYTES for region in range(96))
+FIRST_AHEAD = 3
+"""The first region that is copied ahead of a log that starts at region 0."""
+
+
+def predict(streams: WriteStreams, regions: Iterable[int], length: int = 1) -> list[int]:
+    return [each for region in regions for each in streams.predict(range(region, region + length))]
 
 
 def test_isolated_or_unexpected_write_copies_nothing_ahead() -> None:
-    assert choose_ahead(EXPECTED, 9 * STEP, {7 * STEP, 9 * STEP}.__contains__) == []
-    assert choose_ahead(EXPECTED, 9 * STEP + 1, lambda region: region <= 9 * STEP + 1) == []
+    assert predict(WriteStreams(EXPECTED), [7 * STEP, 9 * STEP, 9 * STEP + 1]) == []
+    assert predict(WriteStreams(), range(0, 1000, 20), length=16) == []
+    assert predict(WriteStreams(), [3] * 100) == []
 
 
-def test_window_grows_with_the_regions_needed_in_a_row_up_to_its_limit() -> None:
-    copied = {3 * STEP, 4 * STEP, 5 * STEP, 7 * STEP}
-    assert choose_ahead(EXPECTED, 5 * STEP, copied.__contains__) == [each * STEP for each in (6, *range(8, 14))]
-    assert len(choose_ahead(EXPECTED, 500 * STEP, lambda region: region <= 500 * STEP)) <= MAX_AHEAD_REGIONS
+def test_window_of_a_resync_grows_up_to_its_limit() -> None:
+    streams = WriteStreams(EXPECTED)
+    assert predict(streams, [0, STEP]) == [each * STEP for each in range(2, 6)]
+    assert 500 < predict(streams, range(2 * STEP, 500 * STEP, STEP))[-1] // STEP < 500 + MAX_AHEAD_REGIONS
+
+
+@pytest.mark.parametrize(("length", "limit"), [(1, 32), (16, MAX_AHEAD_REGIONS)])
+def test_stream_that_ends_leaves_few_regions_copied_in_vain(length: int, limit: int) -> None:
+    streams = WriteStreams()
+    predicted = []
+    for end in range(length, 200 * length, length):
+        predicted += predict(streams, [end - length], length)
+        assert max(predicted, default=0) - end < min(1.25 * end, limit)
+    assert predicted == list(range(FIRST_AHEAD * length, predicted[-1] + 1))
+
+
+def test_logs_are_followed_among_many_random_writes() -> None:
+    streams = WriteStreams()
+    scattered = count(10_000, 2)
+    predicted = []
+    for region in range(50):
+        noise = [next(scattered) for _ in range(8 if region < FIRST_AHEAD else 2 * MAX_STREAMS)]
+        predicted += predict(streams, [region, 1000 + region, *noise])
+    assert {*range(FIRST_AHEAD, 50), *range(1000 + FIRST_AHEAD, 1050)} <= set(predicted)
+
+
+class LogBench(Bench):
+    """A volume with the data ``OLD`` in snapshot 1."""
+
+    async def prepare(self, kind: SnapshotKind = SnapshotKind.USER) -> "LogBench":
+        self.disk = FakeDisk(len(OLD))
+        self.disk.enable_fast_path()
+        await self.disk.write(0, OLD)
+        await self.start()
+        self.file = self.store.files[await self.snapshots.create(["v"], "v", "s", kind)]
+        return self
+
+    async def append(self, regions: Iterable[int]) -> int:
+        """Write twice to each region, as a log rewrites its last page. Return the number of writes that waited."""
+        waits = 0
+        for region in sorted(2 * list(regions)):
+            if not self.volume.write_now([(region * REGION_BYTES, block(255))]):
+                waits += 1
+                await self.volume.write(region * REGION_BYTES, block(255))
+            await self.settle()
+        return waits
+
+    async def hold_copy_ahead(self) -> None:
+        """Stall the copy of the region after ``FIRST_AHEAD``, for which no write waits."""
+        await self.append(range(FIRST_AHEAD))
+        self.file.hold("write")
+        await self.volume.write(FIRST_AHEAD * REGION_BYTES, block(255))
+        await self.file.until_held("write")
+
+    async def is_intact(self) -> bool:
+        return bool(await self.volume.chain.read(1, 0, len(OLD)) == OLD)
+
+
+async def test_log_waits_only_until_it_is_recognized() -> None:
+    bench = await LogBench().prepare()
+    assert await bench.append(range(96)) == FIRST_AHEAD
+    assert len(bench.file.calls_of("flush")) < 48
+    assert await bench.is_intact()
+
+
+async def test_nothing_is_copied_ahead_of_a_discard() -> None:
+    bench = await LogBench().prepare()
+    for region in range(20):
+        await bench.volume.unmap(region * REGION_BYTES, REGION_BYTES)
+    await bench.settle()
+    assert bench.volume.chain.get_used_bytes(1) == 20 * REGION_BYTES
+
+
+async def test_nothing_is_copied_ahead_for_a_backup() -> None:
+    bench = await LogBench().prepare(SnapshotKind.TRANSFER)
+    await bench.append(range(20))
+    assert bench.volume.chain.get_used_bytes(1) == 20 * REGION_BYTES
+
+
+async def test_nothing_is_copied_ahead_near_the_reserve(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def check_space(length_bytes: int, *, is_overlay: bool = False) -> None:
+        if is_overlay:
+            raise SpaceExhausted("less than twice the reserve is free")
+
+    bench = await LogBench().prepare()
+    monkeypatch.setattr(bench.store, "check_space", check_space)
+    await bench.append(range(20))
+    assert bench.volume.chain.get_used_bytes(1) == 20 * REGION_BYTES
+
+
+async def test_copy_ahead_without_space_costs_no_snapshot() -> None:
+    bench = await LogBench().prepare()
+    await bench.hold_copy_ahead()
+    write = asyncio.create_task(bench.volume.write((FIRST_AHEAD + 1) * REGION_BYTES, block(255)))
+    bench.file.held("write")[0].set_exception(SpaceExhausted("ENOSPC"))
+    bench.file.release()
+    await write
+    await bench.settle()
+    assert await bench.is_intact()
+
+
+async def test_unreadable_region_ahead_is_not_recorded_as_lost() -> None:
+    bench = await LogBench().prepare()
+    bench.disk.unreadable.add(20 * REGION_BYTES)
+    await bench.append(range(20))
+    bench.disk.unreadable.clear()
+    await bench.append(range(20, 30))
+    assert await bench.is_intact()
+
+
+async def test_snapshot_that_is_created_during_a_copy_ahead_gets_its_own_copy() -> None:
+    bench = await LogBench().prepare()
+    await bench.hold_copy_ahead()
+    newer = await bench.create("newer")
+    contents = bench.disk.contents()
+    bench.file.release()
+    await bench.append([FIRST_AHEAD + 1])
+    assert await bench.volume.chain.read(newer, 0, len(OLD)) == contents
+    assert await bench.is_intact()
+
+
+@pytest.mark.parametrize("operation", ["merge", "check_restore", "close"])
+async def test_operation_waits_for_a_copy_ahead(operation: str) -> None:
+    bench = await LogBench().prepare()
+    await bench.hold_copy_ahead()
+    chain = bench.volume.chain
+    task = asyncio.create_task(chain.close() if operation == "close" else getattr(chain, operation)(1))
+    for _ in range(200):
+        await asyncio.sleep(0)
+    assert not task.done()
+    bench.file.release()
+    await task
+
+
+async def test_restore_that_has_not_begun_is_recognized_despite_regions_copied_in_vain() -> None:
+    bench = await LogBench().prepare()
+    await bench.append(range(20))
+    rollback = SnapshotRollback(bench.snapshots)
+    await rollback.begin(1)
+    assert await rollback.has_old_data(1)
+
+    await bench.disk.write(20 * REGION_BYTES, block(255))  # after a failed writeback, the disk differs from its cache
+    await rollback.run(1)
+    assert bench.disk.contents() == OLD
 
 
 async def test_resync_finds_most_of_its_regions_preserved() -> None:
