@@ -18,13 +18,14 @@ In memory the bitmap is sparse. On disk even its empty sectors are written, so t
 from asyncio import Lock
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from itertools import groupby
 from struct import Struct, iter_unpack
 
 from storage_model import checksum
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.snapshot import SnapshotRecord
-from storage_model.volume import Buffer, MediumFailure, Volume, VolumeError
+from storage_model.volume import Buffer, CachedVolume, MediumFailure, SpaceExhausted, Volume, VolumeError
 
 SECTOR_BYTES = 512
 _SECTOR_HEADER = Struct("<II")  # the CRC32C of the rest, and the number of the sector's regions that are not zeros
@@ -117,6 +118,7 @@ class SideFile:
         self._volatile_bits: dict[int, int] = {}  # by sector
         self._unflushed_bits: dict[int, int] = {}  # by sector; those of a failed store remain
         self._data_counts: Counter[int] = Counter()  # by sector
+        self._store_count = 0  # in flight
         self._lock = Lock()  # held while a sector of the bitmap or of the entries is updated
 
     def __contains__(self, region: int) -> bool:
@@ -170,8 +172,32 @@ class SideFile:
         A region that is stored already is replaced, but not atomically, and must not be volatile. One whose data is
         None is lost.
         """
-        entries = await self._write_regions(regions)
-        await self.file.flush()
+        with self._storing():
+            entries = await self._write_regions(regions)
+            await self.file.flush()
+            await self._commit(entries)
+
+    @contextmanager
+    def _storing(self) -> Iterator[None]:
+        """Count a store as in flight. If it lacks space, give up the writes that its flush has lost.
+
+        NFS reports a quota only at the flush. All later flushes would fail until those regions are stored again, which
+        may never happen after a copy ahead. The loss must remain known if it can include any other data, or bits.
+        """
+        self._store_count += 1
+        try:
+            yield
+        except SpaceExhausted:
+            has_other_writes = self._store_count > 1 or self._unflushed_bits or self._volatile_bits
+            if isinstance(self.file, CachedVolume) and not has_other_writes:
+                self.file.clear_lost_writes()
+            raise
+        finally:
+            self._store_count -= 1
+
+    async def _commit(self, entries: Mapping[int, tuple[int, int]]) -> None:
+        """Durably set the bits of the regions whose ``entries`` and data have been flushed."""
+        regions = entries.keys()
         async with self._lock:
             for region, (kind, _) in entries.items():
                 index, bit = divmod(region, _REGIONS_PER_SECTOR)
@@ -191,7 +217,9 @@ class SideFile:
 
     async def store_volatile(self, regions: Mapping[int, Buffer | None]) -> None:
         """Like :meth:`store`, without a flush, for new regions that no snapshot needs after a restart."""
-        for region, (kind, _) in (await self._write_regions(regions)).items():
+        with self._storing():
+            entries = await self._write_regions(regions)
+        for region, (kind, _) in entries.items():
             index, bit = divmod(region, _REGIONS_PER_SECTOR)
             self._volatile_bits[index] = self._volatile_bits.get(index, 0) | 1 << bit
             if kind == _DATA:

@@ -1,0 +1,72 @@
+"""Side files in a file system that reports a lack of space only at the flush, as NFS does for a quota."""
+
+import asyncio
+import errno
+import os
+from collections.abc import AsyncIterator
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.volume import Buffer, SpaceExhausted, VolumeError
+from target.snapshots.array_snapshots import ArraySnapshots
+from target.snapshots.file_store import SideFileDirectory
+from target.snapshots.side_file import SideFile, side_file_bytes
+from target.volumes.memory_volume import MemoryVolume
+from tests.support.snapshot_storage import FakeCatalog, Power, block, make_bench
+
+OLD = b"x" * 32 * REGION_BYTES
+OVER_QUOTA = patch.object(os, "fdatasync", side_effect=OSError(errno.EDQUOT, "Disk quota exceeded"))
+
+
+@pytest.fixture
+async def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[SideFileDirectory]:
+    monkeypatch.setattr(SideFileDirectory, "_measure", lambda self: (1 << 40, 0))
+    store = SideFileDirectory(tmp_path / "snapshots", "a-b")
+    yield store
+    store.close()
+
+
+async def test_copy_ahead_over_the_quota_costs_no_snapshot(store: SideFileDirectory) -> None:
+    async def write(region: int) -> None:
+        await volume.write(region * REGION_BYTES, block(1))
+        await volume.chain.check_restore(number)  # it waits for the copies ahead
+
+    snapshots = ArraySnapshots(FakeCatalog(Power(0)), lambda: 0.0, asyncio.sleep)
+    volume = await snapshots.attach("v", MemoryVolume(len(OLD)), store)
+    await volume.write(0, OLD)
+    number = await snapshots.create(["v"], "v", "s")
+    for region in range(3):
+        await write(region)
+
+    with OVER_QUOTA as fdatasync:
+        await write(3)
+    assert fdatasync.called
+
+    await write(20)
+    await write(4)
+    assert await volume.chain.read(number, 0, len(OLD)) == OLD
+    await snapshots.detach("v")
+
+
+async def test_copy_fails_if_the_flush_of_another_has_lost_its_data(store: SideFileDirectory) -> None:
+    async def write_and_fail_another(offset_bytes: int, data: Buffer) -> None:
+        interception.stop()
+        await file.write(offset_bytes, data)
+        with OVER_QUOTA, pytest.raises(SpaceExhausted):
+            await side_file.store({1: OLD[:REGION_BYTES]})
+
+    record, *_ = (await make_bench()).snapshots.table.list_records()
+    file = await store.create(record.number, side_file_bytes(record.size_bytes))
+    side_file = SideFile(file, record)
+    await side_file.format()
+
+    interception = patch.object(file, "write", write_and_fail_another)
+    interception.start()
+    with pytest.raises(VolumeError):
+        await side_file.store({0: OLD[:REGION_BYTES]})
+    assert not side_file.regions
+    with pytest.raises(VolumeError):
+        await file.close()
