@@ -7,10 +7,10 @@ the marker's region tells a restore that has not begun from one that has finishe
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from hashlib import sha256
-from itertools import pairwise
+from itertools import islice, pairwise
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.pair.zeros import find_zero_mask, split_at_zeros
@@ -82,16 +82,22 @@ async def choose_marker(snapshots: VolumeSnapshots, record: SnapshotRecord, base
         return None, ""
 
     # The last regions may have been copied ahead in vain. They have not changed, so their digest would prove nothing.
-    start, length = changes[-1]
-    for end in range(start + length, start, -REGION_BYTES)[: MAX_AHEAD_REGIONS + 1]:
-        offset_bytes = end - base.block_length
-        if digest := await _digest_old_data(snapshots, record, base, offset_bytes):
+    for end in islice(_list_region_ends_backwards(changes), MAX_AHEAD_REGIONS + 1):
+        if digest := await _digest_old_data(snapshots, record, base, end - base.block_length):
             break
     else:
-        offset_bytes = start + length - base.block_length
+        end = sum(changes[-1])
 
+    offset_bytes = end - base.block_length
     await snapshots.preserve([(offset_bytes, base.block_length)])
     return offset_bytes, digest
+
+
+def _list_region_ends_backwards(changes: Sequence[tuple[int, int]]) -> Iterator[int]:
+    """Yield the byte offset at which the changed part of each region ends, from the last region to the first."""
+    for start, length in reversed(changes):
+        for region in reversed(DirtyBitmap.regions(start, length)):
+            yield min((region + 1) * REGION_BYTES, start + length)
 
 
 async def digest_marker_region(base: Volume, offset_bytes: int) -> str:
@@ -137,20 +143,23 @@ async def write_back(
 
     changes = await snapshots.list_changes(number)
     unyielded_bytes = 0
-    limit = base.size_bytes if marker_offset_bytes is None else marker_offset_bytes
+    marker_start = base.size_bytes if marker_offset_bytes is None else marker_offset_bytes
+    marker_end = marker_start + base.block_length
     async for start, length, is_needed in _list_steps(changes, size_bytes, base):
-        if is_needed and start < limit:
-            await copy(start, min(start + length, limit))
-        if is_needed and start + length > limit + base.block_length:
-            await copy(max(start, limit + base.block_length), start + length)
+        end = start + length
+        if is_needed and start < marker_start:
+            await copy(start, min(end, marker_start))
+        if is_needed and end > marker_end:
+            await copy(max(start, marker_end), end)
         on_progress(length)
         if (unyielded_bytes := unyielded_bytes + length) >= _STEP_BYTES:  # I/O in the page cache never suspends
             unyielded_bytes = 0
             await asyncio.sleep(0)
     await base.flush()
+
     if marker_offset_bytes is not None:  # with the rest of its region, because one block may be too small for a hole
-        start = limit - limit % REGION_BYTES
-        await copy(start if limit < size_bytes else max(start, size_bytes), limit + base.block_length)
+        start = marker_start - marker_start % REGION_BYTES
+        await copy(start if marker_start < size_bytes else max(start, size_bytes), marker_end)
         await base.flush()
 
 

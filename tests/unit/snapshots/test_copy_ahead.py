@@ -180,6 +180,20 @@ async def test_restore_that_has_not_begun_is_recognized_despite_regions_copied_i
     assert bench.disk.contents() == OLD
 
 
+async def test_restore_that_has_not_begun_is_recognized_after_an_interrupted_resync() -> None:
+    bench = await LogBench().prepare()
+    scattered = DirtyBitmap(len(OLD))
+    scattered.set_each(range(0, 96, 2))
+    bench.volume.chain.expect_writes(scattered)
+    await bench.append([0, 2, 4])
+    rollback = SnapshotRollback(bench.snapshots)
+    await rollback.begin(1)
+    assert await rollback.has_old_data(1)
+
+    await rollback.run(1)
+    assert bench.disk.contents() == OLD
+
+
 async def test_resync_finds_most_of_its_regions_preserved() -> None:
     power = Power(0)
     backing = MemoryVolume(128 * REGION_BYTES)
