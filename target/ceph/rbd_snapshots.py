@@ -19,7 +19,7 @@ from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import DirtyBitmap
 from storage_model.pair.extents import merge_extents
 from storage_model.snapshot import RESYNC_IMAGE_NAME, SnapshotKind, SnapshotRecord, SnapshotState
-from storage_model.volume import Buffer, Extent, InStandby, InTransition, MediumFailure, VolumeError
+from storage_model.volume import Buffer, Extent, InStandby, InTransition, MediumFailure, VolumeError, Writes
 from target.ceph.connection import ImageUnusable
 from target.ceph.rbd_volume import RbdVolume
 from target.snapshots.interfaces import Invalidate, ReadFromPeer, SideFileStore, SnapshotLost, read_from_nowhere
@@ -103,6 +103,9 @@ class RbdSnapshots:
         """Do nothing, for the same reason."""
 
     def note_write(self, offset_bytes: int, length_bytes: int, *, is_unmap: bool = False) -> None:
+        """Do nothing, for the same reason."""
+
+    def note_preserved_writes(self, writes: Writes) -> None:
         """Do nothing, for the same reason."""
 
     def release(self, number: int, regions: DirtyBitmap) -> None:

@@ -5,7 +5,7 @@ from typing import Protocol, TypeAlias
 
 from storage_model.pair.dirty_bitmap import DirtyBitmap
 from storage_model.snapshot import SnapshotRecord
-from storage_model.volume import Buffer, Extent, MediumFailure, SpaceExhausted, Volume
+from storage_model.volume import Buffer, Extent, MediumFailure, SpaceExhausted, Volume, Writes
 
 Invalidate: TypeAlias = Callable[[Collection[int], str], Awaitable[None]]
 """A function that records, with a reason, that a volume's snapshots with these numbers are lost.
@@ -140,6 +140,10 @@ class VolumeSnapshots(Protocol):
 
     def note_write(self, offset_bytes: int, length_bytes: int, *, is_unmap: bool = False) -> None:
         """Note that a range is about to change, so that the next ones can be copied ahead. It may be repeated."""
+        ...
+
+    def note_preserved_writes(self, writes: Writes) -> None:
+        """Like :meth:`note_write`, but faster, for ``writes`` whose ranges are preserved."""
         ...
 
     def release(self, number: int, regions: DirtyBitmap) -> None:

@@ -12,7 +12,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import count, islice
 
-from storage_model.pair.dirty_bitmap import PAGE_REGIONS, DirtyBitmap
+from storage_model.pair.dirty_bitmap import PAGE_REGIONS, REGION_BYTES, DirtyBitmap
+from storage_model.volume import Writes
 
 MAX_AHEAD_REGIONS = 256
 """The most regions (16 MiB) that are predicted ahead of a stream, in two windows."""
@@ -55,6 +56,16 @@ class WriteStreams:
     def has_trigger(self, written: range) -> bool:
         """Return True if :meth:`predict` needs the ``written`` regions even if they need no copy."""
         return not self._active.keys().isdisjoint(written)
+
+    def select_near_triggers(self, writes: Writes) -> Writes:
+        """Return the ``writes`` for which :meth:`has_trigger` may be True. This runs for every host write."""
+        if not (active := self._active):
+            return ()
+        return [
+            (offset, data)
+            for offset, data in writes
+            if offset // REGION_BYTES in active or offset % REGION_BYTES + len(data) > REGION_BYTES
+        ]
 
     def predict(self, written: range) -> list[int]:
         """Record a write, and return the next window of its stream if that is due. A repeated write has no effect."""
