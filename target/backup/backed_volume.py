@@ -118,7 +118,7 @@ class BackedVolume(CopyOnWrite):
 
     async def _admit(self, copied_bytes: int) -> None:
         if self._space_limit is not None:
-            await self._space_limit.check_space(copied_bytes, is_overlay=True)
+            await self._space_limit.check_space(copied_bytes, is_low_priority=True)
 
     async def _write_marks(self, offset_bytes: int, sectors: Buffer) -> None:
         await self._map_file.write(offset_bytes, sectors, fua=True)

@@ -229,16 +229,18 @@ class RbdImage(CephConnection):
         return self._call(self._image_threads, query)
 
     def _find_mapped(self, image: Any, offset_bytes: int, length_bytes: int) -> MappedRanges:
-        """Examine a short range exactly. Of a long one, report whole objects after the first."""
-        exact_bytes = min(length_bytes, _MAX_QUERIED_OBJECTS * self.object_bytes)
-        end = offset_bytes + exact_bytes
-        objects = []
-        if exact_bytes < length_bytes and self._has_object_map(image):
-            exact_bytes = self.object_bytes - offset_bytes % self.object_bytes
-            start = offset_bytes + exact_bytes
-            end = min(offset_bytes + length_bytes, start + _MAX_MAP_OBJECTS * self.object_bytes)
-            objects = _list_ranges(image, start, end - start, None, whole_object=True)
-        return MappedRanges(_list_ranges(image, offset_bytes, exact_bytes, None, whole_object=False) + objects, end)
+        """Search the start of a range for data, at the OSDs or, if the range is long, in the object map."""
+        queried_bytes = min(length_bytes, _MAX_QUERIED_OBJECTS * self.object_bytes)
+        if queried_bytes == length_bytes or not self._has_object_map(image):
+            ranges = _list_ranges(image, offset_bytes, queried_bytes, None, whole_object=False)
+            return MappedRanges(ranges, offset_bytes + queried_bytes)
+
+        # The map knows only whole objects. The first object is still queried, so that its blocks are exact.
+        second_object = offset_bytes - offset_bytes % self.object_bytes + self.object_bytes
+        end = min(offset_bytes + length_bytes, second_object + _MAX_MAP_OBJECTS * self.object_bytes)
+        ranges = _list_ranges(image, offset_bytes, second_object - offset_bytes, None, whole_object=False)
+        ranges += _list_ranges(image, second_object, end - second_object, None, whole_object=True)
+        return MappedRanges(ranges, end)
 
     def _has_object_map(self, image: Any) -> bool:
         """Return True if ``image`` can list its objects without querying each, and an absent one is a hole."""

@@ -195,8 +195,8 @@ class SideFileDirectory:
         """Return the free bytes of the file system. Blocks; raises OSError."""
         return self._measure()[0]
 
-    async def check_space(self, length_bytes: int, *, is_overlay: bool = False) -> None:
-        reserves = 2 if is_overlay else 1
+    async def check_space(self, length_bytes: int, *, is_low_priority: bool = False) -> None:
+        reserves = 2 if is_low_priority else 1
         is_old = time.monotonic() > self._measured_at + _MEASUREMENT_SECONDS
         if is_old or length_bytes > self._free_bytes - reserves * self._reserve_bytes:
             self._free_bytes, self._reserve_bytes = await self._run(self._measure)

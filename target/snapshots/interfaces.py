@@ -69,10 +69,11 @@ class SideFileStore(Protocol):
         """
         ...
 
-    async def check_space(self, length_bytes: int, *, is_overlay: bool = False) -> None:
+    async def check_space(self, length_bytes: int, *, is_low_priority: bool = False) -> None:
         """Raise ``ReserveReached`` if storing this much would use the space that is reserved for other data.
 
-        An overlay leaves twice that reserve, so that the host of an export cannot make the next copy fail.
+        Data of low priority, such as an overlay or a copy ahead, leaves twice that reserve, so that it cannot make the
+        copy for a write fail.
         """
         ...
 
@@ -139,7 +140,10 @@ class VolumeSnapshots(Protocol):
         ...
 
     def note_write(self, offset_bytes: int, length_bytes: int, *, is_unmap: bool = False) -> None:
-        """Note that a range is about to change, so that the next ones can be copied ahead. It may be repeated."""
+        """Note that a range is about to change, and start to copy ahead if the writer is sequential.
+
+        A second call for the same write has no effect.
+        """
         ...
 
     def note_preserved_writes(self, writes: Writes) -> None:

@@ -33,5 +33,5 @@ class MemorySideFiles:
     async def discard(self, number: int) -> None:
         await self.delete(number)
 
-    async def check_space(self, length_bytes: int, *, is_overlay: bool = False) -> None:
+    async def check_space(self, length_bytes: int, *, is_low_priority: bool = False) -> None:
         return

@@ -33,7 +33,7 @@ class Overlay(CopyOnWrite):
         self._open_file: Volume | None = file
         self._number = record.number
         self._snapshots = snapshots
-        self._check_space = partial(store.check_space, is_overlay=True)
+        self._check_space = partial(store.check_space, is_low_priority=True)
         self._quota_bytes = record.export.quota_bytes
 
     @property
@@ -121,7 +121,7 @@ class Overlays:
     async def create(self, record: SnapshotRecord) -> None:
         """Durably create an empty overlay for the export of ``record``."""
         await self.delete(record.number)
-        await self._store.check_space(REGION_BYTES, is_overlay=True)
+        await self._store.check_space(REGION_BYTES, is_low_priority=True)
         self._stored.add(record.number)
         await self._add(
             record, await self._store.create(-record.number, _file_bytes(record.size_bytes)), Overlay.format

@@ -81,7 +81,7 @@ async def choose_marker(snapshots: VolumeSnapshots, record: SnapshotRecord, base
     if not (changes := await snapshots.list_changes(record.number)):
         return None, ""
 
-    # The last regions may have been copied ahead in vain. They have not changed, so their digest would prove nothing.
+    # The last regions may have been copied ahead and never written. Their digest would prove nothing.
     for end in islice(_list_region_ends_backwards(changes), MAX_AHEAD_REGIONS + 1):
         if digest := await _digest_old_data(snapshots, record, base, end - base.block_length):
             break

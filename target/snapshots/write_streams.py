@@ -4,7 +4,7 @@ A copy costs two flushes, however many regions it has. This is the algorithm of 
 stream enters its newest *window* of predicted regions, the copy of the next window starts, so the writer does not wait.
 
 A host's stream, such as a database's log, writes adjacent regions. Its windows grow slowly, because a stream that ends
-leaves up to two of them copied in vain. A resync writes the regions that it has announced, and its windows grow fast.
+leaves up to two of them unused. A resync writes the regions that it has announced, and its windows grow fast.
 They still start small, because a resync that compares checksums skips most of those regions.
 """
 
@@ -54,7 +54,7 @@ class WriteStreams:
         return self._expected is not None and region in self._expected
 
     def has_trigger(self, written: range) -> bool:
-        """Return True if :meth:`predict` needs the ``written`` regions even if they need no copy."""
+        """Return True if the ``written`` regions include the start of a stream's newest window, so the next is due."""
         return not self._active.keys().isdisjoint(written)
 
     def select_near_triggers(self, writes: Writes) -> Writes:

@@ -57,7 +57,7 @@ class FakeSideFiles:
     async def discard(self, number: int) -> None:
         await self.delete(number)
 
-    async def check_space(self, length_bytes: int, *, is_overlay: bool = False) -> None:
+    async def check_space(self, length_bytes: int, *, is_low_priority: bool = False) -> None:
         if self.is_full:
             raise SpaceExhausted("the disk is full")
 

@@ -41,7 +41,7 @@ def test_window_of_a_resync_grows_up_to_its_limit() -> None:
 
 
 @pytest.mark.parametrize(("length", "limit"), [(1, 32), (16, MAX_AHEAD_REGIONS)])
-def test_stream_that_ends_leaves_few_regions_copied_in_vain(length: int, limit: int) -> None:
+def test_stream_that_ends_leaves_few_unused_copies(length: int, limit: int) -> None:
     streams = WriteStreams()
     predicted = []
     for end in range(length, 200 * length, length):
@@ -114,8 +114,8 @@ async def test_nothing_is_copied_ahead_for_a_backup() -> None:
 
 
 async def test_nothing_is_copied_ahead_near_the_reserve(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def check_space(length_bytes: int, *, is_overlay: bool = False) -> None:
-        if is_overlay:
+    async def check_space(length_bytes: int, *, is_low_priority: bool = False) -> None:
+        if is_low_priority:
             raise SpaceExhausted("less than twice the reserve is free")
 
     bench = await LogBench().prepare()
@@ -168,7 +168,7 @@ async def test_operation_waits_for_a_copy_ahead(operation: str) -> None:
     await task
 
 
-async def test_restore_that_has_not_begun_is_recognized_despite_regions_copied_in_vain() -> None:
+async def test_restore_that_has_not_begun_is_recognized_despite_unused_copies() -> None:
     bench = await LogBench().prepare()
     await bench.append(range(20))
     rollback = SnapshotRollback(bench.snapshots)

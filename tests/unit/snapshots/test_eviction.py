@@ -19,7 +19,7 @@ class SmallDisk(Bench):
     """A volume whose side files have space for ``capacity`` regions."""
 
     async def start_with(self, capacity: int) -> None:
-        async def check_space(length_bytes: int, *, is_overlay: bool = False) -> None:
+        async def check_space(length_bytes: int, *, is_low_priority: bool = False) -> None:
             used_bytes = sum(map(self.snapshots.get_used_bytes, self.snapshots.table.list_records()))
             if used_bytes + length_bytes > (capacity + 1) * REGION_BYTES:  # one more, for the next snapshot
                 raise SpaceExhausted("the disk is full")

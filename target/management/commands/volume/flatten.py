@@ -102,7 +102,7 @@ class _Flattening:
         needed_bytes = self.total_bytes - self._done_bytes
         if needed_bytes and volume.side_files and volume.backend.regular_file and volume.config.thin:
             try:
-                await volume.side_files.check_space(needed_bytes, is_overlay=True)
+                await volume.side_files.check_space(needed_bytes, is_low_priority=True)
             except SpaceExhausted:
                 problem = f"the file system of {volume.backend.regular_file} has no room for its remaining"
                 problem += f" {format_bytes(needed_bytes)}, so writes fail once that is full"
