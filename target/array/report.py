@@ -43,12 +43,12 @@ def build_array_report(
     If LUN masking restricts the nexus, the report has only its visible LUs, its own initiator's sessions, and no
     array-wide problems. A host gets neither the sessions of other initiators nor the locations of backing stores.
     ``get_health`` returns the health of the given LUNs, or of the whole array for None.
-    ``luns``, if given, restricts the report like a further LUN mask.
+    ``luns``, if given, restricts the LUs and the health. It may include volumes that are hidden from hosts.
     """
     visible = server.visible_units(nexus)
     if luns is not None:
         visible = {lun: visible[lun] for lun in luns if lun in visible}
-    sees_all_luns = luns is None and not server.has_lun_list(nexus)
+    sees_all_luns = not server.has_lun_list(nexus)
     is_host = not server.permits(nexus, Privilege.MONITOR)
     sees_all_sessions = sees_all_luns and not is_host
     volumes = {volume.lun: volume for volume in config.volumes if volume.lun in visible}
@@ -56,7 +56,7 @@ def build_array_report(
         lun: volume.remote_url or "memory" if volume.file is None else str(base_directory(config) / volume.file)
         for lun, volume in volumes.items()
     }
-    health = get_health(None if sees_all_sessions else visible.keys())
+    health = get_health(luns if sees_all_sessions else visible.keys())
     summaries = tuple(replace(each, used_bytes=get_used_bytes(each.name)) for each in health.volumes)
     return ArrayReport(
         config.iqn,

@@ -1,10 +1,12 @@
 """The work of an idle array and of the readers of its health, as counts, in virtual time."""
 
 import asyncio
+import json
 import logging
 import os
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from dataclasses import replace
 from itertools import count
 from types import SimpleNamespace
 from typing import Any
@@ -18,6 +20,7 @@ from target.array.health import SAMPLE_SECONDS, HealthMonitor
 from target.array.health_pace import QUIET_SECONDS, HealthPace
 from target.array.peer import Peer
 from target.array.verify_schedule import VerifySchedule
+from target.configuration.volumes import Pending
 from target.management.commands.status_document import build_status
 from target.model.health import evaluate
 from target.model.health.report import Level
@@ -103,6 +106,13 @@ async def wait_examines_its_own_volume_and_the_web_ui_each_volume_once(world: Wo
         assert sorted(call.args[1].name for call in observed.call_args_list) == ["db", "log", "solo"]
 
 
+async def wait_shows_a_volume_that_is_hidden_from_hosts(world: World) -> None:
+    volumes = world.sites["berlin"].array.volumes
+    volumes.update_visibility(replace(volumes["db"].config, pending=Pending.CREATE))
+    result = json.loads(await world.must("pair wait db in-sync --json"))
+    assert [each["name"] for each in result["volumes"]] == ["db"]
+
+
 @pytest.mark.parametrize(
     "scenario",
     [
@@ -111,6 +121,7 @@ async def wait_examines_its_own_volume_and_the_web_ui_each_volume_once(world: Wo
         logged_failure_ends_the_pauses_of_a_large_quiet_array,
         watchdog_gets_ticks_only_while_its_disk_is_busy,
         wait_examines_its_own_volume_and_the_web_ui_each_volume_once,
+        wait_shows_a_volume_that_is_hidden_from_hosts,
     ],
 )
 def test_scenario(simulate: Callable[[Scenario], None], scenario: Scenario) -> None:
