@@ -249,6 +249,7 @@ class HealthMonitor:
         self._events = events
         self._level_events = HealthEvents(events)
         self._evaluation = PeriodicEvaluation()
+        self._has_check_failed = False
         self._history = History()
         self._decode = lru_cache(1)(SiteFacts.decode)  # the peer's report rarely changes
         self._observe_access(0.0)  # the rules at the start are no recent change
@@ -356,7 +357,6 @@ class HealthMonitor:
                 self._history.expire()
                 if should_check:
                     self._check_level(facts)
-                    last_activity = self._observe_activity()  # a health event does not count as activity
             await asyncio.sleep(SAMPLE_SECONDS * self._slowdown)
 
     def _observe_activity(self) -> object:
@@ -372,8 +372,13 @@ class HealthMonitor:
         return local, at_peer and at_peer.volumes, peer.link.is_up, peer.is_witness_responding, records
 
     def _check_level(self, facts: SiteFacts) -> None:
-        health = self._evaluation.update(facts, self.decode_peer_facts(), self._read_statuses(facts), time.time())
-        self._level_events.record(health, time.monotonic())
+        try:
+            health = self._evaluation.update(facts, self.decode_peer_facts(), self._read_statuses(facts), time.time())
+            self._level_events.record(health, time.monotonic())
+        except Exception:  # a bug in a finding must not end the samples, on which the peer and the verifies depend
+            if not self._has_check_failed:
+                log.exception("health: the level cannot be evaluated")
+            self._has_check_failed = True
 
     @property
     def _slowdown(self) -> float:

@@ -113,6 +113,19 @@ async def wait_shows_a_volume_that_is_hidden_from_hosts(world: World) -> None:
     assert [each["name"] for each in result["volumes"]] == ["db"]
 
 
+async def peer_gets_reports_although_the_evaluation_fails(world: World) -> None:
+    await asyncio.sleep(_IDLE_SECONDS)
+    with (
+        patch.object(evaluate.PeriodicEvaluation, "update", side_effect=KeyError),
+        patch("target.array.health.log") as log,
+    ):
+        await asyncio.sleep(3 * SAMPLE_SECONDS)
+        world.sites["berlin"].array.remote.join_problem = "the token has expired"
+        await asyncio.sleep(3 * SAMPLE_SECONDS)
+    assert world.sites["paris"].array.health().level is Level.AT_RISK
+    assert log.exception.call_count == 2  # once at each site
+
+
 @pytest.mark.parametrize(
     "scenario",
     [
@@ -122,6 +135,7 @@ async def wait_shows_a_volume_that_is_hidden_from_hosts(world: World) -> None:
         watchdog_gets_ticks_only_while_its_disk_is_busy,
         wait_examines_its_own_volume_and_the_web_ui_each_volume_once,
         wait_shows_a_volume_that_is_hidden_from_hosts,
+        peer_gets_reports_although_the_evaluation_fails,
     ],
 )
 def test_scenario(simulate: Callable[[Scenario], None], scenario: Scenario) -> None:
