@@ -331,6 +331,8 @@ class HealthMonitor:
 
         A script that starts a shim and then runs ``pairvol health`` at the peer would otherwise find the shim missing.
         """
+        if mask.role is Role.HOST:  # logins are not events
+            self._pace.note_activity(time.monotonic())
         if mask.shim and not self._is_publication_scheduled:
             self._is_publication_scheduled = True
             asyncio.get_running_loop().call_soon(self._publish_sessions)  # once for a burst of sessions

@@ -24,6 +24,7 @@ from target.configuration.volumes import Pending
 from target.management.commands.status_document import build_status
 from target.model.health import evaluate
 from target.model.health.report import Level
+from target.scsi.unit.lun_mask import LunMask, Role
 from tests.simulation.management.restore_scenarios import Scenario
 from tests.simulation.management.world import World
 
@@ -126,6 +127,17 @@ async def peer_gets_reports_although_the_evaluation_fails(world: World) -> None:
     assert log.exception.call_count == 2  # once at each site
 
 
+async def login_of_a_host_ends_the_pauses_but_that_of_a_monitor_does_not(world: World) -> None:
+    monitor = world.sites["berlin"].array._health
+    with patch.object(health_pace, "_VOLUMES_PER_QUIET_SAMPLE", 1):
+        await asyncio.sleep(3 * QUIET_SECONDS)
+        for role, expected in ((Role.ADMIN, 3), (Role.HOST, 9)):
+            before = monitor.sample_count
+            monitor.on_session_changed(LunMask(role=role))
+            await asyncio.sleep(9 * SAMPLE_SECONDS)
+            assert abs(monitor.sample_count - before - expected) <= 1
+
+
 @pytest.mark.parametrize(
     "scenario",
     [
@@ -136,6 +148,7 @@ async def peer_gets_reports_although_the_evaluation_fails(world: World) -> None:
         wait_examines_its_own_volume_and_the_web_ui_each_volume_once,
         wait_shows_a_volume_that_is_hidden_from_hosts,
         peer_gets_reports_although_the_evaluation_fails,
+        login_of_a_host_ends_the_pauses_but_that_of_a_monitor_does_not,
     ],
 )
 def test_scenario(simulate: Callable[[Scenario], None], scenario: Scenario) -> None:
