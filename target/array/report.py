@@ -52,8 +52,9 @@ def build_array_report(
     is_host = not server.permits(nexus, Privilege.MONITOR)
     sees_all_sessions = sees_all_luns and not is_host
     volumes = {volume.lun: volume for volume in config.volumes if volume.lun in visible}
+    base = base_directory(config)
     locations: Mapping[int, str] = {
-        lun: volume.remote_url or "memory" if volume.file is None else str(base_directory(config) / volume.file)
+        lun: volume.remote_url or "memory" if volume.file is None else str(base / volume.file)
         for lun, volume in volumes.items()
     }
     health = get_health(luns if sees_all_sessions else visible.keys())
@@ -113,7 +114,7 @@ def _build_unit_report(
         unit.volume.size_bytes,
         unit.block_length,
         location if unit.gateway is None else f"{location} ({unit.gateway.role})",
-        "" if unit.pair is None else unit.pair.status().pair_name,
+        "" if unit.pair is None else unit.pair.pair_name,
         reserved,
         statistics.reads.commands,
         statistics.reads.total_bytes,

@@ -105,7 +105,7 @@ class UnfinishedPoint(Message, frozen=True):
     is_hidden: bool
 
 
-class VolumeFacts(Message, frozen=True):
+class VolumeFacts(Message, frozen=True, omit_defaults=True):
     """One volume. ``pair`` is the name of its pair, or "" if none is configured."""
 
     name: str
