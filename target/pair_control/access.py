@@ -45,7 +45,7 @@ class PairAccess(Protocol):
         """Execute ``command`` once, and return None if it has succeeded."""
 
     async def report_array(self, luns: Collection[int] | None = None) -> ArrayReport:
-        """Return the array's report. If ``luns`` is given, only their units and volume summaries are certain."""
+        """Return the array's report. With ``luns``, it may omit all other volumes and the array's own findings."""
 
     async def fetch_usage(self, units: Sequence[PairUnit]) -> PairUsage:
         """Return the hosts and the unreplicated writes of the pairs, at each site that reports them."""
