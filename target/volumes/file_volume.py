@@ -130,7 +130,7 @@ class FileVolume:
         self._is_writing_inline = False  # other callbacks see True only after a handoff
         self._inline_write_done: asyncio.Event | None = None  # created by close() to wait for an inline write
         self._changing_since: dict[Callable[[], None], float] = {}  # by write: when it was queued or started
-        self._durable_write_count = 0  # in flight
+        self._durable_writes: set[Callable[[], None]] = set()  # queued or running
         self._extents = FileExtents(descriptor, block_length)
         self._can_unmap = True
         self._atomic_log: AtomicWriteLog | None = None
@@ -249,7 +249,7 @@ class FileVolume:
     @property
     def is_writing(self) -> bool:
         """True while a write is queued for another thread or runs there, even one that no coroutine awaits."""
-        return self._is_writing_inline or bool(self._changing_since or self._durable_write_count)
+        return self._is_writing_inline or bool(self._changing_since or self._durable_writes)
 
     def is_deleted(self) -> bool:
         """Return True if a writable file has lost its last name, so that closing it discards its data. Blocks."""
@@ -608,15 +608,27 @@ class FileVolume:
 
         Like a flush, it raises MediumFailure while any range of the volume is lost to a writeback error.
         """
+
+        def run() -> None:
+            try:
+                work()
+            finally:
+                self._durable_writes.discard(work)  # here, because the thread outlasts an aborted command
+
         unflushed = self.unflushed
-        unflushed.record_write(offset_bytes, length_bytes)
         losses = unflushed.loss_count
-        self._durable_write_count += 1
+        unflushed.awaited_durable.append((offset_bytes, length_bytes))
+        self._durable_writes.add(work)
         try:
-            await self._run_in_thread(work, writes=True, threads=threads)
+            await self._run_in_thread(run, writes=True, threads=threads)
+        except BaseException as error:
+            unflushed.end_write(offset_bytes, length_bytes, losses)  # its data may be only in the page cache
+            if isinstance(error, VolumeError):
+                self._durable_writes.discard(work)  # it may not have reached a thread
+            raise
         finally:
-            self._durable_write_count -= 1
             self._handle_writeback_errors()
+            unflushed.awaited_durable.remove((offset_bytes, length_bytes))
         unflushed.end_write(offset_bytes, length_bytes, losses, is_durable=True)
         self._raise_if_writes_lost()
 

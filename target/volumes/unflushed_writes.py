@@ -79,6 +79,8 @@ class UnflushedWrites:
         self._written = _WriteSet()
         self.recent = self._written.exact
         """The (offset, length) of recent unflushed writes. For speed, the write path appends to it directly."""
+        self.awaited_durable: list[Range] = []
+        """The durable writes whose results are awaited. Until then, they count as unflushed."""
         self._flushing: dict[int, _WriteSet] = {}
         self._flush_count = 0
         self._is_flush_required = True  # an earlier process may have left data in the page cache or the disk's cache
@@ -138,7 +140,8 @@ class UnflushedWrites:
     @property
     def needs_flush(self) -> bool:
         """False if the flush that began last covers every change, so that another one would have nothing to do."""
-        return bool(self.recent or self._written.granules or self.lost_ranges or self._is_flush_required)
+        has_writes = self.recent or self._written.granules or self.awaited_durable
+        return bool(has_writes or self.lost_ranges or self._is_flush_required)
 
     def require_flush(self) -> None:
         """Set :attr:`needs_flush` for a reason other than a recorded write, such as an error or a new size."""
@@ -161,10 +164,15 @@ class UnflushedWrites:
                 self._clear_rewritten([*written.rewritten, *written.exact])
 
     def record_durable_write(self, offset_bytes: int, length_bytes: int) -> None:
-        """Stop counting a range as lost, because it has been rewritten durably.
+        """Record a completed durable write. It needs no flush, and its range no longer counts as lost.
 
         Call this only if no writeback error has occurred since that write began.
         """
+        if self.recent:  # a flush is needed anyway, and the latest writes must stay in order
+            self.record_write(offset_bytes, length_bytes)
+        else:
+            self._earlier.append((offset_bytes, length_bytes))
+
         if self.lost_ranges:
             self._clear_rewritten([(offset_bytes, length_bytes)])
 
@@ -175,8 +183,8 @@ class UnflushedWrites:
 
     def mark_all_lost(self, size_bytes: int) -> None:
         """Mark all unflushed ranges as lost, clipped to ``size_bytes``. The kernel does not report which one failed."""
-        unflushed = (written.ranges() for written in (self._written, *self._flushing.values()))
-        everything = merge_ranges([*self.lost_ranges, *(each for ranges in unflushed for each in ranges)])
+        unflushed = (each for written in (self._written, *self._flushing.values()) for each in written.ranges())
+        everything = merge_ranges([*self.lost_ranges, *self.awaited_durable, *unflushed])
         self.set_lost([(offset, min(length, size_bytes - offset)) for offset, length in everything])
         self._flushing = {}
         self._start_write_set()

@@ -10,7 +10,7 @@ from queue import SimpleQueue
 import pytest
 
 from storage_model.volume import MediumFailure, SpaceExhausted
-from target.volumes import file_volume, shared_flushes
+from target.volumes import file_volume, shared_flushes, write_back_errors
 from target.volumes.file_volume import FileVolume
 from target.volumes.flush_predictor import MIN_CONFIDENCE
 from target.volumes.shared_flushes import BACKLOG_BYTES, BACKLOG_WRITES, MAX_CONCURRENT_FLUSHES
@@ -307,3 +307,43 @@ async def test_next_flush_gets_the_error_of_an_early_flush_unless_the_loss_is_ac
     else:
         assert isinstance(await submit(volume), SpaceExhausted)
     assert await submit(volume) is None
+
+
+@pytest.mark.parametrize("has_other_write", [False, True])
+@pytest.mark.parametrize("method", ["write_through", "write_atomic"])
+async def test_flush_after_a_durable_write_goes_to_the_disk_only_for_other_data(volume, disk, method, has_other_write):
+    disk.open()
+    await volume.flush()
+    if has_other_write:
+        await volume.write(0, PAGE)
+    await getattr(volume, method)(4096, PAGE)
+    await volume.flush()
+    assert len(disk.syncs) == 1 + has_other_write
+    assert volume.unflushed.list_latest()[-1] == (4096, 4096)
+
+
+@pytest.mark.parametrize("is_aborted", [False, True])
+async def test_flush_covers_the_readable_data_of_an_unfinished_durable_write(volume, disk, monkeypatch, is_aborted):
+    may_return = threading.Event()
+    monkeypatch.setattr(file_volume, "write_durably", lambda *arguments: may_return.wait(10) and os.pwrite(*arguments))
+    disk.open()
+    await volume.flush()
+    writing = asyncio.create_task(volume.write_through(0, PAGE))
+    await asyncio.sleep(0)
+    if is_aborted:
+        writing.cancel()
+        await asyncio.wait([writing])
+
+    await volume.flush()
+    await volume.flush()  # the write may have reached the page cache only after the first one
+    may_return.set()
+    await asyncio.wait([writing])
+    assert len(disk.syncs) == 3
+
+
+async def test_writeback_error_during_a_successful_durable_write_is_logged(volume, monkeypatch, caplog):
+    with monkeypatch.context() as patch:
+        patch.setattr(write_back_errors, "_consume_error", lambda descriptor: True)
+        with pytest.raises(MediumFailure):
+            await volume.write_through(0, PAGE)
+    assert "4096 bytes in 1 ranges may be lost" in caplog.text
