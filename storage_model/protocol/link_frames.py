@@ -320,12 +320,10 @@ class Frame:
 
     @property
     def has_snapshots(self) -> bool:
-        """In the reply to a WRITE that unmaps: True if the sender copies old data to a snapshot before it changes."""
-        return self.offset_bytes == 1
+        """In the reply to an unmap or to HOLES: True if the sender copies old data to a snapshot before it changes.
 
-    @property
-    def has_no_snapshots(self) -> bool:
-        """In the reply to HOLES: the opposite of :attr:`has_snapshots`, but always False with link format 7."""
+        With link format 7, it is always False in the reply to HOLES.
+        """
         return self.offset_bytes == 1
 
     @property

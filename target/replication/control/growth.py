@@ -226,7 +226,7 @@ class Growth:
         flags = WriteFlag.GROWTH | WriteFlag.ZEROS
         while self.copied_to < end:
             self._check_unchanged()
-            peer_holes, reached = await find_peer_holes(replica, self.copied_to, end, WriteFlag.GROWTH)
+            peer_holes, reached, _ = await find_peer_holes(replica, self.copied_to, end, WriteFlag.GROWTH)
             reached = _limit_search(peer_holes, self.copied_to, reached)
             for low, high in find_gaps(peer_holes, self.copied_to, reached):
                 for start in range(low, high, UNMAP_PIECE_BYTES):

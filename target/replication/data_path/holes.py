@@ -1,5 +1,7 @@
 """Sparse transfers to the peer's replica, for copies and for growth: holes and zeros are not sent as data. [C]"""
 
+from typing import NamedTuple
+
 from storage_model.errors import RemoteProtocolError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.extents import Extents, intersect_extents, merge_extents
@@ -19,6 +21,14 @@ MAX_SCANNED_EXTENTS = 32
 
 class PeerDiskError(LinkDown):
     """The peer failed a request because of its disk, not because the pair or the link has changed."""
+
+
+class PeerHoles(NamedTuple):
+    """The peer's answer to HOLES: the result of :func:`find_holes`, and ``Frame.has_snapshots``."""
+
+    holes: Extents
+    searched_to: int
+    has_snapshots: bool
 
 
 async def find_holes(volume: Volume | DiskWatchdog, start: int, end: int) -> tuple[Extents, int]:
@@ -46,15 +56,14 @@ async def answer_holes(volume: Volume, frame: Frame) -> Frame:
     """Answer a HOLES frame. Raises RemoteProtocolError or VolumeError."""
     _, end = decode_holes(frame.payload, frame.offset_bytes, volume.size_bytes)
     payload = encode_holes(*await find_holes(volume, frame.offset_bytes, end))
-    return Frame(FrameType.ANSWER, offset_bytes=int(not has_snapshots(volume)), payload=payload)
+    return Frame(FrameType.ANSWER, offset_bytes=int(has_snapshots(volume)), payload=payload)
 
 
-async def find_peer_holes(replica: Replica, start: int, end: int, flags: int = 0) -> tuple[Extents, int]:
+async def find_peer_holes(replica: Replica, start: int, end: int, flags: int = 0) -> PeerHoles:
     """Run :func:`find_holes` on the S-VOL. Raises LinkDown."""
     reply = await request_done(replica, replica.make_frame(FrameType.HOLES, start, 0, flags, encode_holes((), end)))
-    replica.peer.note_holes(reply)
     try:
-        return decode_holes(reply.payload, start, end)
+        return PeerHoles(*decode_holes(reply.payload, start, end), reply.has_snapshots)
     except RemoteProtocolError as error:
         raise LinkDown(str(error)) from None
 
@@ -64,7 +73,7 @@ async def find_common_holes(replica: Replica, disk: Volume | DiskWatchdog, start
 
     Raises LinkDown or VolumeError.
     """
-    peer_holes, end = await find_peer_holes(replica, start, end)
+    peer_holes, end, _ = await find_peer_holes(replica, start, end)
     if not peer_holes:
         return (), end
     holes, end = await find_holes(disk, start, end)

@@ -271,10 +271,10 @@ class PrimaryVolume:
     async def _select_peer_holes(self, pieces: Pieces) -> Pieces:
         """Return the ``pieces`` that are holes of the S-VOL, which answers only in the same epoch. Raises LinkDown."""
         replica = self._replica
-        peer_holes, _ = await find_peer_holes(replica, pieces[0][0], pieces[-1][1])
-        if not (has_snapshots(replica.volume) or replica.peer.has_snapshots):
+        peer = await find_peer_holes(replica, pieces[0][0], pieces[-1][1])
+        if not (has_snapshots(replica.volume) or peer.has_snapshots):
             return ()  # an unmap needs no copy, and frees unwritten extents, which only look like holes
-        return select_covered(pieces, peer_holes)
+        return select_covered(pieces, peer.holes)
 
     async def _apply(self, batch: _Batch) -> None:
         """Apply ``batch`` to the P-VOL and, while mirroring, to the S-VOL. Then release its range lock."""

@@ -31,7 +31,7 @@ class PeerState:
         At fence level *status*, the P-VOL accepts unmirrored writes only while this is True.
         """
         self.has_snapshots = False
-        """True if the peer's replica had a snapshot when it last acknowledged an unmap, and may still have one."""
+        """True if the peer's replica had a snapshot when it last acknowledged an unmap."""
         self.objections = PeerStatusFlag.NONE
         """The ``objections`` of the peer's last status, until a resync starts."""
         self.lacks_image_room = False
@@ -92,11 +92,6 @@ class PeerState:
     def note_unmapped(self, reply: Frame) -> None:
         """Record the peer's reply to a mirrored unmap."""
         self.has_snapshots = reply.has_snapshots
-
-    def note_holes(self, reply: Frame) -> None:
-        """Record the peer's reply to HOLES. While discards skip holes, no other reply shows that a snapshot is gone."""
-        if reply.has_no_snapshots:
-            self.has_snapshots = False
 
     def note_superseded_writes(self, *, has_any: bool) -> None:
         """Record whether the peer accepted writes of its own although this array took over. That is a split brain."""

@@ -10,10 +10,10 @@ import pytest
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.protocol import forward_frames
-from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.standards.scsi_pages import unmap_parameter_list
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
+from target.replication.data_path import holes
 from target.replication.data_path.paired_volume import PairedVolume
 from target.scsi.commands import provisioning
 from target.snapshots.snapshot_volume import SnapshotVolume
@@ -109,8 +109,15 @@ async def test_holes_are_skipped_only_while_the_peer_has_its_snapshot(pair: Pair
     assert unmapped == [0, *ALL]
 
 
-def test_reply_of_an_older_peer_does_not_deny_its_snapshots() -> None:
-    assert not Frame(FrameType.ANSWER).has_no_snapshots
+async def test_older_peer_with_a_snapshot_still_gets_short_unmaps(pair: Pair) -> None:
+    await take_snapshot(pair.b)
+    volume = pair.b.replica.volume
+    with (
+        patch.object(holes, "has_snapshots", return_value=False),  # as with link format 7
+        patch.object(volume, "unmap", wraps=volume.unmap) as unmap,
+    ):
+        await discard(pair.a)
+    assert [call.args for call in unmap.await_args_list] == [(region * REGION_BYTES, REGION_BYTES) for region in ALL]
 
 
 async def test_resync_applies_a_discard_that_a_suspended_pair_has_skipped(pair: Pair, unmapped: list[int]) -> None:
