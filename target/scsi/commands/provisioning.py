@@ -105,37 +105,54 @@ async def _write_zeros(lu: LogicalUnit, task: ScsiTask, start: int, end: int) ->
 async def _unmap_range(lu: LogicalUnit, task: ScsiTask, start: int, end: int) -> None:
     """Unmap a byte range: in pieces and without its holes while the volume unmaps slowly, and then all the rest."""
     volume = lu.volume
-    # A search does not pay if many such ranges share the queue, or if it doubles the round trips of a peer's command.
-    can_skip = end - start > UNMAP_PIECE_BYTES // 16 and not is_awaited(lu, task)
-    searched_to = start
-    skipped: Pieces = ()
+    holes = _HoleSearch(lu, task, start, end)
     is_first_piece = True
 
     for low, high in _split(start, end):
-        if can_skip and low >= searched_to and _is_slow(volume, is_first_piece=False):
-            pieces = list(islice(_split(low, end), _MAX_SEARCHED_PIECES))
-            searched_to = pieces[-1][1]
-            skipped = await _skip_holes(lu, task, pieces)
+        if await holes.try_skip(low, high):
+            continue
         if task.is_aborted:
             return
-        if (low, high) in skipped:
-            continue
-
         if not _is_slow(volume, is_first_piece=is_first_piece):
             await _zero_piece(lu, task, low, end, volume.unmap)
             return
+
         async with _admitted(lu, task, lu.slow_pieces, high - low):
             await _zero_piece(lu, task, low, high, volume.unmap)
         is_first_piece = False
 
 
-async def _skip_holes(lu: LogicalUnit, task: ScsiTask, pieces: Pieces) -> Pieces:
-    """Return the ``pieces`` that need no unmap. There are none if an unmap would have to wait for an earlier write."""
-    first = pieces[0][0] // lu.block_length
-    end = pieces[-1][1] // lu.block_length
-    if task.is_aborted or lu.range_lock.has_exclusive(first, end):
-        return ()
-    return await cast(SlowUnmapVolume, lu.volume).skip_holes(pieces)
+class _HoleSearch:
+    """The search for the pieces of one unmapped byte range that are holes already. One query covers many pieces."""
+
+    def __init__(self, lu: LogicalUnit, task: ScsiTask, start: int, end: int) -> None:
+        self._lu = lu
+        self._task = task
+        self._end = end
+        self._searched_to = start
+        self._holes: Pieces = ()  # the result of the latest query
+
+        # Short ranges are fast without a search, because many of them are admitted at once.
+        # For a command that the peer awaits, a search would double the round trips.
+        is_short = end - start <= UNMAP_PIECE_BYTES // 16
+        self._is_worthwhile = not (is_short or is_awaited(lu, task))
+
+    async def try_skip(self, low: int, high: int) -> bool:
+        """Return True if the next piece, from byte ``low`` to ``high``, needs no unmap."""
+        if self._is_worthwhile and low >= self._searched_to and _is_slow(self._lu.volume, is_first_piece=False):
+            pieces = list(islice(_split(low, self._end), _MAX_SEARCHED_PIECES))
+            self._searched_to = pieces[-1][1]
+            self._holes = await self._query(pieces)
+        return (low, high) in self._holes
+
+    async def _query(self, pieces: Pieces) -> Pieces:
+        """Return the ``pieces`` that need no unmap. There are none if an unmap would wait for an earlier write."""
+        lu = self._lu
+        first = pieces[0][0] // lu.block_length
+        end = pieces[-1][1] // lu.block_length
+        if self._task.is_aborted or lu.range_lock.has_exclusive(first, end):
+            return ()
+        return await cast(SlowUnmapVolume, lu.volume).skip_holes(pieces)
 
 
 async def _zero_piece(
