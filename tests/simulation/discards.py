@@ -95,7 +95,8 @@ class DiscardingHost:
             if (chance := random.random()) < 0.05:
                 await self._write(client, region)
             elif chance < 0.2:
-                random.choice(arrays).disk.volumes[DATA].stray_regions.add(region)
+                if volume := random.choice(arrays).disk.volumes.get(DATA):  # the array may have yet to create it
+                    volume.stray_regions.add(region)
             else:
                 await self._discard(client, _OWN_REGIONS[random.randrange(2) :])
 
