@@ -23,7 +23,7 @@ class ArmingArray(ArrayMachine):
     def __init__(self, site: int, image: DiskImage, hosts: tuple[int, ...], scope: Scope) -> None:
         self._sleeping: list[Future[None]] = []
         super().__init__(site, image, hosts, scope.fence, scope.grouped, recovers=True)
-        self.server.reset = self._reset_and_report  # type: ignore[method-assign]
+        self.server.reset = self._reset_and_report  # type: ignore[method-assign]  # the base class builds it
 
     async def _reset_and_report(self, lu: LogicalUnit, condition: AscAscq) -> None:
         await DeviceServer.reset(self.server, lu, condition)
