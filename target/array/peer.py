@@ -22,7 +22,7 @@ from storage_model.protocol.hello_frames import AUTO_FAILOVER_FEATURE, VERSIONS,
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.site_names import SiteNames
 from storage_model.volume import VolumeError
-from target.array.peer_release import PeerRelease
+from target.array.peer_fact import PeerFact
 from target.array.shared_target import SharedTarget
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.model.health.facts import GreetingFacts
@@ -122,7 +122,9 @@ class Peer:
         """The pairs that the peer advertises, by name; None while the link is down or before the handshakes start."""
         self._barrier = EventBarrier()
         self.shared_target = shared_target
-        self.release = PeerRelease(store, config.peer_serial)
+        save_release = partial(store.save_peer_release, config.peer_serial)
+        self.release = PeerFact(store.load_peer_release(config.peer_serial), save_release)
+        """The release that the peer last announced, which a newly installed version checks."""
         self.link = self._create_link(tls, sockets)
         self.replacement = Replacement(self, store, sites, time.monotonic, asyncio.sleep)
         self.offline_pairs: Collection[str] = ()
