@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from storage_model.nexus import ITNexus
 from storage_model.process.locations import ISCSI_SOCKET
 from target.array.health import HealthMonitor
+from target.array.portals import list_portals_for_peer
 from target.array.quorum_hosts import list_quorum_hosts
 from target.array.remote_sites import RemoteSites
 from target.array.report import build_array_report
@@ -115,6 +116,7 @@ class Array:
             find_disk=partial(describe_disk, visible_units, self.server.faults),
             on_session_changed=lambda mask: self._health.on_session_changed(mask),
             sockets=self.sockets,
+            on_bound_late=self.announce_portals,
         )
         self.portal.peer_portals = self.server.peer_portals
         self.server.transports.append(self.portal)
@@ -235,6 +237,7 @@ class Array:
     async def _listen(self) -> None:
         self.configure_portal_groups()
         await self.portal.set_listeners(self.config.tagged_portals)
+        self.announce_portals()
         if self.storage.state_dir is not None:
             await self.portal.start_unix_socket(self.storage.state_dir / ISCSI_SOCKET)
 
@@ -247,8 +250,11 @@ class Array:
             if group not in applied:
                 self.portal.redirect(group.tag, group.redirect)
             self.portal.advertise(group.tag, group.advertise)
+
+    def announce_portals(self) -> None:
+        """Send the portals to the peer, whose discovery reports them too. Call this after each change."""
         if self.peer is not None:
-            self.peer.shared_target.announce(self.peer.link.send)
+            self.peer.shared_target.announce(list_portals_for_peer(self), self.peer.link.send)
 
     async def crash(self) -> None:
         """Vanish for hosts, the peer and the witness in one step, like a killed process. For tests.

@@ -498,6 +498,7 @@ class Peer:
             await control.stop()
         await self._barrier.reset()
         await self.release.stop()
+        await self.shared_target.stop()
         if self._refusal_task is not None:
             await asyncio.gather(self._refusal_task, return_exceptions=True)
 
@@ -619,8 +620,7 @@ class Peer:
         for group in self.groups:
             group.on_link_up(self._peer_pairs)
         self._alua_sync.send_states()
-        self.shared_target.on_link_up(hello)
-        self.shared_target.announce(self.link.send)
+        self.shared_target.on_link_up(hello, self.link.send)
         self._failover.send_heartbeat()
         self._generations.on_link_up(hello)
         self.publish_facts(self._published_facts)

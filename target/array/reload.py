@@ -409,6 +409,7 @@ def _apply_settings(array: Array, old: ArrayConfig, retained_luns: set[int]) -> 
         if pair.name in rates:
             array.volumes[pair.volume].set_copy_rate(rates[pair.name])
     array.configure_portal_groups(all_portal_groups(old.portals, old.portal_groups))
+    array.announce_portals()
 
 
 async def _change_pairs(array: Array, new: ArrayConfig, pairs: PairChanges, sizes: Mapping[str, int]) -> None:

@@ -95,7 +95,7 @@ class RemoteSites:
         # a reload sets them only at its end
         sites.peer_serial = config.peer_serial
         sites.peer_site = config.peer_site
-        target = SharedTarget(lambda: self._volumes.config, self._server.peer_portals)
+        target = SharedTarget(self._server.target_iqn, config.peer_serial, metadata, self._server.peer_portals)
         self.peer = Peer(
             sites,
             config,

@@ -67,7 +67,8 @@ class IscsiPortal:
     ``await start("127.0.0.1:0")`` listens and returns the bound ``host:port``; call it again for further addresses.
     ``await stop()`` ends all sessions. ``trace`` lists the trace destinations for ``tracing.Trace``.
     With ``checks``, initiators are checked, also against the limits of the LU that ``find_disk`` returns for a LUN.
-    ``on_session_changed`` gets the access rights of each session that begins or ends.
+    ``on_session_changed`` gets the access rights of each session that begins or ends. ``on_bound_late`` is called when
+    a portal that was unavailable starts to listen.
     """
 
     def __init__(
@@ -82,9 +83,11 @@ class IscsiPortal:
         find_disk: FindDisk = lambda lun: DiskProperties(),
         on_session_changed: Callable[[LunMask], None] = lambda mask: None,
         sockets: ListeningSockets | None = None,
+        on_bound_late: Callable[[], None] = lambda: None,
     ) -> None:
         self._sockets = sockets or ListeningSockets()
         self._on_session_changed = on_session_changed
+        self._on_bound_late = on_bound_late
         self.faults = faults or FaultInjector()
         is_traced = trace or checks is not None or self.faults.history is not None
         self._trace = _open_trace(trace, checks, find_disk) if is_traced else None
@@ -177,12 +180,16 @@ class IscsiPortal:
     async def _listen(self, address: Address, tag: int) -> ListeningSocket:
         factory = PortalConnection if self._trace is None else self._trace.create_connection
         listener = await self._sockets.open(
-            Purpose.PORTAL, address, lambda: factory(self, tag), on_bound_late=self._update_addresses
+            Purpose.PORTAL, address, lambda: factory(self, tag), on_bound_late=self._add_late_address
         )
         self._listeners[listener] = tag
         self.groups.setdefault(tag, PortalGroup(tag))
         self._update_addresses()
         return listener
+
+    def _add_late_address(self) -> None:
+        self._update_addresses()
+        self._on_bound_late()
 
     def _update_addresses(self) -> None:
         for group in self.groups.values():
@@ -223,8 +230,10 @@ class IscsiPortal:
 
     def describe_target(self, tag: int, local_address: str) -> TargetDescription:
         """Describe the target for an initiator that connected to ``local_address`` in portal group ``tag``."""
-        portals = (*target_addresses(self.groups.values(), tag, local_address), *self.peer_portals.items())
-        return replace(self.target, tpgt=tag, portals=portals, redirect=self.groups[tag].redirect)
+        portals = dict(target_addresses(self.groups.values(), tag, local_address))
+        for address, peer_tag in self.peer_portals.items():
+            portals.setdefault(address, peer_tag)  # this array may have taken over an address of its lost peer
+        return replace(self.target, tpgt=tag, portals=tuple(portals.items()), redirect=self.groups[tag].redirect)
 
     def new_connection_limits(self) -> Limits:
         """Return the limits for a new connection, with FirstBurstLength reduced if there are many connections."""

@@ -71,6 +71,10 @@ CREATE TABLE IF NOT EXISTS peer (
 ) STRICT;
 -- The Release that the peer last announced, as JSON.
 CREATE TABLE IF NOT EXISTS peer_release (serial TEXT PRIMARY KEY, record TEXT NOT NULL) STRICT;
+-- The portals that a peer with this array's target name last announced, in its order.
+CREATE TABLE IF NOT EXISTS peer_portal (
+    serial TEXT NOT NULL, target TEXT NOT NULL, address TEXT NOT NULL, tag INTEGER NOT NULL
+) STRICT;
 -- The identities of former peers that were replaced, oldest first.
 CREATE TABLE IF NOT EXISTS retired_peer (identity TEXT NOT NULL) STRICT;
 -- The highest generation number that this array may have written to the witness; detects a restored witness.
@@ -287,10 +291,9 @@ class MetadataStore:
         await self._database.execute("the peer's identity", statement, (serial, identity))
 
     async def delete_peer_identity(self) -> None:
-        """Durably delete the peer's identity, generation number and release. Raises MediumFailure."""
-        await self._database.execute_all(
-            "the peer's identity", [("DELETE FROM peer", ()), ("DELETE FROM peer_release", ())]
-        )
+        """Durably delete the peer's identity, generation number, release and portals. Raises MediumFailure."""
+        statements = "DELETE FROM peer", "DELETE FROM peer_release", "DELETE FROM peer_portal"
+        await self._database.execute_all("the peer's identity", [(each, ()) for each in statements])
 
     def load_peer_release(self, serial: str) -> Release | None:
         """Return the release that the peer last announced, or None if there is none. Raises UserError."""
@@ -304,6 +307,17 @@ class MetadataStore:
         """Durably store the release that the peer has announced. Raises MediumFailure."""
         statement = "INSERT OR REPLACE INTO peer_release VALUES (?, ?)"
         await self._database.execute("the peer's version", statement, (serial, release.encode()))
+
+    def load_peer_portals(self, serial: str, target: str) -> dict[str, int]:
+        """Return the group tags of the peer's portals for the target name ``target``, by address."""
+        query = "SELECT address, tag FROM peer_portal WHERE (serial, target) = (?, ?) ORDER BY rowid"
+        return dict(self._database.fetch_all(query, serial, target))
+
+    async def save_peer_portals(self, serial: str, target: str, portals: dict[str, int]) -> None:
+        """Durably replace the peer's portals. Raises MediumFailure."""
+        insert = "INSERT INTO peer_portal VALUES (?, ?, ?, ?)"
+        rows: list[SqlStatement] = [(insert, (serial, target, *portal)) for portal in portals.items()]
+        await self._database.execute_all("the peer's portals", [("DELETE FROM peer_portal", ()), *rows])
 
     def load_retired_peers(self) -> tuple[str, ...]:
         """Return the identities of the former peers that were replaced, oldest first."""

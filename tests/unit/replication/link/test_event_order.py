@@ -13,7 +13,6 @@ from storage_model.site_names import SiteNames
 from storage_model.volume import MediumFailure
 from target.array.peer import Peer
 from target.array.shared_target import SharedTarget
-from target.cli.commands.serve import load_configuration
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.network.listening_sockets import ListeningSockets
 from target.replication.link.rpc import reject_call
@@ -53,7 +52,7 @@ async def peer(store: HeldStore) -> AsyncIterator[Peer]:
         None,
         TargetPortGroups([2]),
         TargetPortGroups([1]),
-        SharedTarget(lambda: load_configuration(["--volume", "1M", "--iqn", "iqn.2026-11.org.example:b"])[0], {}),
+        SharedTarget("iqn.2026-11.org.example:b", "30095", store, {}),
         NoWitness(),
         reject_call,
         lambda: None,
