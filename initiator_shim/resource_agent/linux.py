@@ -121,7 +121,7 @@ class LinuxDisk(NamedTuple):
 
 
 def find_disk(portal: str, lun: str, by_path: Path = Path("/dev/disk/by-path")) -> LinuxDisk:
-    """Return the disk at ``lun`` of the session with ``portal``, whose target differs by site. Raises DiskError."""
+    """Return the disk at ``lun`` of the session with ``portal``, whatever its target name. Raises DiskError."""
     paths = list(by_path.glob(f"ip-{portal}-iscsi-*-lun-{lun}"))
     if not paths:
         raise DiskError(f"this node has no LUN {lun} at {portal}; run the commands that pairvol host add prints")

@@ -190,7 +190,8 @@ class DeviceServer:
         return pages.port_designators(self.target_iqn, relative_target_port)
 
     def scsi_ports(self) -> bytes:
-        return pages.scsi_ports(self.target_iqn, self.port_groups.numbers)
+        ports = {*self.port_groups.numbers, *self.peer_portals.values()}
+        return pages.scsi_ports(self.target_iqn, sorted(ports))
 
     def set_access_states(
         self, states: Mapping[int, AccessState], *, by: ITNexus | None = None, lun: int | None = None

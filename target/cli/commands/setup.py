@@ -44,7 +44,7 @@ def add_state_arguments(parser: argparse.ArgumentParser) -> None:
 
 def _add_init_arguments(parser: argparse.ArgumentParser) -> None:
     _add_site_arguments(parser)
-    parser.add_argument("--target-name", metavar="IQN", help="one iSCSI target name for both sites (default: one each)")
+    parser.add_argument("--target-name", metavar="IQN", help="the iSCSI target name of both sites (default: generated)")
     parser.add_argument(
         "--witness",
         action="append",

@@ -3,7 +3,8 @@
 Each runs two steps at the snapshot's site. The first returns the plan, and the second executes it.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from contextlib import suppress
 
 from storage_model.errors import UserError, did_you_mean
 from storage_model.nexus import is_full_name, normalise_name
@@ -18,6 +19,7 @@ from target.array.snapshots.operations import find_snapshot
 from target.configuration.config import check_iqn
 from target.iscsi.access import ALLOW_ALL, NOBODY, AccessRule
 from target.management.commands.snapshots import execute_at_site, list_space_needs
+from target.management.commands.volume.facts import VolumeRequest, inspect_site
 from target.management.execution.context import Context, handles, step
 from target.model.management.exports import (
     SNAPSHOT_EXPORT,
@@ -53,8 +55,9 @@ async def unexport_snapshot(context: Context, request: SnapshotRequest) -> Unexp
 @step("snapshot.plan-export", is_read_only=True)
 async def _plan_export(context: Context, request: ExportRequest) -> Plan:
     """Return the plan of an export. Raises UserError if it is impossible."""
+    avoided = await _list_avoided_luns(context, request)
     records = find_snapshot(context.array, request.name, request.snapshot)
-    exports = _choose_exports(context, request, records)
+    exports = _choose_exports(context, request, records, avoided)
     if records[0].export is not None:
         return Plan()
     host = exports[records[0].volume].host
@@ -75,8 +78,9 @@ async def _plan_export(context: Context, request: ExportRequest) -> Plan:
 async def _export(context: Context, request: ExportRequest) -> ExportResult:
     """Export a snapshot, unless it is exported already."""
     array = context.array
+    avoided = await _list_avoided_luns(context, request)
     records = find_snapshot(context.array, request.name, request.snapshot)
-    exports = _choose_exports(context, request, records)
+    exports = _choose_exports(context, request, records, avoided)
     first = records[0]
     warnings = []
     host = exports[first.volume].host
@@ -100,8 +104,21 @@ async def _export(context: Context, request: ExportRequest) -> ExportResult:
     return ExportResult(context.site, first.scope, first.name, luns, host, is_writable, "; ".join(warnings) or None)
 
 
+async def _list_avoided_luns(context: Context, request: ExportRequest) -> set[int]:
+    """Return the LUNs of removed volumes, and those of a connected peer with the same target name.
+
+    Software that names a disk by target and LUN would take two disks with one LUN for two paths.
+    """
+    avoided = {each.lun for each in context.reloader.lun_history}
+    if context.array.server.peer_portals:
+        with suppress(UserError):
+            survey = await context.peer.run(inspect_site, VolumeRequest(request.name))
+            avoided.update(survey.avoided_luns)
+    return avoided
+
+
 def _choose_exports(
-    context: Context, request: ExportRequest, records: Sequence[SnapshotRecord]
+    context: Context, request: ExportRequest, records: Sequence[SnapshotRecord], avoided: Collection[int]
 ) -> dict[str, SnapshotExport]:
     """Return the exports for ``request`` by volume name: the existing ones, or new ones. Raises UserError."""
     array = context.array
@@ -127,7 +144,7 @@ def _choose_exports(
             raise SnapshotExported(problem, first.scope, first.name, request.site)
         return {each.volume: each.export for each in records if each.export is not None}
     array.snapshots.table.require_state(first.number, SnapshotState.VALID)
-    luns = array.volumes.exports.choose_luns(len(records), host, {each.lun for each in context.reloader.lun_history})
+    luns = array.volumes.exports.choose_luns(len(records), host, avoided)
     exports = {}
     for record, lun in zip(records, luns, strict=True):
         array.volumes.require(record.volume)

@@ -77,7 +77,8 @@ async def list_sites(context: Context, request: Request) -> SiteListResult:
     sites = [await context.run(describe_site, request)]
     config = context.array.config
     if config.remote_copy is not None:
-        sites.append(ListedSite(config.peer_site_name, str(config.remote_copy.peer)))
+        stored = tuple(context.array.server.peer_portals)
+        sites.append(ListedSite(config.peer_site_name, str(config.remote_copy.peer), portals=stored))
         with suppress(UserError):
             sites[1] = await context.peer.run(describe_site, request)
     return SiteListResult(tuple(sites))

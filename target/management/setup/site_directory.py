@@ -179,10 +179,10 @@ def read_file(path: str | Path) -> bytes:
 
 
 def name_target(site: str, serial: str) -> str:
-    """Return the iSCSI target name of a site that does not share one with its peer."""
+    """Return the iSCSI target name of a site that does not share one, as was the default in version 0.2.0."""
     return f"iqn.2026-11.org.pairvol:{site.lower().replace('_', '-')}-{serial}"
 
 
 def find_shared_target_name(setup: Setup) -> str:
-    """Return the site's target name if it was chosen for both sites, and otherwise ""."""
+    """Return the site's target name if it is that of both sites, and otherwise ""."""
     return "" if setup.iqn == name_target(setup.site, setup.serial) else setup.iqn

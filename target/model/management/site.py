@@ -42,7 +42,7 @@ SITE_REMOVE = CommandSpec("site remove", SiteRequest, SiteRemoveResult)
 
 
 class ListedSite(Message, frozen=True):
-    """The addresses of one site. ``target`` and ``portals`` are empty if it is not connected."""
+    """The addresses of one site. If it is not connected, ``target`` is empty, and ``portals`` are the stored ones."""
 
     name: str
     link_address: str = ""

@@ -1,19 +1,23 @@
 """Two sites with one iSCSI target name: discovery, ALUA and fencing."""
 
+import socket
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
+from initiator_shim.initiator.session_errors import LoginRefused
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession, discover
-from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSites
+from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
+from storage_model.options.address import format_address
 from storage_model.standards.scsi_persistent_reservation import TransportId, decode_full_status
 from storage_model.standards.scsi_target_port_groups import AccessState, decode_target_port_groups
 from storage_model.standards.scsi_task import ScsiStatus
 from target.harness.processes import free_port
 from target.harness.waiting import wait_until
+from target.management.setup import commands
 from tests.support.pair_of_arrays import write_cdb
 from tests.support.pair_reservations import PREEMPT, REGISTER, RESERVE, WRITE_EXCLUSIVE_REGISTRANTS_ONLY
 
@@ -56,7 +60,7 @@ async def test_both_sites_are_one_target(tmp_path: Path) -> None:
         await berlin.manage("volume add", name="db", size="1MiB", mode="active/active")
         for site, host in HOSTS.items():
             await berlin.cli("host", "add", host, "--volume", "db", "--near", site, "--no-chap")
-        portals = [f"{site.address[0]}:{site.address[1]},{tag}" for tag, site in enumerate(both, 1)]
+        portals = [portal_of(site, tag) for tag, site in enumerate(both, 1)]
         assert await discover(*berlin.address, HOSTS["berlin"]) == [(TARGET, portals)]
         assert await discover(*paris.address, HOSTS["berlin"]) == [(TARGET, portals[::-1])]
 
@@ -69,6 +73,8 @@ async def test_both_sites_are_one_target(tmp_path: Path) -> None:
             states = {each.group: each.state for each in decode_target_port_groups(bytes(report.data_in))}
             assert states == {1: AccessState.ACTIVE_OPTIMIZED, 2: AccessState.ACTIVE_NON_OPTIMIZED}
             assert (await execute(path, bytes((0x12, 0, 0, 0, 36, 0)), length=36)).data_in[6] & MULTIP
+            ports = await execute(path, bytes((0x12, 1, 0x88, 4, 0, 0)), length=1024)
+            assert all(f"{TARGET},t,0x000{tag}".encode() in bytes(ports.data_in) for tag in (1, 2))
 
         await reserve_out(node1[0], REGISTER, 0, 1, ALL_TG_PT)
         await reserve_out(node2[1], REGISTER, 0, 2, ALL_TG_PT)
@@ -89,10 +95,96 @@ async def test_both_sites_are_one_target(tmp_path: Path) -> None:
         for path in (*node1, *node2):
             path.close()
 
-        moved = f"127.0.0.1:{free_port()}"
-        await paris.manage("site set --portal", addresses=[moved], force=True)
 
-        async def has_moved() -> bool:
-            return await discover(*berlin.address, HOSTS["berlin"]) == [(TARGET, [portals[0], f"{moved},2"])]
+def portal_of(site: ManagedSite, tag: int) -> str:
+    return f"{format_address(site.address)},{tag}"
 
-        await wait_until(has_moved, within=TIMEOUT_SECONDS)
+
+async def list_discovered(site: ManagedSite) -> list[str]:
+    ((target, portals),) = await discover(*site.address, HOSTS["berlin"])
+    assert target == site.iqn
+    return portals
+
+
+async def until_discovered(site: ManagedSite, *portals: str) -> None:
+    async def is_listed() -> bool:
+        return await list_discovered(site) == list(portals)
+
+    await wait_until(is_listed, within=TIMEOUT_SECONDS, what=f"{site.name} to list {portals}")
+
+
+async def test_discovery_follows_the_loss_replacement_and_removal_of_a_site(tmp_path: Path) -> None:
+    async with ManagedSites(tmp_path, has_witness=False) as sites:
+        lost = sites.berlin
+        paris = sites.paris
+        await lost.manage("host add", name=HOSTS["berlin"])
+        await lost.kill()
+        await paris.kill()
+        await paris.start()
+        assert await list_discovered(paris) == [portal_of(paris, 2), portal_of(lost, 1)]
+        with pytest.raises(LoginRefused):
+            await discover(*paris.address, "iqn.2026-11.org.example:unknown")
+
+        new = sites.new_machine("berlin", "127.0.0.2")
+        await new.join((await paris.manage("site replace", name="berlin"))["token"])
+        await new.start()
+        assert new.iqn == lost.iqn
+        await until_discovered(paris, portal_of(paris, 2), portal_of(new, 1))
+        await until_discovered(new, portal_of(new, 1), portal_of(paris, 2))
+
+        await paris.manage("site remove", name="berlin", force=True)
+        assert await list_discovered(paris) == [portal_of(paris, 2)]
+        await sites.new_machine("berlin").join(commands.issue_token(paris.state)["token"])
+        assert await list_discovered(paris) == [portal_of(paris, 2)]
+
+        await new.manage("site remove", name="paris", force=True)
+        await new.stop()
+        assert commands.init(new.state, replace(new.options, target_name=TARGET))["iqn"] == TARGET
+
+
+@pytest.mark.system  # needs an IPv6 loopback address
+async def test_wildcard_of_the_other_ip_version_is_not_listed_with_the_link_address(tmp_path: Path) -> None:
+    sites = ManagedSites(tmp_path, has_witness=False)
+    paris = sites.new_machine("paris", "::1")
+    async with sites:
+        port = free_port()
+        await paris.manage("host add", name=HOSTS["berlin"])
+        await paris.manage("site set --portal", addresses=[f"0.0.0.0:{free_port()}", f"[::]:{port}"])
+        await until_discovered(sites.berlin, portal_of(sites.berlin, 1), f"[::1]:{port},2")
+
+
+async def test_discovery_follows_the_portals_of_the_peer(tmp_path: Path) -> None:
+    async with ManagedSites(tmp_path, has_witness=False) as sites:
+        berlin = sites.berlin
+        paris = sites.paris
+        own = portal_of(berlin, 1)
+        first, second = free_port(), free_port()
+        await berlin.manage("host add", name=HOSTS["berlin"])
+
+        await paris.manage("site set --portal", addresses=[f"0.0.0.0:{first}"])
+        await until_discovered(berlin, own, f"127.0.0.1:{first},2")
+        await paris.manage("site set --portal", addresses=[f"127.0.0.2:{first}", f"127.0.0.3:{second}"])
+        await until_discovered(berlin, own, f"127.0.0.2:{first},2", f"127.0.0.3:{second},2")
+
+        await paris.stop()
+        with socket.create_server(("127.0.0.2", first)):
+            await paris.start()
+            await until_discovered(berlin, own, f"127.0.0.3:{second},2")
+        await until_discovered(berlin, own, f"127.0.0.2:{first},2", f"127.0.0.3:{second},2")
+
+        await paris.kill()
+        await berlin.manage("site set --portal", addresses=[format_address(berlin.address), f"127.0.0.2:{first}"])
+        assert await list_discovered(berlin) == [own, f"127.0.0.2:{first},1", f"127.0.0.3:{second},2"]
+
+
+async def test_disks_of_one_site_get_luns_that_the_other_does_not_use(tmp_path: Path) -> None:
+    async with ManagedSites(tmp_path, has_witness=False) as sites:
+        await sites.berlin.manage("host add", name=HOSTS["berlin"])
+        for site in "berlin", "paris":
+            await sites[site].manage("volume add", name=f"at-{site}", size="1MiB")
+            await sites[site].manage("snapshot create", name=f"at-{site}", snapshot="nightly")
+
+        for site, lun in ("berlin", 2), ("paris", 3):
+            names = {"name": f"at-{site}", "snapshot": "nightly"}
+            export = await sites[site].manage("snapshot export", **names, host=HOSTS["berlin"])
+            assert export["luns"][0]["lun"] == lun

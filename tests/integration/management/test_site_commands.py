@@ -31,7 +31,7 @@ async def test_list_shows_both_sites_and_what_is_known_of_a_lost_one(sites: Mana
     paris = sites.paris
     assert await list_sites(paris) == [row(paris, "this site"), row(berlin, "connected")]
     await paris.kill()
-    assert await list_sites(berlin) == [row(berlin, "this site"), [*row(paris, "not connected")[:3], "-", "-", "-"]]
+    assert await list_sites(berlin) == [row(berlin, "this site"), [*row(paris, "not connected")[:4], "-", "-"]]
 
 
 async def test_set_changes_the_named_site_or_else_this_one(sites: ManagedSites) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from initiator_shim.initiator.logical_units import report_luns
 from initiator_shim.initiator.session_errors import LoginRefused
-from initiator_shim.initiator.transport import IscsiSession
+from initiator_shim.initiator.transport import IscsiSession, discover
 from initiator_shim.pair_client import PairCommandFailed, send_pair_control
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, run_module
 from storage_model.nexus import ITNexus
@@ -162,6 +162,11 @@ async def test_host_add_prints_the_shim_and_the_login_through_it(lab: QuorumSite
     text = await lab.run("host set node1 --volume data")
     assert login.findall(text) == [(berlin.iqn, f"127.0.0.1:{berlin.port}"), (paris.iqn, "127.0.0.1:3261")]
     assert command in text and text.count("multipath -a") == 1
+
+
+async def test_discovery_through_the_shim_lists_no_path_around_it(lab: QuorumSites) -> None:
+    node = await lab.add_host("node1", "paris", "--volume quorum")
+    assert await discover(*node.shim.address, node.iqn) == [(lab.sites.paris.iqn, [f"127.0.0.1:{node.shim.port},2"])]
 
 
 async def test_refused_shim_prints_one_line_with_the_fix(lab: QuorumSites) -> None:

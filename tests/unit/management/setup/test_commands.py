@@ -76,10 +76,25 @@ def test_sites_get_distinct_identities_and_admit_no_host(run: Run, init: str) ->
     assert joined["status"] == "pending" and Path(joined["http_password_file"]).read_text()
     berlin = load("a")
     paris = load("b")
-    assert berlin.serial < paris.serial and paris.iqn == f"iqn.2026-11.org.pairvol:paris-2-{paris.serial}"
+    assert berlin.serial < paris.serial and paris.iqn == berlin.iqn
     tags = [[group.tag for group in all_portal_groups(each.portals, each.portal_groups)] for each in (berlin, paris)]
     assert tags == [[1], [2]]
     assert all(rule.initiator == NOBODY for (rule,) in (berlin.access, paris.access))
+
+
+def test_installations_with_equal_site_names_have_different_target_names(run: Run, init: str) -> None:
+    name = run(init)["iqn"]
+    assert run(init)["iqn"] == name
+    assert run(init.replace("--state-dir a", "--state-dir c"))["iqn"] != name
+
+
+def test_sites_of_an_earlier_installation_keep_a_target_name_each(run: Run, init: str) -> None:
+    name = f"iqn.2026-11.org.pairvol:berlin-{run(init)['serial']}"
+    run(f"{init} --target-name {name}")  # the record that version 0.2.0 wrote
+
+    berlin = run(init)
+    paris = run(f"join Paris_2 --address 127.0.0.2 --state-dir b {berlin['token']}")
+    assert (berlin["iqn"], paris["iqn"]) == (name, f"iqn.2026-11.org.pairvol:paris-2-{paris['serial']}")
 
 
 @pytest.mark.usefixtures("without_etcd")
