@@ -164,7 +164,9 @@ class _Site:
 def _make_default_setup(options: SiteOptions, serial: str) -> Setup:
     portal = Address(options.host, ISCSI_PORT)
     link_address = Address(options.host, LINK_PORT)
-    iqn = f"iqn.2026-11.org.pairvol:{serial}"  # random, so that installations differ; a token has the name for a join
+
+    # The serial number is random, so installations differ. Unlike a hyphen, the dot cannot match name_target.
+    iqn = f"iqn.2026-11.org.pairvol:disks.{serial}"
     return Setup(options.name, serial, iqn, (portal,), link_address, generate_certificate(serial))
 
 

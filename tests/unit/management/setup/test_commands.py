@@ -76,7 +76,7 @@ def test_sites_get_distinct_identities_and_admit_no_host(run: Run, init: str) ->
     assert joined["status"] == "pending" and Path(joined["http_password_file"]).read_text()
     berlin = load("a")
     paris = load("b")
-    assert berlin.serial < paris.serial and paris.iqn == berlin.iqn
+    assert berlin.serial < paris.serial and paris.iqn == berlin.iqn == f"iqn.2026-11.org.pairvol:disks.{berlin.serial}"
     tags = [[group.tag for group in all_portal_groups(each.portals, each.portal_groups)] for each in (berlin, paris)]
     assert tags == [[1], [2]]
     assert all(rule.initiator == NOBODY for (rule,) in (berlin.access, paris.access))
