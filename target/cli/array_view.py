@@ -1,16 +1,15 @@
 """Output of ``pairvol status -v``: the array, its volumes and its host sessions."""
 
-from collections.abc import Sequence
-
 from storage_model.options.sizes import format_bytes
 from target.model.array_report import ArrayReport, UnitReport
+from target.runtime.output.blocks import TITLE, WARNING, Block, Paragraph, Styled, Table
 
 _UNIT_COLUMNS = "LUN", "VOLUME", "SIZE", "READ", "WRITTEN", "RESERVED", "BACKING STORE"
 _SESSION_COLUMNS = "HOST", "ADDRESS", "PORTAL GROUP", "UPTIME"
 
 
-def format_array_report(report: ArrayReport, before: ArrayReport | None = None) -> list[str]:
-    """Format the array's status report as the lines that ``pairvol status -v`` prints.
+def format_array_report(report: ArrayReport, before: ArrayReport | None = None) -> list[Block]:
+    """Format the array's status report as the blocks that ``pairvol status -v`` prints.
 
     If ``before`` holds an earlier report, I/O is shown as rates since that report. Otherwise it is shown as totals
     since the array's first report.
@@ -25,12 +24,12 @@ def format_array_report(report: ArrayReport, before: ArrayReport | None = None) 
     ]
     title = f"{report.name}  version {report.version}, up {up}"
     return [
-        title,
-        *report.problems,
+        Paragraph("", Styled(title, TITLE)),
+        *(Paragraph("", Styled(problem, WARNING)) for problem in report.problems),
         "",
-        *format_table([_UNIT_COLUMNS, *units]),
+        Table(_UNIT_COLUMNS, units, details=("RESERVED", "BACKING STORE")),
         "",
-        *format_table([_SESSION_COLUMNS, *sessions]),
+        Table(_SESSION_COLUMNS, sessions),
     ]
 
 
@@ -49,12 +48,6 @@ def _unit_row(unit: UnitReport, before: UnitReport | None, seconds: float) -> tu
 
 def _per_second(now: tuple[int, int], before: tuple[int, int], seconds: float) -> tuple[int, int]:
     return round((now[0] - before[0]) / seconds), round((now[1] - before[1]) / seconds)
-
-
-def format_table(rows: Sequence[Sequence[str]]) -> list[str]:
-    """Return ``rows``, of which the first is the heading, as lines with left-aligned columns."""
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
 
 
 def _format_duration(seconds: float) -> str:

@@ -36,6 +36,10 @@ from target.model.management.command import (
 )
 from target.model.management.plan import Consent, Plan
 from target.pair_control.exit_codes import OK
+from target.runtime.output.blocks import (
+    Output,
+)
+from target.runtime.output.streams import render
 from target.runtime.prompt import can_ask, confirm_plan
 
 if TYPE_CHECKING:
@@ -141,11 +145,11 @@ class Call(Generic[RequestT, ResultT]):
     """A management command of the array, with the conversions between it and the command line.
 
     ``build_request`` may raise UserError. By default, each field of the request is the option of the same name.
-    ``format_result`` returns the text to print without --json. ``follow`` runs after the result is printed.
+    ``format_result`` returns the output to print without --json. ``follow`` runs after the result is printed.
     """
 
     spec: CommandSpec[RequestT, ResultT]
-    format_result: Callable[[ResultT], str]
+    format_result: Callable[[ResultT], Output]
     build_request: Callable[[argparse.Namespace], RequestT] | None = None
     exit_status: Callable[[ResultT], int] = lambda result: OK
     follow: Callable[[ApiClient, argparse.Namespace, ResultT], Awaitable[None]] | None = None
@@ -244,7 +248,7 @@ def choosing_command(
 def array_command(
     spec: CommandSpec[RequestT, ResultT],
     help_text: str,
-    format_result: Callable[[ResultT], str],
+    format_result: Callable[[ResultT], Output],
     add_arguments: AddArguments = lambda parser: None,
     build_request: Callable[[argparse.Namespace], RequestT] | None = None,
     exit_status: Callable[[ResultT], int] = lambda result: OK,
@@ -269,10 +273,10 @@ def print_plan(args: argparse.Namespace, plan: Plan, missing_options: str = "") 
     return OK
 
 
-def print_result(args: argparse.Namespace, result: JsonObject, text: str) -> None:
-    """Print ``result`` as JSON if the command line has --json, and otherwise ``text``."""
-    if output := json.dumps(result, indent=2) if args.json else text:
-        print(output, flush=True)
+def print_result(args: argparse.Namespace, result: JsonObject, output: Output) -> None:
+    """Print ``result`` as JSON if the command line has --json, and otherwise ``output``."""
+    if text := json.dumps(result, indent=2) if args.json else render(output):
+        print(text, flush=True)
 
 
 def add_name(parser: argparse.ArgumentParser, *, is_optional: bool = False) -> None:

@@ -1,13 +1,11 @@
 """Output of ``pairvol health`` and ``pairvol status``. [IO]"""
 
-import textwrap
 from collections import Counter
 from collections.abc import Sequence
 from datetime import date, datetime
 
 from storage_model.nexus import shorten_name
 from storage_model.options.sizes import format_bytes
-from target.cli.array_view import format_table
 from target.model.health.facts import Service
 from target.model.health.report import (
     QUORUM_DISK,
@@ -23,6 +21,7 @@ from target.model.health.report import (
     list_names,
 )
 from target.model.health.verification import Outcome
+from target.runtime.output.blocks import BAD, GOOD, TITLE, WARNING, Advice, Block, Cell, Paragraph, Styled, Table
 
 MAX_LINES_PER_KIND = 5
 MAX_SCHEDULE_LINES = 10
@@ -34,13 +33,25 @@ _OUTCOMES = {
 }
 _SUBJECT_WIDTH = 8
 _MAX_SUBJECT_WIDTH = 24
-_TABLE_WIDTH = 80
-_MIN_ANSWER_WIDTH = 24
+_LEVEL_STYLES = {Level.HEALTHY: GOOD, Level.AT_RISK: WARNING, Level.NO_SERVICE: BAD}
+_STATE_STYLES = {
+    "in sync": GOOD,
+    "in sync, protected": GOOD,
+    "armed": GOOD,
+    "not replicated": "",
+    "offline": BAD,
+    "split brain": BAD,
+}
 
 
-def format_health(health: Health) -> list[str]:
+def style_state(state: str) -> Styled:
+    """Return a volume's state in its colour. Any state that is not listed means reduced redundancy."""
+    return Styled(state, _STATE_STYLES.get(state, WARNING))
+
+
+def present_health(health: Health) -> list[Block]:
     """Return the headline, one line for each finding, the suggested commands, quorum disks, schedules and snapshots."""
-    lines = [*format_findings(health), *_format_quorum_disks(health.volumes), *_format_schedules(health.schedules)]
+    lines = [*_format_quorum_disks(health.volumes), *_format_schedules(health.schedules)]
     lines += _format_verifies(health.volumes)
     if space := ", ".join(
         f"{_format_snapshot_space(site)} at {site.name}"
@@ -48,7 +59,10 @@ def format_health(health: Health) -> list[str]:
         if any(each.used_bytes for each in site.snapshots)
     ):
         lines.append(f"Snapshots use {space}")
-    return [health.format_headline(_format_time(health.since)), *(f"  {line}" for line in lines)]
+
+    headline = health.format_headline(_format_time(health.since))
+    title = Styled(headline.removesuffix(health.summary), f"{TITLE} {_LEVEL_STYLES[health.level]}")
+    return [Paragraph(title, health.summary), *present_findings(health), *(Paragraph("  ", line) for line in lines)]
 
 
 def _format_quorum_disks(volumes: Sequence[VolumeHealth]) -> list[str]:
@@ -89,37 +103,41 @@ def _format_snapshot_space(site: SiteSummary) -> str:
     return format_bytes(sum(each.used_bytes for each in site.snapshots))
 
 
-def format_findings(health: Health) -> list[str]:
+def present_findings(health: Health) -> list[Block]:
     """Return one line for each finding, followed by the suggested commands. Long lists are cut short."""
     counts = Counter[Kind]()
     rows = []
     for finding in sorted(health.findings, key=lambda each: bool(each.volumes)):  # the causes, then their effects
         counts[finding.kind] += 1
         if counts[finding.kind] <= MAX_LINES_PER_KIND:
-            rows.append((finding.subject, finding.describe(_format_time(finding.since))))
+            subject = Styled(finding.subject, _LEVEL_STYLES[finding.level])
+            rows.append((subject, finding.describe(_format_time(finding.since))))
     if hidden := len(health.findings) - len(rows):
-        rows.append(("", f"and {hidden} more of these kinds; see pairvol health --json"))
-    return [*_align(rows), *_format_fixes(health.findings)]
+        rows.append((Styled("", ""), f"and {hidden} more of these kinds; see pairvol health --json"))
+    return [*_align(rows, indent="  "), *_format_fixes(health.findings)]
 
 
-def _align(rows: Sequence[tuple[str, str]]) -> list[str]:
-    width = max([_SUBJECT_WIDTH, *(len(subject) for subject, _ in rows if len(subject) <= _MAX_SUBJECT_WIDTH)])
-    return [f"{subject:<{width}}  {text}" for subject, text in rows]
+def _align(rows: Sequence[tuple[Styled, Cell]], indent: str = "") -> list[Paragraph]:
+    lengths = (len(subject.text) for subject, _ in rows)
+    width = max([_SUBJECT_WIDTH, *(length for length in lengths if length <= _MAX_SUBJECT_WIDTH)])
+    return [Paragraph(Styled(f"{indent}{subject.text:{width}}  ", subject.style), text) for subject, text in rows]
 
 
-def _format_fixes(findings: Sequence[Finding]) -> list[str]:
+def _format_fixes(findings: Sequence[Finding]) -> list[Advice]:
     """Return the suggested commands. While one can restore service, replacing a site or the witness is left out."""
     if any(finding.level is Level.NO_SERVICE and finding.fixes for finding in findings):
         findings = [finding for finding in findings if finding.kind not in (Kind.LINK_DOWN, Kind.WITNESS_UNUSABLE)]
     commands: dict[str, dict[str, None]] = {}
     for fix in (fix for finding in findings for fix in finding.fixes):
         commands.setdefault(fix.condition, {})[fix.command] = None
-    lines = []
+
+    advice = []
     for condition, all_commands in commands.items():
-        lines += [f"{condition}: {command}" for command in list(all_commands)[:MAX_COMMANDS_PER_CONDITION]]
-        if len(all_commands) > MAX_COMMANDS_PER_CONDITION:
-            lines[-1] += f" (and {len(all_commands) - MAX_COMMANDS_PER_CONDITION} more; see pairvol health --json)"
-    return lines
+        *first, last = list(all_commands)[:MAX_COMMANDS_PER_CONDITION]
+        hidden = len(all_commands) - MAX_COMMANDS_PER_CONDITION
+        advice += [Advice(condition, command) for command in first]
+        advice.append(Advice(condition, last, f"(and {hidden} more; see pairvol health --json)" if hidden > 0 else ""))
+    return advice
 
 
 def _format_time(seconds: float | None) -> str:
@@ -130,69 +148,64 @@ def _format_time(seconds: float | None) -> str:
     return f"{time:%H:%M:%S}" if time.date() == date.today() else f"{time:%Y-%m-%d %H:%M:%S}"
 
 
-def format_status(health: Health) -> list[str]:
+def present_status(health: Health) -> list[Block]:
     """Return the sites, the witness, tables of the volumes and of each cluster's nodes, and the health."""
-    rows = [(site.name, _describe_site(site, is_local=site is health.sites[0])) for site in health.sites]
+    rows = [(Styled(site.name, TITLE), _describe_site(site, is_local=site is health.sites[0])) for site in health.sites]
     if witness := _describe_witness(health.sites):
-        rows.append(("witness", witness))
-    table = [*_format_volumes(health), ""] if health.volumes else []
+        rows.append((Styled("witness", TITLE), witness))
+    table: list[Block] = [_format_volumes(health), ""] if health.volumes else []
     for cluster in health.clusters:
         if cluster.nodes:
             table += [*_format_cluster(cluster), ""]
-    return [*_align(rows), "", *table, *format_health(health)]
+    return [*_align(rows), "", *table, *present_health(health)]
 
 
-def _format_cluster(cluster: ClusterHealth) -> list[str]:
-    """Return a title and the table of the nodes. A long reason is wrapped within its column."""
+def _format_cluster(cluster: ClusterHealth) -> list[Block]:
+    """Return a title and the table of the nodes."""
     names = [shorten_name(node.name) for node in cluster.nodes]
     if len(set(names)) < len(names):
         names = [node.name for node in cluster.nodes]
 
-    rows = [("NODE", "SITE", "ROLE")]
-    for name, node in zip(names, cluster.nodes, strict=True):
-        rows.append((name, node.site or "-", "owner" if node.is_owner else "standby"))
-    starts = format_table(rows)
-    indent = max(map(len, starts)) + 2
-    width = max(_TABLE_WIDTH, indent + _MIN_ANSWER_WIDTH)
-
-    lines = [f"Cluster {cluster.group}: {cluster.protection}"]
-    for start, answer in zip(starts, ("CAN TAKE OVER", *map(_format_answer, cluster.nodes)), strict=True):
-        lines += textwrap.wrap(answer, width, initial_indent=start.ljust(indent), subsequent_indent=" " * indent)
-    return lines
+    rows = [
+        (name, node.site or "-", "owner" if node.is_owner else "standby", _format_answer(node))
+        for name, node in zip(names, cluster.nodes, strict=True)
+    ]
+    title = Paragraph(Styled(f"Cluster {cluster.group}: ", TITLE), cluster.protection)
+    return [title, Table(("NODE", "SITE", "ROLE", "CAN TAKE OVER"), rows)]
 
 
-def _format_answer(node: NodeHealth) -> str:
+def _format_answer(node: NodeHealth) -> Cell:
     if node.can_take_over:
-        return "-" if node.is_owner else "yes"
-    return f"{'unknown' if node.can_take_over is None else 'no'}: {node.reason}"
+        return "-" if node.is_owner else Styled("yes", GOOD)
+    return Styled(f"{'unknown' if node.can_take_over is None else 'no'}: {node.reason}", WARNING)
 
 
-def _describe_site(site: SiteSummary, *, is_local: bool) -> str:
+def _describe_site(site: SiteSummary, *, is_local: bool) -> Styled:
     if not site.is_reachable:
-        return "not connected"
+        return Styled("not connected", BAD)
     free = [format_bytes(each.free_bytes) for each in site.file_systems]
-    return ("this site" if is_local else "connected") + (f", {' + '.join(free)} free" if free else "")
+    return Styled(("this site" if is_local else "connected") + (f", {' + '.join(free)} free" if free else ""), "")
 
 
-def _describe_witness(sites: Sequence[SiteSummary]) -> str:
-    """Return the witness's addresses and the sites that can use it, or "" if it is neither configured nor needed."""
+def _describe_witness(sites: Sequence[SiteSummary]) -> Styled | None:
+    """Return the witness's addresses and the sites that can use it, or None if it is neither configured nor needed."""
     witness = sites[0].witness
     if witness is None or not (witness.endpoints or witness.is_needed):
-        return ""
+        return None
     addresses = ", ".join(endpoint.url.partition("://")[2] for endpoint in witness.endpoints)
     users = " and ".join(site.name for site in sites if site.witness is not None and site.witness.is_usable)
     without_users = "not usable" if witness.is_needed or witness.reason else "not needed yet"
     state = f"usable from {users}" if users else without_users
-    return f"{addresses}, {state}" if addresses else state
+    return Styled(f"{addresses}, {state}" if addresses else state, BAD if witness.is_needed and not users else "")
 
 
-def _format_volumes(health: Health) -> list[str]:
+def _format_volumes(health: Health) -> Table:
     """Return the table of volumes. The columns PAIR and GROUP are left out if they would repeat the volumes' names."""
     volumes = health.volumes
     has_pair_names = any(each.pair not in ("", each.name) for each in volumes)
     has_groups = any(each.group not in ("", each.pair) for each in volumes)
     has_primaries = any(each.primary for each in volumes)
-    columns = {
+    columns: dict[str, list[Cell]] = {
         "VOLUME": [each.name for each in volumes],
         "LUN": [str(each.lun) for each in volumes],
         "SIZE": [format_bytes(each.size_bytes) for each in volumes],
@@ -202,13 +215,13 @@ def _format_volumes(health: Health) -> list[str]:
         "GROUP": [each.group or "-" for each in volumes if has_groups],
         "PRIMARY": [each.primary or "-" for each in volumes if has_primaries],
         "SERVED AT": [_describe_service(each, health.sites) if each.service else "-" for each in volumes],
-        "STATE": [each.state for each in volumes],
+        "STATE": [style_state(each.state) for each in volumes],
     }
     columns = {title: cells for title, cells in columns.items() if cells}
-    return format_table([list(columns), *zip(*columns.values(), strict=True)])
+    return Table(list(columns), list(zip(*columns.values(), strict=True)), details=("LUN", "SIZE", "USED", "PAIR"))
 
 
-def _describe_service(volume: VolumeHealth, sites: Sequence[SiteSummary]) -> str:
+def _describe_service(volume: VolumeHealth, sites: Sequence[SiteSummary]) -> Cell:
     if not volume.pair and Service.STANDBY in volume.service:
         return "another gateway"
     services = list(zip(sites, volume.service, strict=False))
@@ -217,4 +230,4 @@ def _describe_service(volume: VolumeHealth, sites: Sequence[SiteSummary]) -> str
         for site, service in services
         if service in (Service.READ_WRITE, Service.READ_ONLY)
     ]
-    return ", ".join(served) or ("not here" if Service.UNKNOWN in volume.service else "no site")
+    return ", ".join(served) or Styled("not here" if Service.UNKNOWN in volume.service else "no site", BAD)

@@ -7,26 +7,34 @@ from dataclasses import replace
 
 from storage_model.options.sizes import format_bytes
 from target.cli.command import print_error
-from target.cli.live_output import LiveOutput
 from target.model.management.progress import Progress, format_time_left
+from target.runtime.output.blocks import (
+    Bar,
+    Block,
+    format_plain,
+)
+from target.runtime.output.streams import LiveOutput
 
-_BAR_WIDTH = 20
 _LATEST_SAMPLE_WEIGHT = 0.3
 
 
-def format_progress(progress: Progress, *, has_bar: bool = False) -> str:
+def format_progress(progress: Progress) -> str:
     """Return a line such as ``copying db: 50%, 8.0 MiB of 16.0 MiB, 2.0 MiB/s, about 4 s``."""
+    (line,) = format_plain([present_progress(progress)])
+    return line
+
+
+def present_progress(progress: Progress) -> Block:
+    """Return a bar, or only a line if the total is unknown."""
     total_bytes = progress.total_bytes
     if not total_bytes:
         return f"{progress.text}: {format_bytes(progress.done_bytes)}" if progress.done_bytes else progress.text
+
     done_bytes = min(progress.done_bytes, total_bytes)
-    filled = "#" * (_BAR_WIDTH * done_bytes // total_bytes)
-    bar = f"[{filled:.<{_BAR_WIDTH}}] " if has_bar else ""
-    text = f"{progress.text}: {bar}{100 * done_bytes // total_bytes}%"
-    text += f", {format_bytes(done_bytes)} of {format_bytes(total_bytes)}"
+    figures = f"{100 * done_bytes // total_bytes}%, {format_bytes(done_bytes)} of {format_bytes(total_bytes)}"
     if (rate := progress.bytes_per_second) and done_bytes < total_bytes:
-        text += f", {format_bytes(rate)}/s{format_time_left((total_bytes - done_bytes) // rate)}"
-    return text
+        figures += f", {format_bytes(rate)}/s{format_time_left((total_bytes - done_bytes) // rate)}"
+    return Bar(progress.text, done_bytes / total_bytes, figures)
 
 
 class RateEstimator:
@@ -66,8 +74,8 @@ class ProgressView:
             print_error(progress.text)
             return
         (progress,) = self._rates.add_rates([progress], asyncio.get_running_loop().time())
-        self._output.show([format_progress(progress, has_bar=sys.stderr.isatty())])
+        self._output.show([present_progress(progress)])
 
     def close(self) -> None:
         """Erase the latest progress from a terminal, so that other output can follow."""
-        self._output.show(())
+        self._output.erase()

@@ -15,16 +15,17 @@ def print_instructions(sites: Sites) -> None:
     transcript.begin_section(
         "Both sites stay up",
         "Run any command in another terminal. The last one admits your own initiator, and prints its login:",
-        f"  {berlin} status",
-        f"  {_format_command(sites.paris)} events",
-        f"  {berlin} host add iqn.2026-11.org.example:mine --volume data",
-        "",
-        f"Or log in as one of the demo's hosts, through its shim. LUN {luns}.",
     )
+    transcript.print_commands(
+        f"{berlin} status",
+        f"{_format_command(sites.paris)} events",
+        f"{berlin} host add iqn.2026-11.org.example:mine --volume data",
+    )
+    transcript.print("", f"Or log in as one of the demo's hosts, through its shim. LUN {luns}.")
     for site in sites.both:
         address, port = site.portal.address
         url = f"iscsi://{site.account.user}%{site.account.secret}@{address}:{port}/{site.portal.target_name}"
-        transcript.print(f"  iscsi-inq -i {site.initiator_name} {shlex.quote(f'{url}/{QUORUM.lun}')}")
+        transcript.print_commands(f"iscsi-inq -i {site.initiator_name} {shlex.quote(f'{url}/{QUORUM.lun}')}")
     transcript.print(
         "These are libiscsi's URLs, with CHAP_USER%CHAP_SECRET before the @. The initiator name must be the one shown.",
         "",

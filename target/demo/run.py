@@ -55,7 +55,7 @@ async def _run(options: Options, directory: Path) -> None:
     transcript = Transcript(is_verbose=options.is_verbose, pause_seconds=pause_seconds)
     transcript.print("Two sites, berlin and paris, on this machine. Each has a storage array and a simulated host.")
     if options.is_verbose:
-        transcript.print(_LEGEND)
+        transcript.print(*_LEGEND.splitlines())
 
     async with AsyncExitStack() as processes:
         sites = await DemoOperator(options, directory, transcript, processes).run()

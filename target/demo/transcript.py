@@ -1,15 +1,19 @@
 """The output of the demo, and its checks. Lines that are marked as detail appear only with ``-v``. [IO]"""
 
 import asyncio
-import os
-import sys
 import time
 
 from storage_model.errors import PairvolError
+from target.runtime.output.blocks import (
+    BAD,
+    GOOD,
+    TITLE,
+    Block,
+    Paragraph,
+    Styled,
+)
+from target.runtime.output.streams import render
 
-_BOLD = "1"
-_RED = "31"
-_GREEN = "32"
 _SUBJECT_WIDTH = 13
 
 
@@ -23,15 +27,19 @@ class Transcript:
     def __init__(self, *, is_verbose: bool, pause_seconds: float = 0.0) -> None:
         self._is_verbose = is_verbose
         self._pause_seconds = pause_seconds
-        self._has_colour = sys.stdout.isatty() and not os.environ.get("NO_COLOR")
         self._started_at = time.monotonic()
         self._passed_checks = 0
 
-    def print(self, *lines: str) -> None:
-        print(*lines, sep="\n", flush=True)
+    def print(self, *blocks: Block) -> None:
+        """Print ``blocks``. A terminal gets a string wrapped, like a paragraph."""
+        print(render(Paragraph("", each) if isinstance(each, str) else each for each in blocks), flush=True)
+
+    def print_commands(self, *commands: str) -> None:
+        """Print commands to paste, which are never wrapped."""
+        print(*(f"  {command}" for command in commands), sep="\n", flush=True)
 
     def begin_section(self, title: str, *introduction: str) -> None:
-        self.print("", self._style(title, _BOLD), *introduction)
+        self.print("", Paragraph("", Styled(title, TITLE)), *introduction)
 
     async def begin_step(self, title: str, *, figure: int | None = None, is_detail: bool = False) -> None:
         """Pause, and print the title of the next step. ``figure`` is its number in the patent."""
@@ -41,11 +49,11 @@ class Transcript:
         if self._is_verbose:
             self.print("")
             title = title if figure is None else f"Figure {figure}: {title}"
-        self.print(f"  {self._style(title, _BOLD)}")
+        self.print(Paragraph("  ", Styled(title, TITLE)))
 
     def report(self, subject: str, event: str, *, is_detail: bool = False, style: str = "") -> None:
         if self._is_verbose or not is_detail:
-            self.print(f"    {self._style(subject.ljust(_SUBJECT_WIDTH), style)} {event}")
+            self.print(Paragraph(Styled(f"    {subject:{_SUBJECT_WIDTH}} ", style), event))
 
     def report_command(self, machine: str, command: str) -> None:
         self.report(f"{machine}$", f"pairvol {command}")
@@ -53,14 +61,11 @@ class Transcript:
     def check(self, claim: str, is_true: bool, otherwise: str, *, is_detail: bool = False) -> None:
         """Print ``claim``. Unless it ``is_true``, also print the observation ``otherwise``, and raise CheckFailed."""
         if not is_true:
-            self.report("FAILED", f"{claim}: {otherwise}", style=_RED)
+            self.report("FAILED", f"{claim}: {otherwise}", style=BAD)
             raise CheckFailed(f"a check failed: {otherwise}")
         self._passed_checks += 1
-        self.report("ok", claim, is_detail=is_detail, style=_GREEN)
+        self.report("ok", claim, is_detail=is_detail, style=GOOD)
 
     def summarize(self) -> None:
         seconds = time.monotonic() - self._started_at
-        self.print("", self._style(f"all {self._passed_checks} checks passed, {seconds:.1f} s", _GREEN))
-
-    def _style(self, text: str, style: str) -> str:
-        return f"\x1b[{style}m{text}\x1b[0m" if style and self._has_colour else text
+        self.print("", Paragraph("", Styled(f"all {self._passed_checks} checks passed, {seconds:.1f} s", GOOD)))

@@ -11,11 +11,12 @@ from unittest.mock import patch
 
 from storage_model.errors import PairvolError
 from target.cli.arguments import parse_arguments
-from target.cli.live_output import LiveOutput
 from target.cli.portal_command import run_with_cdbs
 from target.cli.table import load_commands
 from target.model.management.pair import PAIR_RESYNC, PAIR_SPLIT
 from target.pair_control.commands import resync, split
+from target.runtime.output import streams
+from target.runtime.output.streams import LiveOutput
 from tests.simulation.arrays import IQN, PORTAL, SimulatedArray
 from tests.simulation.oracle import Oracle
 from tests.simulation.sites import Sites
@@ -93,6 +94,7 @@ class CliOperator:
         with ExitStack() as patches:
             for module in _PRINTING_MODULES:
                 patches.enter_context(patch.object(module, "print", collect, create=True))
+            patches.enter_context(patch.object(streams, "_is_terminal", lambda stream: False))  # plain text
             patches.enter_context(patch.object(LiveOutput, "show"))  # progress lines would reach the real terminal
             status = await self._sites.operator.start(main())
         self._journal.note("operator", array.name, f"pairvol {command}: exit status {status}")

@@ -4,11 +4,14 @@ import re
 
 from storage_model.pair.states import FenceLevel, PairRole, PairState
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
-from target.cli.health_view import format_health
+from target.cli.health_view import present_health, present_status
 from target.model.health.binding import list_commands
 from target.model.health.evaluate import evaluate_health
 from target.model.health.facts import LinkFacts, Service, SiteFacts, VolumeFacts
 from target.model.health.report import Health
+from target.runtime.output.blocks import (
+    format_plain,
+)
 
 LINKED = StatusFlag.QUORUM | StatusFlag.LINK_UP | StatusFlag.CONFIGURED
 P_VOL = PairStatus(
@@ -46,3 +49,13 @@ def suggested_commands(status: PairStatus) -> list[str]:
 def mask_advice_id(text: str) -> str:
     """Return ``text`` with ID in place of each digest, which depends on the epochs."""
     return re.sub(r"--advice \w+", "--advice ID", text)
+
+
+def format_health(health: Health) -> list[str]:
+    """Return the lines that ``pairvol health`` prints to a pipe."""
+    return format_plain(present_health(health))
+
+
+def format_status(health: Health) -> list[str]:
+    """Return the lines that ``pairvol status`` prints to a pipe."""
+    return format_plain(present_status(health))

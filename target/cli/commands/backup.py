@@ -8,7 +8,6 @@ from dataclasses import replace
 from datetime import UTC, datetime
 
 from storage_model.options.sizes import format_bytes
-from target.cli.array_view import format_table
 from target.cli.client import array_command
 from target.cli.commands.snapshot import AT_HELP, KEEP_HELP, NAME_HELP, add_notes, format_restored_volumes
 from target.cli.connection import SiteRule
@@ -39,6 +38,15 @@ from target.model.management.backup import (
     VaultResult,
 )
 from target.pair_control.exit_codes import NOT_REACHED, OK, USER_ERROR
+from target.runtime.output.blocks import (
+    BAD,
+    GOOD,
+    WARNING,
+    Block,
+    Paragraph,
+    Styled,
+    Table,
+)
 from target.volumes.block_device import find_stable_path
 
 _MAX_UNIX_TIME = 2.0**37
@@ -189,23 +197,27 @@ def _format_expected(result: ScheduleResult) -> str:
     return f"{result.name}: {result.schedule.describe() if result.schedule else 'no backup is expected'}"
 
 
-def _format_list(result: BackupList) -> Iterator[str]:
-    rows = [("NAME", "RECOVERY POINT (UTC)", "AGE", "SENT", "FROM", "VAULT", "VOLUMES", "KEPT", "STATE")]
+def _format_list(result: BackupList) -> Iterator[Block]:
+    heading = ("NAME", "RECOVERY POINT (UTC)", "AGE", "SENT", "FROM", "VAULT", "VOLUMES", "KEPT", "STATE")
+    rows = []
     for each in result.points:
         figures = format_age(each.age_seconds), format_bytes(each.sent_bytes)
         volumes = ",".join(volume.name for volume in each.volumes)
         state = f"damaged: {each.problem}" if each.problem else "valid"
         state += f"; lacks {','.join(each.provenance.lacks)}" if each.provenance.lacks else ""
-        rows.append((each.name, each.point, *figures, each.site, each.vault, volumes, _format_kept(each), state))
+        styled = Styled(state, BAD if each.problem else WARNING if each.provenance.lacks else GOOD)
+        rows.append((each.name, each.point, *figures, each.site, each.vault, volumes, _format_kept(each), styled))
     if result.points:
-        yield from format_table(rows)
+        yield Table(heading, rows, details=("VOLUMES", "KEPT"))
         if result.is_summary:
-            yield "This is the newest point of each backup. For all points, run: pairvol backup list NAME"
+            yield Paragraph(
+                "", "This is the newest point of each backup. For all points, run: pairvol backup list NAME"
+            )
     elif not result.errors:
         yield "no recovery points" + (" yet" if result.schedules else "; see pairvol backup add --help")
     schedules = (replace(each, problem="") if each.problem in result.errors else each for each in result.schedules)
-    yield from (f"{each.name}: {each.describe()}" for each in schedules)
-    yield from (f"not listed: {error}" for error in result.errors)
+    yield from (Paragraph(f"{each.name}: ", each.describe()) for each in schedules)
+    yield from (Paragraph(Styled("not listed: ", WARNING), error) for error in result.errors)
 
 
 def _format_restored(result: BackupRestoreResult) -> str:
@@ -294,7 +306,7 @@ COMMANDS = [
     array_command(
         BACKUP_LIST,
         "list the recovery points, and the progress of transfers",
-        lambda result: "\n".join(_format_list(result)),
+        _format_list,
         _add_list_arguments,
         exit_status=lambda result: USER_ERROR if result.errors else OK,
         sites=SiteRule.ANY,

@@ -3,6 +3,7 @@
 import argparse
 import asyncio
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
@@ -13,8 +14,16 @@ from target.cli.client import array_command, print_result
 from target.cli.connection import SiteRule
 from target.model.backup.periods import parse_interval
 from target.model.management.events import EVENTS, EventsRequest, EventsResult
+from target.runtime.output.blocks import (
+    BAD,
+    WARNING,
+    Block,
+    Paragraph,
+    Styled,
+)
 
 _FOLLOW_SECONDS = 1.0
+_LEVEL_STYLES = {"warning": WARNING, "error": BAD}
 
 
 def _add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -39,14 +48,15 @@ def _build_request(args: argparse.Namespace) -> EventsRequest:
     return EventsRequest(args.name or "", 0 if args.since is None else parse_since(args.since, time.time()))
 
 
-def _format_events(result: EventsResult) -> str:
+def _format_events(result: EventsResult) -> Iterator[Block]:
     width = max((len(event.site) for event in result.events), default=0)
-    lines = [
-        f"{time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(event.time))}  {event.site:{width}}"
-        f"  {event.level:7}  {event.text}"
-        for event in result.events
-    ]
-    return "\n".join((*(lines or ["no matching events"]), *(f"note: {note}" for note in result.notes)))
+    for event in result.events:
+        when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(event.time))
+        label = f"{when}  {event.site:{width}}  {event.level:7}  "
+        yield Paragraph(Styled(label, _LEVEL_STYLES.get(event.level, "")), event.text)
+    if not result.events:
+        yield "no matching events"
+    yield from (Paragraph("note: ", note) for note in result.notes)
 
 
 async def _follow(api: ApiClient, args: argparse.Namespace, result: EventsResult) -> None:

@@ -2,6 +2,7 @@
 
 import argparse
 import shlex
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -9,7 +10,6 @@ from typing import Any
 from initiator_shim.chap_arguments import load_account
 from initiator_shim.config import DEFAULT_LISTEN
 from storage_model.errors import UserError
-from target.cli.array_view import format_table
 from target.cli.client import Call, array_command, choosing_command
 from target.cli.command import SURPLUS_WORD
 from target.cli.connection import SiteRule
@@ -28,6 +28,15 @@ from target.model.management.hosts import (
     HostRemoveResult,
     ListedHost,
     Portal,
+)
+from target.runtime.output.blocks import (
+    GOOD,
+    WARNING,
+    Cell,
+    Output,
+    Paragraph,
+    Styled,
+    Table,
 )
 
 MULTIPATH_CONF = """\
@@ -67,7 +76,7 @@ _VOLUME_ADVICE = {SURPLUS_WORD: "--volume before the names of volumes"}
 _START_SHIM = "pairvol shim --systemd {}"
 _STOP_SHIM = "systemctl disable --now pairvol-shim"
 _RESCAN = "iscsiadm -m session --rescan"
-_LIST_HEADER = ("HOST", "SITE", "NEAR", "ACCESS", "CHAP", "SESSIONS", "VOLUMES")
+_LIST_HEADER = ("HOST", "NEAR", "ACCESS", "CHAP", "SESSIONS", "VOLUMES")
 
 
 class _ExtendNames(argparse.Action):
@@ -303,10 +312,16 @@ def _format_reattached(result: HostReattachResult) -> str:
     return "\n".join(lines)
 
 
-def _format_list(result: HostListResult) -> str:
+def _format_list(result: HostListResult) -> Output:
     sites = result.sites
-    rows = sorted((_format_row(site.site, host) for site in sites for host in site.hosts), key=lambda row: row[0])
-    lines = format_table([_LIST_HEADER, *rows]) if rows else ["no hosts"]
+    rules: dict[str, list[tuple[str, ListedHost]]] = {}
+    for site in sites:
+        for host in site.hosts:
+            rules.setdefault(host.name, []).append((site.site, host))
+    rows = [_format_row(name, rules[name]) for name in sorted(rules)]
+    table = Table(_LIST_HEADER, rows, details=("NEAR", "ACCESS", "CHAP"))
+
+    lines = []
     managed = {host.name for site in sites for host in site.hosts if host.managed}
     for site in sites:
         if not site.has_rules:
@@ -315,13 +330,27 @@ def _format_list(result: HostListResult) -> str:
         lines += [f"{name} is missing at {site.site}; see pairvol health" for name in sorted(missing)]
     if result.absent_site:
         lines.append(f"{result.absent_site} is not connected, so its hosts are not shown")
-    return "\n".join(lines)
+    return [table if rules else "no hosts", *(Paragraph("", Styled(line, WARNING)) for line in lines)]
 
 
-def _format_row(site: str, host: ListedHost) -> tuple[str, ...]:
+def _format_row(name: str, rules: Sequence[tuple[str, ListedHost]]) -> tuple[Cell, ...]:
+    """Return the row of a host from its rule at each site. A setting that differs is shown for each site."""
+
+    def merge(values: Sequence[str]) -> str:
+        if len(set(values)) == 1:
+            return values[0]
+        return "; ".join(f"{site}: {value}" for (site, _), value in zip(rules, values, strict=True))
+
+    near, access, chap, volumes = map(merge, zip(*(_describe_rule(host) for _, host in rules), strict=True))
+    counts = ", ".join(f"{site}: {host.sessions}" for site, host in rules)
+    sessions = Styled(counts, GOOD if all(host.sessions for _, host in rules) else "")
+    return name, near, access, chap, sessions, volumes
+
+
+def _describe_rule(host: ListedHost) -> tuple[str, ...]:
     access = ("admin, " if host.admin else "") + ("read-only" if host.read_only else "read-write")
     volumes = "all" if host.volumes is None else ", ".join(host.volumes) or "none"
-    return host.name, site, host.near or "-", access, host.chap, str(host.sessions), volumes
+    return host.near or "-", access, host.chap, volumes
 
 
 COMMANDS = [

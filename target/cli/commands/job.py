@@ -3,11 +3,14 @@
 import argparse
 import time
 
-from target.cli.array_view import format_table
 from target.cli.client import array_command
 from target.cli.connection import SiteRule
 from target.cli.progress_view import format_progress
 from target.model.management.job import JOB_CANCEL, JOB_LIST, CancelResult, JobInfo, JobList
+from target.runtime.output.blocks import (
+    Output,
+    Table,
+)
 
 _CANCEL_EPILOG = """\
 The job's changes so far stay, as after a crash, and repeating its command completes them. A copy that it has started
@@ -21,12 +24,14 @@ def _describe_state(job: JobInfo) -> str:
     return "; ".join(filter(None, facts)) or "running"
 
 
-def _format_list(result: JobList) -> str:
-    rows = [("ID", "STARTED", "COMMAND", "BY", "STATE")]
+def _format_list(result: JobList) -> Output:
+    if not result.jobs:
+        return f"no job is running at {result.site}"
+    rows = []
     for job in result.jobs:
         started = "-" if job.started_at is None else time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(job.started_at))
         rows.append((str(job.id), started, job.command, job.origin, _describe_state(job)))
-    return "\n".join(format_table(rows)) if result.jobs else f"no job is running at {result.site}"
+    return [Table(("ID", "STARTED", "COMMAND", "BY", "STATE"), rows, details=("STARTED", "BY"))]
 
 
 def _parse_id(text: str) -> int:

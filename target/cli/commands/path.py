@@ -7,7 +7,6 @@ import os
 from collections.abc import Awaitable, Callable
 
 from storage_model.errors import ErrorCode, UserError
-from target.cli.array_view import format_table
 from target.cli.command import LocalCommand
 from target.cli.paths.commands import print_problem
 from target.cli.paths.grants import Grants, Holder, Installation, open_grants
@@ -15,6 +14,10 @@ from target.cli.paths.needs import Need
 from target.cli.paths.permissions import PathUse, ServiceAccount
 from target.cli.systemd import ARRAY_SERVICE
 from target.model.management.command import IS_CHANGED
+from target.runtime.output.blocks import (
+    Table,
+)
+from target.runtime.output.streams import render
 from target.volumes.block_device import find_stable_path
 
 _GRANT_EPILOG = """\
@@ -99,7 +102,7 @@ async def _list(grants: Grants, args: argparse.Namespace) -> None:
     if args.json:
         print(json.dumps({"paths": [{"path": path, "use": use, "holder": by} for path, use, by in rows]}, indent=2))
     elif rows:
-        print("\n".join(format_table([("PATH", "USE", "GRANTED FOR"), *rows])))
+        print(render([Table(("PATH", "USE", "GRANTED FOR"), rows)]))
     else:
         print(f"no path is granted outside {ARRAY_SERVICE.state_dir}")
 

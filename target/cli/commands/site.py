@@ -2,10 +2,10 @@
 
 import argparse
 import time
+from collections.abc import Iterator
 from typing import Any
 
 from storage_model.errors import UserError
-from target.cli.array_view import format_table
 from target.cli.client import Call, array_command, choosing_command
 from target.cli.command import LocalCommand
 from target.cli.commands.setup import add_state_arguments, add_store_arguments, check_store_arguments, run_setup
@@ -50,6 +50,15 @@ from target.model.management.site import (
     SiteRemoveResult,
     SiteReplaceResult,
 )
+from target.runtime.output.blocks import (
+    BAD,
+    GOOD,
+    Block,
+    Cell,
+    Output,
+    Styled,
+    Table,
+)
 
 _EPILOG = """\
 Run this on the machine of the site that survives. Nothing changes until the token is used. Then the lost machine is
@@ -91,26 +100,24 @@ def _advise_rotation(result: SiteReplaceResult | SiteRemoveResult) -> str:
     )
 
 
-def _format_sites(result: SiteListResult) -> str:
-    rows: list[tuple[str, ...]] = [("SITE", "STATE", "LINK ADDRESS", "PORTALS", "STORE", "TARGET")]
+def _format_sites(result: SiteListResult) -> Output:
+    rows: list[tuple[Cell, ...]] = []
     for site in result.sites:
-        state = "this site" if site is result.sites[0] else "connected" if site.target else "not connected"
+        link = Styled("connected", GOOD) if site.target else Styled("not connected", BAD)
         cells = site.link_address, ", ".join(site.portals), site.store, site.target
-        rows.append((site.name, state, *(cell or "-" for cell in cells)))
-    return "\n".join(format_table(rows))
+        rows.append((site.name, "this site" if site is result.sites[0] else link, *(cell or "-" for cell in cells)))
+    return [Table(("SITE", "STATE", "LINK ADDRESS", "PORTALS", "STORE", "TARGET"), rows, details=("STORE", "TARGET"))]
 
 
-def _format_credentials(result: GrantListResult) -> str:
-    heading = ("KIND", "NAME", "SITES", "EXPIRES", "DETAIL")
+def _format_credentials(result: GrantListResult) -> Iterator[Block]:
     rows = [(each.kind, each.name, ", ".join(each.sites), _format_expiry(each), each.detail) for each in result.grants]
-    header, *table = format_table([heading, *rows])
-    lines = [header]
-    for line, grant in zip(table, result.grants, strict=True):
-        commands = ("rotate", grant.rotate), ("revoke", grant.revoke)
-        lines += [line, *(f"  {verb}: {command}" for verb, command in commands if command)]
+    commands = [
+        [f"  {verb}: {command}" for verb, command in (("rotate", each.rotate), ("revoke", each.revoke)) if command]
+        for each in result.grants
+    ]
+    yield Table(("KIND", "NAME", "SITES", "EXPIRES", "DETAIL"), rows, details=("EXPIRES", "DETAIL"), notes=commands)
     if result.missing_site:
-        lines.append(f"{result.missing_site} is not connected, so its credentials are not listed")
-    return "\n".join(lines)
+        yield f"{result.missing_site} is not connected, so its credentials are not listed"
 
 
 def _format_expiry(grant: Grant) -> str:

@@ -2,11 +2,11 @@
 
 import argparse
 import time
+from collections.abc import Iterator
 from typing import Any
 
 from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes
-from target.cli.array_view import format_table
 from target.cli.client import Call, array_command, choosing_command
 from target.cli.connection import SiteRule
 from target.model.management.backup import SNAPSHOT_SCHEDULE, SNAPSHOT_SCHEDULES, ScheduleList, ScheduleResult
@@ -28,6 +28,15 @@ from target.model.management.snapshot import (
     SnapshotInfo,
     SnapshotList,
     SnapshotResult,
+)
+from target.runtime.output.blocks import (
+    BAD,
+    GOOD,
+    WARNING,
+    Block,
+    Paragraph,
+    Styled,
+    Table,
 )
 
 NAME_HELP = "name of a volume or a group"
@@ -71,7 +80,7 @@ def _format_time(snapshot: SnapshotInfo) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(snapshot.created_at))
 
 
-def add_notes(result: SnapshotResult | SnapshotList | ScheduleResult, *lines: str) -> str:
+def add_notes(result: SnapshotResult | ScheduleResult, *lines: str) -> str:
     return "\n".join((*lines, *(f"note: {note}" for note in result.notes)))
 
 
@@ -101,19 +110,21 @@ def _format_deleted(result: SnapshotResult) -> str:
     return add_notes(result, f"snapshot {result.snapshot} of {result.name} deleted at {result.site}")
 
 
-def _describe_state(snapshot: SnapshotInfo) -> str:
+def _describe_state(snapshot: SnapshotInfo) -> Styled:
     kind = {"user": "", "resync": " (resync image)"}.get(snapshot.kind, f" ({snapshot.kind})")
     kind += f", exported to {snapshot.exported_to}" if snapshot.exported_to else ""
-    return f"{snapshot.state}{kind}" + (f": {snapshot.problem}" if snapshot.problem else "")
+    text = f"{snapshot.state}{kind}" + (f": {snapshot.problem}" if snapshot.problem else "")
+    return Styled(text, BAD if snapshot.problem else GOOD if snapshot.state == "valid" else WARNING)
 
 
-def _format_list(result: SnapshotList) -> str:
-    rows = [("NAME", "SNAPSHOT", "SITE", "CREATED", "USED", "STATE")]
+def _format_list(result: SnapshotList) -> Iterator[Block]:
+    rows = []
     for each in result.snapshots:
         used = format_bytes(each.used_bytes)
         rows.append((each.name, each.snapshot, each.site, _format_time(each), used, _describe_state(each)))
-    lines = format_table(rows) if rows[1:] else ["no snapshots; take one with pairvol snapshot create NAME SNAPSHOT"]
-    return add_notes(result, "\n".join(lines))
+    table = Table(("NAME", "SNAPSHOT", "SITE", "CREATED", "USED", "STATE"), rows, details=("CREATED", "USED"))
+    yield table if rows else "no snapshots; take one with pairvol snapshot create NAME SNAPSHOT"
+    yield from (Paragraph("note: ", note) for note in result.notes)
 
 
 _EXPORT_EPILOG = """\
@@ -144,13 +155,16 @@ def _build_export_request(args: argparse.Namespace) -> ExportRequest:
     )
 
 
-def _format_export(result: ExportResult) -> str:
-    rows = [("VOLUME", "LUN", "WWID", "QUOTA", "URL")]
+def _format_export(result: ExportResult) -> Iterator[Block]:
+    rows = []
     for each in result.luns:
         quota = format_bytes(each.quota_bytes) if result.writable else "-"
         rows += [(each.volume, str(each.lun), each.wwid, quota, url) for url in each.urls]
     title = f"{_describe(result)} is exported to {result.host}, {'writable' if result.writable else 'read-only'}"
-    return "\n".join((title, *format_table(rows), *([f"warning: {result.warning}"] if result.warning else [])))
+    yield Paragraph("", title)
+    yield Table(("VOLUME", "LUN", "WWID", "QUOTA", "URL"), rows, details=("URL",))
+    if result.warning:
+        yield Paragraph(Styled("warning: ", WARNING), result.warning)
 
 
 def _describe(result: UnexportResult) -> str:

@@ -13,15 +13,19 @@ from target.api.client import ApiClient
 from target.cli.array_view import format_array_report
 from target.cli.client import ApiCommand, add_json, add_name, print_result
 from target.cli.connection import SiteRule, parse_seconds
-from target.cli.health_view import format_health, format_status
-from target.cli.live_output import LiveOutput
-from target.cli.progress_view import RateEstimator, format_progress
+from target.cli.health_view import present_health, present_status
+from target.cli.progress_view import RateEstimator, present_progress
 from target.cli.scsi_pairs import ScsiPairs
 from target.model.array_report import ArrayReport
 from target.model.health.report import Health
 from target.model.management.status import HEALTH, STATUS, HealthRequest, Status, StatusRequest
 from target.pair_control.exit_codes import OK, UNREACHABLE
 from target.pair_control.status import report_health, report_status
+from target.runtime.output.blocks import (
+    Block,
+    Paragraph,
+)
+from target.runtime.output.streams import LiveOutput, render
 
 if TYPE_CHECKING:
     from initiator_shim.initiator.transport import IscsiSession
@@ -55,7 +59,7 @@ async def _run_health_at_portal(session: "IscsiSession", args: argparse.Namespac
 
 
 def _print_health(health: Health, args: argparse.Namespace) -> int:
-    print_result(args, health.as_json(), "\n".join(format_health(health)))
+    print_result(args, health.as_json(), present_health(health))
     return health.level.number
 
 
@@ -75,22 +79,18 @@ def _check_status(args: argparse.Namespace) -> None:
 class _StatusView:
     """The output of ``status``. It keeps the previous sample, from which it computes rates."""
 
-    def __init__(self, args: argparse.Namespace) -> None:
-        self._args = args
+    def __init__(self) -> None:
         self._rates = RateEstimator()
         self._report: ArrayReport | None = None
 
-    def format_lines(self, status: Status) -> list[str]:
-        args = self._args
-        if args.json:
-            return [json.dumps(status.as_json(), indent=None if args.watch else 2)]
-        lines = format_status(status)
-        for progress in self._rates.add_rates(status.progress, asyncio.get_running_loop().time()):
-            lines.append(format_progress(progress, has_bar=True))
+    def present(self, status: Status) -> list[Block]:
+        blocks = present_status(status)
+        blocks += map(present_progress, self._rates.add_rates(status.progress, asyncio.get_running_loop().time()))
         if status.array is not None:
-            lines += ["", *format_array_report(status.array, self._report), "", *status.pair_details]
+            blocks += ["", *format_array_report(status.array, self._report), ""]
+            blocks += [Paragraph("", line) for line in status.pair_details]
         self._report = status.array
-        return lines
+        return blocks
 
 
 async def _run_status(api: ApiClient, args: argparse.Namespace) -> int:
@@ -103,14 +103,16 @@ async def _run_status_at_portal(session: "IscsiSession", args: argparse.Namespac
 
 async def _print_status(fetch: Callable[[StatusRequest], Awaitable[Status]], args: argparse.Namespace) -> int:
     request = StatusRequest(args.name, args.single, args.verbose, args.watch)
-    view = _StatusView(args)
+    view = _StatusView()
     output = LiveOutput(sys.stdout)
     while True:
-        lines = view.format_lines(await fetch(request))
-        if args.watch and not args.json:
-            output.show(lines)
+        status = await fetch(request)
+        if args.json:
+            print(json.dumps(status.as_json(), indent=None if args.watch else 2), flush=True)
+        elif args.watch:
+            output.show(view.present(status))
         else:
-            print("\n".join(lines).rstrip(), flush=True)
+            print(render(view.present(status)).rstrip(), flush=True)
         if not args.watch:
             return OK
         await asyncio.sleep(max(_MIN_INTERVAL_SECONDS, 1.0 if args.interval is None else args.interval))

@@ -7,11 +7,11 @@ from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import ARMED
-from target.cli.array_view import format_table
 from target.cli.client import array_command
 from target.cli.command import SURPLUS_WORD
 from target.cli.commands.pair import VERIFY
 from target.cli.connection import SiteRule
+from target.cli.health_view import style_state
 from target.cli.portal_command import run_with_cdbs
 from target.model.management.catalog import AUTO_FAILOVER, Mode, describe_fence
 from target.model.management.pair import VOLUME_ACTIVATE, ActivateRequest, ActivateResult
@@ -41,6 +41,10 @@ from target.model.management.volumes import (
 )
 from target.pair_control.commands import activate
 from target.pair_control.exit_codes import NOT_REACHED, OK
+from target.runtime.output.blocks import (
+    Output,
+    Table,
+)
 from target.volumes.block_device import find_stable_path
 
 _MODES = "--active-active, --active-passive or --local"
@@ -238,10 +242,10 @@ def _format_used(volume: ListedVolume) -> str:
     return "unknown" if volume.used_bytes is None else format_bytes(volume.used_bytes)
 
 
-def _format_list(result: VolumeListResult) -> str:
+def _format_list(result: VolumeListResult) -> Output:
     if not result.volumes:
         return f"{result.site} has no volumes; add one with pairvol volume add NAME SIZE"
-    rows = [("NAME", "LUN", "SIZE", "USED", "MODE", "GROUP", "WWID", "STATE")] + [
+    rows = [
         (
             each.name,
             str(each.lun),
@@ -250,11 +254,11 @@ def _format_list(result: VolumeListResult) -> str:
             each.mode,
             each.group or "-",
             each.wwid,
-            _describe_state(each),
+            style_state(_describe_state(each)),
         )
         for each in result.volumes
     ]
-    return "\n".join(format_table(rows))
+    return [Table(("NAME", "LUN", "SIZE", "USED", "MODE", "GROUP", "WWID", "STATE"), rows, details=("LUN", "WWID"))]
 
 
 def _add_grow_arguments(parser: argparse.ArgumentParser) -> None:

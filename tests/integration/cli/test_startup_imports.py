@@ -12,7 +12,7 @@ from target.harness.processes import ROOT
 NOT_FOR_SCRATCH_ARRAYS = """
     aiomqtt cryptography crc32c importlib.metadata target.ceph target.cli.check target.replication.failover
     target.replication.link.transport target.management.commands.table target.replication.control.control
-    target.array.peer target.replication.replica.replica target.management.setup
+    target.array.peer target.replication.replica.replica target.management.setup rich
 """.split()
 LOADED_BY_CONFIGURATION = {
     f"target.{name}"
@@ -73,7 +73,7 @@ def test_other_arrays_leave_no_import_for_later(option: str, tmp_path: Path) -> 
     nodes = (node for file in files if file.exists() for node in ast.walk(ast.parse(file.read_text())))
     imported = {node.module for node in nodes if isinstance(node, ast.ImportFrom) and node.module}
     assert {name for name in imported if name.startswith("target.")} - modules <= LOADED_BY_CONFIGURATION
-    assert "crc32c" in modules
+    assert "crc32c" in modules and "rich" not in modules
 
 
 @pytest.mark.parametrize(
@@ -93,4 +93,4 @@ def test_parser_imports_only_the_chosen_command(line: str, expected: set[str]) -
     modules = list_modules(program, *line.split())
     package = "target.cli.commands."
     assert {name.removeprefix(package) for name in modules if name.startswith(package)} == expected
-    assert modules.isdisjoint({"cryptography", "target.management.setup.commands", "target.array.array"})
+    assert modules.isdisjoint({"cryptography", "rich", "target.management.setup.commands", "target.array.array"})

@@ -1,11 +1,13 @@
 """``pairvol host add``, ``host set``, ``host remove`` and ``host list`` at two sites."""
 
+import asyncio
 import re
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+from rich.text import Text
 
 from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.initiator.logical_units import report_luns
@@ -23,6 +25,7 @@ from target.model.api import JsonObject
 from target.model.array_report import ArrayReport
 from tests.support.client_tools import run_tool
 from tests.support.management import connect_admin, local_cli, manage
+from tests.support.terminal import run_on_terminal
 
 NODE = "iqn.1993-08.org.debian:node1"
 OTHER = "iqn.1993-08.org.debian:node2"
@@ -211,7 +214,11 @@ async def test_printed_account_works_at_every_printed_portal(sites: Sites, requi
         url += f"?target_user={settings['username_in']}&target_password={settings['password_in']}"
         assert "PAIRVOL" in await run_tool(require_tool("iscsi-inq"), "-i", NODE, url)
     listed = (await local_cli(sites.b.state, "host", "list")).output
-    assert re.search(rf"{NODE}  array 30095  -  +read-write  mutual  \d +db, log", listed)
+    assert re.search(rf"{NODE}  -  +read-write  mutual  array \d+: \d, array 30095: \d  db, log", listed)
+    assert listed.count(NODE) == 1
+
+    drawn = Text.from_ansi(await asyncio.to_thread(run_on_terminal, 70, "-a", str(sites.b.state), "host", "list"))
+    assert drawn.spans and NODE in drawn.plain and max(map(len, drawn.split())) <= 70
 
 
 def test_printed_multipath_configuration_is_the_documented_one() -> None:

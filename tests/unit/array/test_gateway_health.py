@@ -7,10 +7,10 @@ from unittest.mock import patch
 import pytest
 
 from target.cli.commands.serve import load_configuration
-from target.cli.health_view import format_status
 from target.model.health.report import Level
 from target.scsi.unit.logical_unit import GatewayRole
 from tests.support.array_reload import started_array
+from tests.support.health import format_status
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,9 @@ import pytest
 
 from target.cli.array_view import format_array_report
 from target.model.array_report import ArrayReport, SessionReport, UnitReport
+from target.runtime.output.blocks import (
+    format_plain,
+)
 
 DISK = UnitReport(0, "disk", 64 << 20, 512, "/srv/disk.img", "data0", "RESERVE by iqn.example:a", 10, 40960, 2, 1024)
 REPORT = ArrayReport(
@@ -15,7 +18,7 @@ REPORT = ArrayReport(
 
 
 def test_first_report_shows_totals() -> None:
-    assert format_array_report(REPORT) == [
+    assert format_plain(format_array_report(REPORT)) == [
         "iqn.example:array  version 0.2.0, up 1:01:01",
         "",
         "LUN  VOLUME  SIZE      READ               WRITTEN          RESERVED                  BACKING STORE",
@@ -28,7 +31,7 @@ def test_first_report_shows_totals() -> None:
 
 def test_a_second_report_shows_rates() -> None:
     later = replace(REPORT, now=4663.0, units=(replace(DISK, reads=210, read_bytes=40960 + (2 << 20)),))
-    assert "100 cmds/s, 1.0 MiB/s  0 cmds/s, 0 B/s" in format_array_report(later, REPORT)[3]
+    assert "100 cmds/s, 1.0 MiB/s  0 cmds/s, 0 B/s" in format_plain(format_array_report(later, REPORT))[3]
 
 
 def test_report_round_trips_and_malformed_input_is_rejected() -> None:

@@ -1,15 +1,12 @@
-"""The text of progress, and its display on a terminal."""
+"""The text of progress."""
 
-import io
-import sys
 from dataclasses import replace
 
 import pytest
 
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.states import PairState
-from target.cli.live_output import LiveOutput, fit_to_terminal, redraw
-from target.cli.progress_view import ProgressView, RateEstimator, format_progress
+from target.cli.progress_view import RateEstimator, format_progress
 from target.model.management.progress import Progress
 from target.pair_control.progress import measure_progress
 from tests.support.health import P_VOL
@@ -17,18 +14,16 @@ from tests.support.health import P_VOL
 COPY = replace(P_VOL, state=PairState.COPY, size_bytes=16 << 20, differing_bytes=8 << 20)
 
 
-def test_copy_progress_shows_bar_rate_and_remaining_time() -> None:
+def test_copy_progress_shows_rate_and_remaining_time() -> None:
     rates = RateEstimator()
 
     def format_at(now: float, differing_bytes: int) -> str:
         (progress,) = rates.add_rates([measure_progress([replace(COPY, differing_bytes=differing_bytes)])], now)
-        return format_progress(progress, has_bar=True)
+        return format_progress(progress)
 
-    assert format_at(10.0, 8 << 20) == "copying quorum: [##########..........] 50%, 8.0 MiB of 16.0 MiB"
-    assert format_at(14.0, 4 << 20) == (
-        "copying quorum: [###############.....] 75%, 12.0 MiB of 16.0 MiB, 1.0 MiB/s, about 4 s"
-    )
-    assert format_at(15.0, 0) == "copying quorum: [####################] 100%, 16.0 MiB of 16.0 MiB"
+    assert format_at(10.0, 8 << 20) == "copying quorum: 50%, 8.0 MiB of 16.0 MiB"
+    assert format_at(14.0, 4 << 20) == ("copying quorum: 75%, 12.0 MiB of 16.0 MiB, 1.0 MiB/s, about 4 s")
+    assert format_at(15.0, 0) == "copying quorum: 100%, 16.0 MiB of 16.0 MiB"
 
 
 @pytest.mark.parametrize(("seconds", "text"), [(119, "119 s"), (250, "4 min"), (37800, "10.5 h")])
@@ -43,32 +38,5 @@ def test_progress_of_a_group_is_the_sum_of_its_copies() -> None:
     assert measure_progress([P_VOL]) == Progress("quorum is armed")
 
 
-class Terminal(io.StringIO):
-    def isatty(self) -> bool:
-        return True
-
-
-def test_dumb_terminal_gets_no_escape_codes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("TERM", "dumb")
-    terminal = Terminal()
-    LiveOutput(terminal).show(["one"])
-    assert terminal.getvalue() == "one\n"
-
-
-async def test_terminal_erases_progress_but_no_note(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("TERM", "xterm")
-    terminal = Terminal()
-    monkeypatch.setattr(sys, "stderr", terminal)
-    view = ProgressView()
-    for progress in (Progress("one"), Progress("warning", is_note=True), Progress("two")):
-        view.show(progress)
-    view.close()
-    erase = redraw([], 1)
-    assert terminal.getvalue() == f"{redraw(['one'], 0)}{erase}pairvol: warning\n{redraw(['two'], 0)}{erase}"
-
-
-def test_live_output_fits_the_terminal() -> None:
-    assert fit_to_terminal(["abcdef", "b"], 4, 3) == ["abc", "b"]
-    assert fit_to_terminal(["a", "b", "c"], 80, 3) == ["a", "(3 lines)"]
-    assert redraw(["a", "b"], 2) == "\x1b[2A\r\x1b[Ja\nb\n"
+def test_amounts_have_binary_units() -> None:
     assert [format_bytes(n) for n in (0, 1536, 1 << 50)] == ["0 B", "1.5 KiB", "1024.0 TiB"]

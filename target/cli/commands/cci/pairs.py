@@ -12,7 +12,7 @@ from target.cli.client import ScsiCommand, add_json, print_plan
 from target.cli.command import print_error
 from target.cli.confirmation import add_advice
 from target.cli.connection import SiteRule
-from target.cli.health_view import format_findings
+from target.cli.health_view import present_findings
 from target.cli.progress_view import ProgressView, format_progress
 from target.cli.scsi_pairs import ScsiPairs
 from target.cli.scsi_session import open_session
@@ -51,6 +51,9 @@ from target.pair_control.steps import (
     check_can_become_writable,
     follow_progress,
     plan_changes,
+)
+from target.runtime.output.blocks import (
+    format_plain,
 )
 
 _CHANGE_EPILOG = """\
@@ -101,7 +104,8 @@ async def _display_pairs(session: IscsiSession, args: argparse.Namespace) -> int
     else:
         notes = format_table_notes(units, peer_asked=bool(args.peer))
         health = (await pairs.report_array()).health
-        notes += format_findings(await select_health(pairs, health, parse_selection(args)))
+        findings = present_findings(await select_health(pairs, health, parse_selection(args)))
+        notes += [line.removeprefix("  ") for line in format_plain(findings)]
         print(format_pair_table(units) + "".join(f"{line}\n" for line in notes), end="")
         if args.verbose:
             print(format_owners(units) + format_copy_details(units), end="")

@@ -8,11 +8,12 @@ from storage_model.nexus import ANY_ISID, ITNexus
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
-from target.cli.health_view import format_status
+from target.cli.health_view import present_status
 from target.model.health.evaluate import evaluate_health
 from target.model.health.facts import LinkFacts, QuorumHost, Service, SiteFacts, VolumeFacts
 from target.model.health.report import Health, Level
 from tests.support.health import P_VOL
+from tests.support.terminal import draw
 
 HOMES = {"iqn.a:node1": "berlin", "iqn.a:node2": "paris", "iqn.a:node3": "berlin"}
 DISK = replace(P_VOL, state=PairState.PAIR, owner=ITNexus("iqn.a:node1", ANY_ISID), owner_serial=P_VOL.serial)
@@ -99,6 +100,6 @@ def test_takeover_is_advised_only_once_a_tiebreak_is_stuck(seconds: int, level: 
 
 def test_long_reason_is_wrapped_to_80_columns() -> None:
     name = "x" * 48
-    lines = format_status(evaluate(DISK, replace(DATA, state=PairState.COPY, volume_name=name)))
+    lines = draw(present_status(evaluate(DISK, replace(DATA, state=PairState.COPY, volume_name=name))), 80)
     row = lines.index(f"node2  paris   standby  no: {name} is")
     assert lines[row + 1] == f"{'':24}copying"

@@ -8,7 +8,6 @@ import pytest
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
-from target.cli.health_view import format_health, format_status
 from target.model.health.evaluate import evaluate_health
 from target.model.health.facts import (
     CauseKind,
@@ -25,7 +24,7 @@ from target.model.health.facts import (
 from target.model.health.headline import select_volumes
 from target.model.health.report import Health, Kind, Level
 from target.model.health.site_findings import check_witness
-from tests.support.health import P_VOL, mask_advice_id
+from tests.support.health import P_VOL, format_health, format_status, mask_advice_id
 
 GIB = 1 << 30
 DAY = 86400

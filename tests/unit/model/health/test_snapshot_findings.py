@@ -8,11 +8,10 @@ import pytest
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import ImageState, ImageStatus, StatusFlag
 from target.array.health import measure_file_systems
-from target.cli.health_view import format_health
 from target.model.health.evaluate import evaluate_health
 from target.model.health.facts import FileSystemFacts, LinkFacts, SiteFacts, SnapshotFacts, VolumeFacts
 from target.model.health.report import Kind
-from tests.support.health import P_VOL
+from tests.support.health import P_VOL, format_health
 
 GIB = 1 << 30
 NIGHTLY = SnapshotFacts("shop", "nightly", 1.0, GIB, volumes=("db", "logs"))
