@@ -1,13 +1,18 @@
-"""``scripts/screenshot``: the README's picture of the web UI, taken from real sites under the benchmark's load."""
+"""``scripts/screenshot``: the README's pictures of the web UI and of ``pairvol status``, taken from real sites."""
 
 import argparse
 import asyncio
+import io
+import re
 import shutil
 import sys
 from contextlib import AsyncExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
+
+from rich.console import Console
+from rich.text import Text
 
 from scripts.benchmark.programs import Programs
 from scripts.benchmark.rows import KIB, MIB, Load
@@ -19,8 +24,10 @@ from target.harness.arrays import Shim
 from target.harness.processes import ROOT, free_port, running
 from target.model.api import JsonObject
 from tests.support.browser import open_browser
+from tests.support.terminal import run_on_terminal
 
 WIDTH_PIXELS = 1200
+TERMINAL_COLUMNS = 104
 DEFENCE_INTERVAL_SECONDS = 3.0
 _SHOT_SECONDS = 5.0
 """The time for which the load continues, so that the picture has current rates."""
@@ -152,17 +159,40 @@ async def take_screenshot(directory: Path, seconds: float) -> bytes:
             return await browser.take_screenshot()
 
 
+async def draw_status(directory: Path) -> bytes:
+    """Return an SVG image of ``pairvol status`` at berlin. Raises PairvolError."""
+    async with ManagedSites(directory) as sites, AsyncExitStack() as cleanup:
+        scene = Scene(sites, cleanup)
+        await scene.add_volumes()
+        quorum_disk = await scene.add_host("berlin")
+        await scene.add_host("paris")
+        await scene.back_up()
+        await defend(quorum_disk, 2 * DEFENCE_INTERVAL_SECONDS)
+        output = await asyncio.to_thread(run_on_terminal, TERMINAL_COLUMNS, "-a", str(sites.berlin.state), "status")
+
+    console = Console(file=io.StringIO(), record=True, width=TERMINAL_COLUMNS)
+    console.print(Text.from_ansi(f"$ pairvol status\n{output.rstrip()}"))
+    image = console.export_svg(title="berlin", unique_id="status")
+    image = re.sub(r"@font-face \{.*?\}", "", image, flags=re.DOTALL)  # the pages load nothing from the network
+    return re.sub(r"\s+\n", "\n", image).encode()
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(
         prog="scripts/screenshot",
         description="Retake the README's picture of the web UI. The machine should be idle, or the latencies are high.",
     )
     parser.add_argument("--seconds", type=float, default=133, help="duration of the load (default: %(default)s)")
-    parser.add_argument("--output", type=Path, default=ROOT / "target/docs/web-ui.png", metavar="FILE")
+    parser.add_argument("--status", action="store_true", help="retake the picture of pairvol status instead")
+    parser.add_argument("--output", type=Path, metavar="FILE")
     arguments = parser.parse_args()
-    with TemporaryDirectory() as directory:
+    output = arguments.output or ROOT / "target/docs" / ("status.svg" if arguments.status else "web-ui.png")
+
+    with TemporaryDirectory() as name:
+        directory = Path(name)
+        picture = draw_status(directory) if arguments.status else take_screenshot(directory, arguments.seconds)
         try:
-            arguments.output.write_bytes(asyncio.run(take_screenshot(Path(directory), arguments.seconds)))
+            output.write_bytes(asyncio.run(picture))
         except PairvolError as error:
             sys.exit(f"scripts/screenshot: {error}")
 
