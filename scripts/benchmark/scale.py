@@ -228,8 +228,8 @@ async def _time_verify(array: MeasuredArray, lun: int, limit_seconds: float) -> 
     seconds = time.perf_counter() - started
     if status.verify is VerifyState.ENDED and not status.verify_differing_bytes:
         return Figure(seconds, "s")
-    if status.verify is VerifyState.RUNNING and status.verified_bytes:
-        return Figure(seconds * status.size_bytes / status.verified_bytes, "s", f"extrapolated from {seconds:.2g} s")
+    if status.verify is VerifyState.RUNNING and status.work.done:
+        return Figure(seconds * status.work.total / status.work.done, "s", f"extrapolated from {seconds:.2g} s")
     raise ProcessFailed(
         f"verify of {status.pair_name}: {status.verify.name} after {status.verified_bytes} bytes,"
         f" of which {status.verify_differing_bytes} differ"

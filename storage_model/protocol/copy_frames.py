@@ -33,6 +33,8 @@ class CopyReport(Payload, frozen=True):
     """The speed of the running copy."""
     has_busy_hosts: bool = False
     """True if the S-VOL's array needs the running copy to yield to its hosts."""
+    regions_done: Uint32 | None = None
+    """The number of regions that the running copy has brought in sync, without skipped holes. 0.2.0 sends none."""
 
     def validate(self) -> None:
         force_setattr(self, "unreadable", check_extents(self.unreadable))

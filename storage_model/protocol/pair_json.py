@@ -99,12 +99,7 @@ def _verify_as_json(status: PairStatus) -> dict[str, object] | None:
 
 def seconds_left(status: PairStatus) -> int | None:
     """Estimate the remaining seconds of the running copy or verify. Returns None if none is making progress."""
-    if not status.bytes_per_second:
-        return None
-    left = status.differing_bytes
-    if status.verify is VerifyState.RUNNING:
-        left = status.size_bytes - status.verified_bytes
-    return left // status.bytes_per_second
+    return status.work.left // status.bytes_per_second if status.bytes_per_second else None
 
 
 _STALE_SURVIVOR_FLAGS = (StatusFlag.STALE | StatusFlag.PEER_ROLLED_BACK, StatusFlag.PEER_STALE | StatusFlag.ROLLED_BACK)

@@ -3,7 +3,7 @@
 from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, replace
 from enum import IntEnum, IntFlag
-from typing import Any
+from typing import Any, NamedTuple
 
 import construct as c
 
@@ -116,6 +116,25 @@ class ImageStatus:
     problem: str = ""
 
 
+class WorkBytes(NamedTuple):
+    """The progress of a copy or a verify. It counts neither regions that were already in sync, nor skipped holes."""
+
+    done: int
+    total: int
+
+    @classmethod
+    def add_up(cls, parts: Collection["WorkBytes"]) -> "WorkBytes":
+        return cls(sum(each.done for each in parts), sum(each.total for each in parts))
+
+    @property
+    def left(self) -> int:
+        return self.total - self.done
+
+    @property
+    def percent(self) -> int:
+        return 100 * self.done // self.total if self.total else 100
+
+
 _MAX_PROBLEM_CHARACTERS = 300
 _IMAGE = c.Struct(
     "state" / c.Byte,
@@ -168,6 +187,7 @@ _STATUS = c.Struct(
     "protection" / c.Byte,
     "sites" / c.Optional(c.Array(2, c.PascalString(c.Byte, "utf8"))),
     "image" / c.Optional(_IMAGE),
+    "reported_work" / c.Optional(c.Array(2, c.Int64ub)),  # shorter than an image, so no version takes it for one
 )
 
 
@@ -181,6 +201,7 @@ class PairStatus:
     - ``unreadable``: the blocks that a copy has skipped. ``mismatches``: the regions that a verify found to differ.
     - ``copy_rate``: the limit on copies and verifies that this array drives, in bytes per second; 0 is unlimited.
     - ``bytes_per_second``: the speed of the running copy or verify, in bytes of the volume.
+    - ``reported_work``: see :attr:`work`. None if there is no such work, or if version 0.2.0 runs it.
     - ``verify_busy_bytes``: the size of the regions that verify skipped because hosts kept writing to them.
     - ``suspended_at``: when a failure suspended replication, in Unix seconds; 0 if none did or the time is unknown.
     - ``is_isolated``: the array has dropped the link, because it cannot write to its state directory.
@@ -227,7 +248,16 @@ class PairStatus:
     site: str = ""
     peer_site: str = ""
     image: ImageStatus | None = None
+    reported_work: WorkBytes | None = None
     is_name_shared: bool = False
+
+    @property
+    def work(self) -> WorkBytes:
+        """The progress of the running copy, or else of the last verify. Without a report, the whole volume counts."""
+        if self.reported_work is not None:
+            return self.reported_work
+        done_bytes = self.size_bytes - self.differing_bytes if self.state is PairState.COPY else self.verified_bytes
+        return WorkBytes(done_bytes, self.size_bytes)
 
     @property
     def sites(self) -> SiteNames:
@@ -317,7 +347,7 @@ class PairStatus:
         if self.state in (PairState.COPY, PairState.PAIR) and StatusFlag.LINK_UP not in self.flags:
             return "disconnected"
         if self.state is PairState.COPY and self.is_progress_known:
-            return f"{self.state.label}, {self.copy_percent}%"
+            return f"{self.state.label}, {self.work.percent}%"
         if self.state is PairState.PAIR and self.protection is Protection.PROTECTED:
             return f"{self.state.label}, protected"
         if self.state is PairState.PAIR and self.is_active_active and self.protection is not Protection.NONE:
@@ -333,7 +363,8 @@ class PairStatus:
         owner = self.owner or ITNexus("", bytes(6), 0)
         fields = {name: getattr(self, name) for name in self.__slots__ if name != "owner"}
         fields.update(owner_isid=owner.isid, owner_target_port=owner.target_port, owner_name=owner.initiator_name)
-        fields["sites"] = [self.site, self.peer_site] if self.site or self.peer_site or self.image else None
+        has_tail = self.site or self.peer_site or self.image or self.reported_work
+        fields["sites"] = [self.site, self.peer_site] if has_tail else None
         if self.image is not None:
             fields["image"] = asdict(self.image) | {"problem": self.image.problem[:_MAX_PROBLEM_CHARACTERS]}
         data = bytes(_STATUS.build({"length": 0, **fields}))
@@ -364,6 +395,7 @@ class PairStatus:
                 site=site,
                 peer_site=peer_site,
                 image=None if fields.image is None else _decode_image(fields.image),
+                reported_work=None if fields.reported_work is None else WorkBytes(*fields.reported_work),
                 unreadable=check_extents(fields.unreadable),
                 mismatches=check_extents(fields.mismatches),
                 **plain,
@@ -385,4 +417,4 @@ def _decode_image(fields: Mapping[str, Any]) -> ImageStatus:
 
 _CONVERTED_FIELDS = frozenset(
     "role state fence flags verify arbiter host_service protection owner unreadable mismatches".split()
-) | {"site", "peer_site", "image", "is_name_shared"}
+) | {"site", "peer_site", "image", "reported_work", "is_name_shared"}

@@ -4,10 +4,12 @@ Backups, their resumption, restores and promotions are all this one copy. They d
 that it compares, and in whether the source supplies its digests.
 """
 
+import asyncio
 from asyncio import FIRST_COMPLETED, Lock, Task, create_task, gather, wait
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
+from itertools import islice
 
 from storage_model.pair.digests import compute_digests
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
@@ -21,6 +23,7 @@ MAX_BATCHES = 16
 """The batches in progress. Some compare their digests while the others send, so that the link does not idle."""
 _MIN_SCAN_REGIONS = 1024
 """A shorter run is hashed sooner than a round trip could show its holes."""
+_RUNS_PER_TURN = 1024
 _ROUND_TRIPS = 2
 """The requests of one batch to the vault: one for digests, and one for data."""
 _ZERO_REGION = bytes(REGION_BYTES)
@@ -44,12 +47,30 @@ class Copier:
         self._pacing = pacing
         self._speed = RateMeter(self._throttle.clock())
         self.total_bytes = 0
-        """The size of all regions to compare, which the owner sets."""
+        """The size of all regions to compare, which :meth:`plan` has found."""
         self.done_bytes = 0
 
     def measure_speed(self) -> int:
         """Return the recent speed in bytes per second, without skipped holes. It needs the clock of a throttle."""
         return int(self._speed.per_second(self._throttle.clock()))
+
+    async def plan(self, source: SourceImage, target: Image, regions: DirtyBitmap) -> DirtyBitmap:
+        """Return ``regions`` without the long holes that both images have, and add them to ``total_bytes``.
+
+        Plan all copies of a transfer before the first starts, so that the progress shows the amount of work.
+        """
+        planned = regions.copy()
+        run = range(0)
+        turns = 0
+        while run := regions.next_run(run.stop, MAX_SCAN_REGIONS):
+            if len(run) >= _MIN_SCAN_REGIONS:
+                planned.subtract(await _release_holes((source, target), run))
+            turns += 1
+            if not turns % _RUNS_PER_TURN:
+                await asyncio.sleep(0)  # scattered writes leave millions of short runs
+
+        self.total_bytes += len(planned) * REGION_BYTES
+        return planned
 
     async def copy(self, source: SourceImage, target: Image, regions: DirtyBitmap) -> None:
         """Make ``regions`` of ``target`` equal to those of ``source``. Neither may change otherwise meanwhile.
@@ -64,7 +85,7 @@ class Copier:
                 await self._throttle.acquire(len(changed) * REGION_BYTES)
                 await target.write(changed, await source.read(changed))
 
-        await self._run_batches(copy_batch, (source, target), regions)
+        await self._run_batches(copy_batch, regions)
 
     async def upload(self, source: SourceImage, target: Image, regions: DirtyBitmap, offload: Offload) -> None:
         """Like :meth:`copy`, for a local source, which would have to read its data to supply a digest.
@@ -88,13 +109,10 @@ class Copier:
                 await self._throttle.acquire(len(data))
                 await target.write(changed, data)
 
-        await self._run_batches(upload_batch, (source, target), regions)
+        await self._run_batches(upload_batch, regions)
 
     async def _run_batches(
-        self,
-        work: Callable[[list[int]], Coroutine[None, None, None]],
-        images: Sequence[SourceImage],
-        regions: DirtyBitmap,
+        self, work: Callable[[list[int]], Coroutine[None, None, None]], regions: DirtyBitmap
     ) -> None:
         """Run ``work`` on several batches at a time. The first error cancels the others."""
         running: dict[Task[None], int] = {}  # with the number of regions
@@ -111,8 +129,9 @@ class Copier:
                 task.result()
                 self.done_bytes += running.pop(task) * REGION_BYTES
 
+        remaining = iter(regions)
         try:
-            async for batch in self._list_batches(images, regions):
+            while batch := list(islice(remaining, BATCH_REGIONS)):
                 running[create_task(run_step(batch))] = len(batch)
                 if len(running) == MAX_BATCHES:
                     await wait_for_any()
@@ -122,21 +141,6 @@ class Copier:
             for task in running:
                 task.cancel()
             await gather(*running, return_exceptions=True)
-
-    async def _list_batches(self, images: Sequence[SourceImage], regions: DirtyBitmap) -> AsyncIterator[list[int]]:
-        """Yield ``regions`` in batches, without the long holes that all ``images`` have."""
-        batch: list[int] = []
-        run = range(0)
-        while run := regions.next_run(run.stop, MAX_SCAN_REGIONS):
-            mapped = run if len(run) < _MIN_SCAN_REGIONS else await _skip_holes(images, run)
-            self.done_bytes += (len(run) - len(mapped)) * REGION_BYTES
-            for region in mapped:
-                batch.append(region)
-                if len(batch) == BATCH_REGIONS:
-                    yield batch
-                    batch = []
-        if batch:
-            yield batch
 
 
 def _select(regions: Sequence[int]) -> DirtyBitmap:
@@ -167,14 +171,13 @@ async def _clear_and_compare(
     return [each for each in regions if each in wanted and wanted[each] != present.get(each)]
 
 
-async def _skip_holes(images: Sequence[SourceImage], run: range) -> DirtyBitmap:
-    """Return the regions of ``run`` in which any of ``images`` may have data, and release the others."""
-    mapped = await _find_data(images, run)
+async def _release_holes(images: Sequence[SourceImage], run: range) -> DirtyBitmap:
+    """Release and return the regions of ``run`` in which none of ``images`` has data."""
     holes = _select(run)
-    holes.subtract(mapped)
+    holes.subtract(await _find_data(images, run))
     for image in images:
         image.release(holes)
-    return mapped
+    return holes
 
 
 async def measure_data(image: SourceImage, size_bytes: int) -> int:

@@ -115,7 +115,8 @@ async def measure_point_restore(
     intact = select_all(size_bytes)
     intact.subtract(changed)
     target = _SurveyedImage(size_bytes, volume.volume, is_compared, changed, DirtyBitmap(size_bytes))
-    await copier.copy(_DigestImage(vault, point.name, point.id, name), target, intact)
+    source = _DigestImage(vault, point.name, point.id, name)
+    await copier.copy(source, target, await copier.plan(source, target, intact))
     ranges = []
     run = range(0)
     while run := changed.next_run(run.stop):

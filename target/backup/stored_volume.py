@@ -43,8 +43,9 @@ class StoredVolume:
     def _clip(self, regions: range) -> range:
         return range(regions.start, min(regions.stop, len(self.point.regions[self.volume])))
 
-    async def scan(self, regions: range) -> list[tuple[int, int]]:
-        return [(each.start, each.stop) for each in await self.archive.trees.list_data(self.root, self._clip(regions))]
+    async def scan(self, regions: range, verified: "StoredVolume | None" = None) -> list[tuple[int, int]]:
+        runs = await self.archive.trees.list_data(self.root, self._clip(regions), [verified.root] if verified else [])
+        return [(each.start, each.stop) for each in runs]
 
     async def look_up(self, regions: Sequence[int]) -> list[Reference]:
         """Return the references of the ascending ``regions``. Those beyond the end of the volume are holes."""

@@ -14,7 +14,7 @@ site follows each transfer, so that it has a base too (``target.backup.peer_trac
 """
 
 import logging
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -31,6 +31,8 @@ from target.model.backup.protocol import (
     COMMIT,
     LEASE,
     LIST,
+    MAX_SCAN_REGIONS,
+    SCAN,
     VERIFY,
     BeginRequest,
     Begun,
@@ -38,6 +40,7 @@ from target.model.backup.protocol import (
     PointRequest,
     Provenance,
     RecoveryPoint,
+    ScanRequest,
     VaultAccess,
     VerifyRequest,
     VolumeShape,
@@ -47,6 +50,7 @@ from target.runtime.background_tasks import Offload, run_inline
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.change_tracker import ChangeTracker, FullComparison, TrackedPoint
 from target.snapshots.interfaces import SnapshotLost
+from target.snapshots.side_file import count_regions
 
 log = logging.getLogger("pairvol.backup")
 
@@ -135,9 +139,10 @@ class Upload:
 
         on_active = partial(self._release_unplanned, plans)
         async with temporary_snapshot(self.snapshots, list(shapes), self.name, on_snapshot_point, on_active) as number:
-            self.copier.total_bytes = REGION_BYTES * sum(len(each.regions) for each in plans)
-            for plan in plans:
-                await self._send(plan, number, begun.id)
+            copies = [await self._plan_copy(plan, number, begun.id) for plan in plans]
+            for source, target, regions in copies:
+                await self.copier.upload(source, target, regions, self.offload)
+                await target.mark_missing(list(source.lost))
             self.snapshots.table.require_state(number, SnapshotState.VALID)
         point = await self.vault.call(COMMIT, PointRequest(self.name, begun.id))
         for plan in plans:
@@ -152,16 +157,17 @@ class Upload:
             unplanned.subtract(plan.regions)
             self.snapshots.get_snapshots(plan.volume).release(number, unplanned)
 
-    async def _send(self, plan: _VolumePlan, number: int, transfer: str) -> None:
-        """Make one volume of ``transfer`` equal to the snapshot ``number``, or list its regions as missing."""
+    async def _plan_copy(
+        self, plan: _VolumePlan, number: int, transfer: str
+    ) -> tuple[SalvagedSnapshotImage, VaultImage, DirtyBitmap]:
+        """Return the images of one volume in the snapshot ``number`` and in ``transfer``, and the regions to copy."""
         if plan.cause is not None:
             log.info("backup %s: comparing all of volume %s: %s", self.name, plan.volume, plan.cause.value)
         size_bytes = plan.point.size_bytes
         chain = self.snapshots.get_snapshots(plan.volume)
         source = SalvagedSnapshotImage(size_bytes, chain, number, DirtyBitmap(size_bytes))
         target = VaultImage(self.vault, self.name, transfer, plan.point.volume)
-        await self.copier.upload(source, target, plan.regions, self.offload)
-        await target.mark_missing(list(source.lost))
+        return source, target, await self.copier.plan(source, target, plan.regions)
 
     def _find_base(self, volume: str, shape: VolumeShape) -> TrackedPoint | None:
         """Return the point since which the changes of ``volume`` are known, and start to track them if necessary."""
@@ -227,15 +233,17 @@ async def download(
     With ``accepts_damage``, lost regions become zeros instead. The result is ``point``, with these in ``damaged``.
     A lost region is not missed if its target already has the right data.
     """
-    copier.total_bytes = sum(each.size_bytes for each in targets.values())
     lost = {volume: DirtyBitmap(target.size_bytes) for volume, target in targets.items()}
-    for volume, target in targets.items():
-        place = vault, point.name, point.id, volume
-        source = SalvagedImage(*place, lost[volume]) if accepts_damage else VaultImage(*place)
-        try:
-            await copier.copy(source, target, select_all(target.size_bytes))
-        except UserError as error:
-            raise explain_damage(point, error.problem) if error.code is ErrorCode.DAMAGED else error from None
+    copies = []
+    try:
+        for volume, target in targets.items():
+            place = vault, point.name, point.id, volume
+            source = SalvagedImage(*place, lost[volume]) if accepts_damage else VaultImage(*place)
+            copies.append((source, target, await copier.plan(source, target, select_all(target.size_bytes))))
+        for source, target, regions in copies:
+            await copier.copy(source, target, regions)
+    except UserError as error:
+        raise explain_damage(point, error.problem) if error.code is ErrorCode.DAMAGED else error from None
     return with_damage(point, lost)
 
 
@@ -245,12 +253,31 @@ async def verify_points(vault: VaultAccess, points: Sequence[RecoveryPoint], cop
     ``points`` belong to one backup, oldest first. Data that they share is read once. A point that is deleted meanwhile
     is skipped.
     """
-    copier.total_bytes = sum(shape.size_bytes for point in points for shape in point.volumes)
+
+    async def measure(request: VerifyRequest, end: int) -> None:
+        copier.total_bytes += await _count_unverified(vault, request, end)
+
+    async def verify(request: VerifyRequest, end: int) -> None:
+        while request.first < end:
+            reached = max(await vault.call(VERIFY, request), request.first + 1)
+            copier.done_bytes += await _count_unverified(vault, request, min(reached, end))
+            request = replace(request, first=reached)
+
+    await _visit_volumes(vault, points, measure)
+    await _visit_volumes(vault, points, verify)
+
+
+async def _visit_volumes(
+    vault: VaultAccess, points: Sequence[RecoveryPoint], visit: Callable[[VerifyRequest, int], Awaitable[None]]
+) -> None:
+    """Call ``visit`` with the first request and the number of regions of each volume. Skip deleted ``points``."""
     verified = ""
     for point in points:
         try:
             for shape in point.volumes:
-                await _verify_volume(vault, VerifyRequest(point.name, point.id, shape.name, 0, verified), shape, copier)
+                await visit(
+                    VerifyRequest(point.name, point.id, shape.name, 0, verified), count_regions(shape.size_bytes)
+                )
         except UserError:
             if any(each.id == point.id for each in (await vault.call(LIST, ListRequest(point.name))).points):
                 raise
@@ -258,11 +285,14 @@ async def verify_points(vault: VaultAccess, points: Sequence[RecoveryPoint], cop
             verified = point.id
 
 
-async def _verify_volume(vault: VaultAccess, request: VerifyRequest, shape: VolumeShape, copier: Copier) -> None:
-    done_bytes = copier.done_bytes
-    while request.first * REGION_BYTES < shape.size_bytes:
-        request = replace(request, first=max(await vault.call(VERIFY, request), request.first + 1))
-        copier.done_bytes = done_bytes + min(request.first * REGION_BYTES, shape.size_bytes)
+async def _count_unverified(vault: VaultAccess, request: VerifyRequest, end: int) -> int:
+    """Return the bytes that a verification reads from the start of ``request`` to the region ``end``."""
+    regions = 0
+    for first in range(request.first, end, MAX_SCAN_REGIONS):
+        count = min(MAX_SCAN_REGIONS, end - first)
+        scan = ScanRequest(request.name, request.id, request.volume, first, count, request.verified)
+        regions += sum(stop - start for start, stop in await vault.call(SCAN, scan))
+    return regions * REGION_BYTES
 
 
 async def verify_point(vault: VaultAccess, point: RecoveryPoint, copier: Copier) -> RecoveryPoint:

@@ -243,7 +243,7 @@ class Vault:
         regions = range(request.first, request.first + request.count)
         if self.require_backup(request).has_transfer(request.id):
             return await self._transfers.use(request, lambda transfer: transfer.scan(request.volume, regions))
-        return await self._open(request).scan(regions)
+        return await self._open(request).scan(regions, self._open_verified(request))
 
     async def _hash(self, request: RegionsRequest) -> dict[int, bytes]:
         if self.require_backup(request).has_transfer(request.id):
@@ -251,10 +251,11 @@ class Vault:
         return await self._open(request).hash(request.regions)
 
     async def _verify(self, request: VerifyRequest) -> int:
-        volume = self._open(request)
-        verified = self._backups[request.name].find_point(request.verified)
-        other = replace(volume, point=verified) if verified and request.volume in verified.roots else None
-        return await volume.verify(request.first, other)
+        return await self._open(request).verify(request.first, self._open_verified(request))
+
+    def _open_verified(self, request: ScanRequest | VerifyRequest) -> StoredVolume | None:
+        point = self._backups[request.name].find_point(request.verified)
+        return replace(self._open(request), point=point) if point and request.volume in point.roots else None
 
     # The records of a backup that has points
 

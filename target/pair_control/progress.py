@@ -1,10 +1,11 @@
 """The progress of the copies, verifies and restores of pairs, computed from their status."""
 
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.states import PairState
-from storage_model.protocol.pair_status import ImageState, PairStatus, VerifyState
+from storage_model.protocol.pair_status import ImageState, PairStatus, VerifyState, WorkBytes
 from target.model.health.report import list_names
 from target.model.management.progress import Progress
 from target.pair_control.display import PairUnit
@@ -37,10 +38,27 @@ def measure_progress(statuses: Sequence[PairStatus]) -> Progress:
     if copying := list(filter(is_copying, statuses)):
         if not all(each.is_progress_known for each in copying):
             return Progress(f"copying {_name_volumes(copying)}")
-        return _sum_up("copying", copying, sum(each.size_bytes - each.differing_bytes for each in copying))
+        return _sum_up("copying", copying)
     if verifying := list(filter(is_verifying, statuses)):
-        return _sum_up("verifying", verifying, sum(each.verified_bytes for each in verifying))
+        return _sum_up("verifying", verifying)
     return Progress(list_names([f"{each.volume_name} is {each.state_name}" for each in statuses]))
+
+
+class GroupProgress:
+    """:func:`measure_progress` for one wait. Finished pairs stay in the sum, or the percentage would fall back."""
+
+    def __init__(self) -> None:
+        self._total_bytes: dict[str, int] = {}
+
+    def measure(self, statuses: Sequence[PairStatus]) -> Progress:
+        progress = measure_progress(statuses)
+        if not progress.total_bytes:
+            return progress
+
+        running = {each.pair_name: each.work.total for each in statuses if is_copying(each) or is_verifying(each)}
+        self._total_bytes |= running
+        ended = sum(total for name, total in self._total_bytes.items() if name not in running)
+        return replace(progress, done_bytes=progress.done_bytes + ended, total_bytes=progress.total_bytes + ended)
 
 
 def list_progress(statuses: Iterable[PairStatus]) -> tuple[Progress, ...]:
@@ -49,13 +67,10 @@ def list_progress(statuses: Iterable[PairStatus]) -> tuple[Progress, ...]:
     return tuple(measure_progress([each]) for each in busy)
 
 
-def _sum_up(activity: str, statuses: Sequence[PairStatus], done_bytes: int) -> Progress:
-    return Progress(
-        f"{activity} {_name_volumes(statuses)}",
-        max(0, done_bytes),
-        sum(each.size_bytes for each in statuses),
-        sum(each.bytes_per_second for each in statuses),
-    )
+def _sum_up(activity: str, statuses: Sequence[PairStatus]) -> Progress:
+    work = WorkBytes.add_up([each.work for each in statuses])
+    speed = sum(each.bytes_per_second for each in statuses)
+    return Progress(f"{activity} {_name_volumes(statuses)}", work.done, work.total, speed)
 
 
 def _name_volumes(statuses: Sequence[PairStatus]) -> str:
@@ -63,8 +78,7 @@ def _name_volumes(statuses: Sequence[PairStatus]) -> str:
 
 
 def _format_verify(status: PairStatus) -> str:
-    percent = 100 * status.verified_bytes // max(1, status.size_bytes)
-    text = f"verify {status.verify.name.lower().replace('_', ' ')}: {percent} % compared"
+    text = f"verify {status.verify.name.lower().replace('_', ' ')}: {status.work.percent} % compared"
     text += f", {format_bytes(status.verify_differing_bytes)} in regions that differ"
     return text + (f", {format_bytes(status.verify_busy_bytes)} busy" if status.verify_busy_bytes else "")
 
@@ -80,7 +94,7 @@ def format_copy_details(units: Sequence[PairUnit]) -> str:
             parts.append(f"amount to copy unknown here; see the status at {status.peer_name}")
         elif is_copying(status):
             parts.append(f"{format_bytes(status.differing_bytes)} to copy")
-        if status.verify is not VerifyState.NONE:
+        if status.verify is not VerifyState.NONE and not is_copying(status):
             parts.append(_format_verify(status))
         lines.append(f"{status.pair_name}: {'; '.join(parts)}\n")
     return "".join(lines)

@@ -23,7 +23,7 @@ from target.pair_control.exit_codes import EX_VOLCUR, OK
 from target.pair_control.new_owner import resolve_owner
 from target.pair_control.operations import select_changed, take_over
 from target.pair_control.pair_plans import plan_change, plan_new_owner, plan_promotion
-from target.pair_control.progress import is_restoring, measure_progress
+from target.pair_control.progress import GroupProgress, is_restoring, measure_progress
 from target.pair_control.takeover import TakeoverResult, find_claim, plan_takeover
 
 POLL_SECONDS = 0.2
@@ -76,9 +76,10 @@ async def follow_progress(
     deadline = clock() + timeout_seconds
     due = clock() + _PROGRESS_SECONDS
     delay_seconds = _FIRST_POLL_SECONDS
+    progress = GroupProgress()
     while is_busy(units := await refresh_status(pairs, units)) and clock() < deadline:
         if clock() >= due:
-            report.show(measure_progress([unit.status for unit in units]))
+            report.show(progress.measure([unit.status for unit in units]))
             due = clock() + _PROGRESS_SECONDS
         await asyncio.sleep(delay_seconds)
         delay_seconds = min(2 * delay_seconds, POLL_SECONDS)

@@ -71,5 +71,6 @@ def _list_work_of_pair(control: PairControl) -> Iterator[Work]:
         started_at = to_unix_time(verify.started_at)
         yield Work(f"verify {name}", measure_progress([status]), control.stop_verify, started_at, verify.started_at)
     if (size_bytes := control.growth.target_bytes) > replica.size_bytes:
-        progress = Progress(f"growing {name}", max(control.growth.copied_to, replica.size_bytes), size_bytes)
+        done_bytes = max(0, control.growth.copied_to - replica.size_bytes)
+        progress = Progress(f"growing {name}", done_bytes, size_bytes - replica.size_bytes)
         yield Work(f"grow {name}", progress, "wait for its end, because a volume cannot shrink")

@@ -324,7 +324,7 @@ async def _measure(
     image = VolumeImage(get_size(context.array, volume), served.filter)
     work = measure_point_restore(vault, point, shape.name, image, copier, is_compared=is_compared)
     text = f"comparing {volume.name} with {describe_point(point)}"
-    size = await report_while(context, work, lambda: Progress(text, copier.done_bytes, shape.size_bytes))
+    size = await report_while(context, work, lambda: Progress(text, copier.done_bytes, copier.total_bytes))
     return replace(size, is_compared=is_compared)
 
 

@@ -37,7 +37,7 @@ from target.model.management.groups import Groups
 from target.model.management.hosts import list_replacement_steps
 from target.model.management.plan import Loss, LossKind, Plan, SpaceNeed
 from target.model.management.snapshot import SNAPSHOT_RESTORE, RestoreRequest, RestoreResult, SnapshotInfo
-from target.pair_control.progress import measure_progress
+from target.pair_control.progress import GroupProgress
 from target.replication.control.control import PairControl
 from target.replication.data_path.status_report import build_pair_status
 from target.replication.replica.replica import Replica
@@ -469,11 +469,12 @@ async def _wait_for_resync(context: Context, pairs: RestoredPairs) -> bool:
         return is_resynced and build_pair_status(replica).is_settled
 
     wait = Wait(context)
+    progress = GroupProgress()
     while not all(map(is_settled, replicas)):
         is_copying = any(each.state is PairState.COPY for each in replicas)
         if not is_copying and (wait.idle_seconds > SETTLE_SECONDS or not replicas[0].is_connected):
             return False
-        await wait.pause(measure_progress(list(map(build_pair_status, replicas))), has_advanced=is_copying)
+        await wait.pause(progress.measure(list(map(build_pair_status, replicas))), has_advanced=is_copying)
     return True
 
 

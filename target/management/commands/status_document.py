@@ -24,10 +24,10 @@ def _omit_health(report: ArrayReport) -> dict[str, Any]:
 def build_status(array: Array) -> dict[str, Any]:
     """Return the status as a JSON object.
 
-    ``link`` is null without a peer; pairs have the keys of ``pairvol --json``.
+    ``link`` is null without a peer; pairs have the keys of ``pairvol --json``, and the value of their progress bar.
     """
     pairs = [
-        {"lun": lun, **pair_as_json(status)}
+        {"lun": lun, **pair_as_json(status), "work_percent": status.work.percent}
         for lun, unit in sorted(array.units.items())
         if (status := unit.pair.status() if unit.pair is not None else unit.offline and unit.offline.status)
     ]

@@ -227,6 +227,8 @@ class ScanRequest(PointRequest, frozen=True):
     volume: _Name
     first: Unsigned
     count: Annotated[int, Meta(ge=0, le=MAX_SCAN_REGIONS)]
+    verified: _Id = ""
+    """A point whose data is omitted, as in ``VerifyRequest``."""
 
 
 class RegionsRequest(PointRequest, frozen=True):

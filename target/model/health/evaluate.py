@@ -6,7 +6,7 @@ from dataclasses import replace
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.states import PairRole
 from storage_model.protocol.pair_json import seconds_left
-from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, mark_shared_names
+from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, WorkBytes, mark_shared_names
 from storage_model.release import Release
 from target.model.health.binding import Binder, rewrite_commands
 from target.model.health.clusters import assess_clusters
@@ -143,11 +143,10 @@ def _add_progress(finding: Finding, views: Sequence[VolumeView]) -> Finding:
     statuses = [view.status for view in views if view.status is not None and view.volume.name in names]
     if not all(status.is_progress_known for status in statuses):
         return finding
-    size = sum(each.size_bytes for each in statuses)
-    left = sum(each.differing_bytes for each in statuses)
+    work = WorkBytes.add_up([each.work for each in statuses])
     seconds = max(seconds_left(status) or 0 for status in statuses)
     remaining = format_time_left(seconds)
-    text = f"copying: {100 * (size - left) // size}% done, {format_bytes(left)} left{remaining}"
+    text = f"copying: {work.percent}% done, {format_bytes(work.left)} left{remaining}"
     if limits := [each.copy_rate for each in statuses if each.copy_rate and each.role is PairRole.P_VOL]:
         text += f"; throttled to {format_bytes(min(limits))}/s"  # the limit of an S-VOL has no effect
     return replace(finding, text=text)

@@ -10,15 +10,14 @@ from storage_model.pair.record import PairRecord
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.copy_frames import CopyReport
 from storage_model.protocol.link_frames import Frame, FrameType
+from target.replication.data_path.status_report import build_copy_report
 from target.replication.replica.replica import Replica
 
 
 def send_report(replica: Replica) -> None:
     """Send the local copy progress and mismatches to the peer, if it is connected."""
     if replica.is_connected:
-        copy = replica.copy
-        speed = copy.measure_speed() if replica.state is PairState.COPY else 0
-        _send(replica, CopyReport(len(replica.dirty), copy.unreadable.extents, replica.record.mismatches, speed))
+        _send(replica, build_copy_report(replica))
 
 
 def _send_host_load(replica: Replica) -> None:

@@ -235,7 +235,7 @@ class SecondaryVolume:
         replica = self._replica
         if frame.type is FrameType.STATE:
             if frame.pair_state == PairState.COPY:
-                replica.peer.note_report(frame.epoch, CopyReport(frame.regions_left))
+                replica.peer.note_report(frame.epoch, CopyReport(frame.regions_left, regions_done=0))
             self.awaited_writes.on_resync()
             followed = await self._apply_state(PairState(frame.pair_state), frame.epoch)
             return Frame(FrameType.ANSWER, flags=Answer.DONE if followed else Answer.STALE_EPOCH)

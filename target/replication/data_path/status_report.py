@@ -10,7 +10,7 @@ from storage_model.pair.protection import Protection
 from storage_model.pair.record import Restart
 from storage_model.pair.states import Arbiter, PairRole, PairState, Side
 from storage_model.protocol.copy_frames import CopyReport
-from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, VerifyState
+from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, VerifyState, WorkBytes
 from target.replication.data_path.host_access import ACCESS_TABLE, Verdict, classify_access
 
 if TYPE_CHECKING:
@@ -92,6 +92,7 @@ def build_pair_status(replica: Replica, of_group: Protection | None = None) -> P
         unreadable=() if report is None else report.unreadable,
         mismatches=replica.record.mismatches,
         image=replica.group.describe_image(replica),
+        reported_work=_measure_work(replica, report),
         **_progress_fields(replica, report),
     )
 
@@ -114,6 +115,19 @@ def describe_restart_fence(replica: Replica) -> str:
     return f"the primary has {event}, and is waiting for {replica.sites.peer}"
 
 
+def build_copy_report(replica: Replica) -> CopyReport:
+    """Return the differences that this array knows of, and the progress of its running copy."""
+    copy = replica.copy
+    left = len(replica.dirty)
+    differences = left, copy.unreadable.extents, replica.record.mismatches
+    if _reported_state(replica) is not PairState.COPY:
+        return CopyReport(*differences)
+
+    progress = copy.progress
+    done = progress.count_done(left) if progress and progress.epoch == replica.record.committed.epoch else 0
+    return CopyReport(*differences, copy.measure_speed(), regions_done=done)
+
+
 def _find_differences(replica: Replica) -> CopyReport | None:
     """Return the regions that are left to copy and the unreadable blocks, or None if this array cannot know them.
 
@@ -123,7 +137,7 @@ def _find_differences(replica: Replica) -> CopyReport | None:
         return CopyReport(0)
     if replica.role is PairRole.P_VOL:
         is_serving = not (replica.is_fenced or replica.is_rolled_back)
-        return CopyReport(len(replica.dirty), replica.copy.unreadable.extents) if is_serving else None
+        return build_copy_report(replica) if is_serving else None
     if replica.state is PairState.COPY:
         return replica.peer.find_report(replica.record.committed.epoch)
     return CopyReport(0) if replica.state is PairState.PAIR else None
@@ -137,14 +151,27 @@ def _reported_state(replica: Replica) -> PairState:
     return PairState.COPY if replica.awaits_arbiter else replica.record.visible_state
 
 
+def _measure_work(replica: Replica, report: CopyReport | None) -> WorkBytes | None:
+    """Return the progress of the running copy, or else of the latest verification, if this array knows it."""
+    if _reported_state(replica) is PairState.COPY:
+        if report is None or report.regions_done is None:
+            return None
+        done = report.regions_done
+        total = done + report.regions_left
+    elif (verify := replica.copy.verify_progress) is not None:
+        done = verify.compared - verify.skipped_regions
+        total = verify.total_regions - verify.skipped_regions
+    else:
+        return None
+    return WorkBytes(min(done * REGION_BYTES, replica.size_bytes), min(total * REGION_BYTES, replica.size_bytes))
+
+
 def _progress_fields(replica: Replica, report: CopyReport | None) -> _ProgressFields:
     """Return the speed of the running copy or verification, and the result of the latest verification."""
     verified = replica.copy.verify_progress
     now = replica.copy.throttle.clock()
     status = _ProgressFields(bytes_per_second=0)
-    if replica.state is PairState.COPY and replica.role is PairRole.P_VOL:
-        status["bytes_per_second"] = replica.copy.measure_speed()
-    elif replica.state is PairState.COPY and report is not None:
+    if replica.state is PairState.COPY and report is not None:
         status["bytes_per_second"] = report.bytes_per_second
     if verified is None:
         return status

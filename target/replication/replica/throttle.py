@@ -167,12 +167,15 @@ class CopyProgress:
     total_regions: int
     """The number of regions that were out of sync when the copy started."""
     started_at: float
+    epoch: int = 0
     copied_regions: int = 0
     """The number of regions copied so far."""
     sent_bytes: int = 0
     fetched_bytes: int = 0
     hole_regions: int = 0
     """The number of copied regions that were sent as holes."""
+    skipped_regions: int = 0
+    """The number of ``hole_regions`` that both replicas had already, so that they took no work."""
     compared_regions: int = 0
     """The number of regions that were compared by checksum. Only their differing blocks are copied."""
     digest_bytes: int = 0
@@ -183,11 +186,9 @@ class CopyProgress:
     def __post_init__(self) -> None:
         self.speed = RateMeter(self.started_at)
 
-    def percent(self, differing: int) -> int:
-        """Return the percentage of the copy that is done, given that ``differing`` regions are still out of sync."""
-        if not self.total_regions or not differing:
-            return 100
-        return max(0, min(99, 100 * (self.total_regions - differing) // self.total_regions))
+    def count_done(self, left: int) -> int:
+        """Return the work that is done, in regions, given that ``left`` regions are still out of sync."""
+        return max(0, self.total_regions - self.skipped_regions - left)
 
     def rate(self, now: float) -> float:
         """Return the average transfer rate over the link since the start, in bytes per second."""
@@ -211,6 +212,8 @@ class VerifyProgress:
     total_regions: int
     started_at: float = 0.0
     compared: int = 0
+    skipped_regions: int = 0
+    """The number of ``compared`` regions that are holes on both replicas, so that they took no work."""
     differing: int = 0
     busy: int = 0
     """The number of regions that were skipped because hosts were writing them."""
@@ -256,9 +259,9 @@ class CopyControl:
         while not await (throttle := self.throttle).acquire(count, lambda: self.throttle is throttle):
             pass
 
-    def begin_copy(self, regions: int) -> CopyProgress:
+    def begin_copy(self, regions: int, epoch: int) -> CopyProgress:
         """Start and return the progress of a copy of ``regions`` regions."""
-        self.progress = CopyProgress(regions, self.throttle.clock())
+        self.progress = CopyProgress(regions, self.throttle.clock(), epoch)
         return self.progress
 
     def measure_speed(self) -> int:

@@ -110,7 +110,7 @@ class CopyTask:
         self._window = CopyWindow(MAX_CHUNKS_IN_FLIGHT, CHUNK_REGIONS)
         self._comparison_window = CopyWindow(MAX_COMPARISONS_IN_FLIGHT, SPAN_REGIONS, COMPARISON_SECONDS)
         self._differing_per_chunk = 1  # the number of differing regions whose blocks are expected to fit in a chunk
-        self.progress = replica.copy.begin_copy(len(replica.dirty))
+        self.progress = replica.copy.begin_copy(len(replica.dirty), replica.record.committed.epoch)
         self._checkpoint_at = self.progress.started_at + CHECKPOINT_SECONDS
 
     async def run(self) -> bool:
@@ -195,8 +195,10 @@ class CopyTask:
         dirty = self._replica.dirty
         before = len(self._replica.dirty)
         dirty.on_copied(regions)
-        self.progress.copied_regions += before - len(dirty)
-        self.progress.hole_regions += before - len(dirty)
+        skipped = before - len(dirty)
+        self.progress.copied_regions += skipped
+        self.progress.hole_regions += skipped
+        self.progress.skipped_regions += skipped
 
     async def _run_pass(self) -> None:
         self._next_region = 0

@@ -11,7 +11,7 @@ from asyncio import TaskGroup
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 
-from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.pair.extents import Extents, cover_extents, find_gaps, subtract_extent
 from storage_model.pair.record import PairRecord
 from storage_model.pair.states import PairRole, PairState
@@ -53,13 +53,12 @@ class VerifyTask:
     async def run(self) -> VerifyProgress:
         """Compare all regions and return the counts. Stop early if the pair changes, or the link or a disk fails."""
         progress = self.progress
-        position = 0
         async with TaskGroup() as group:
             with self._aborting_on_error():
-                while position < progress.total_regions and not progress.abort_reason:
-                    runs, position = await self._skip_holes(position)
-                    for first, stop in runs:
-                        await self._start_chunks(group, range(first, stop))
+                regions = await self._find_data()
+                run = range(0)
+                while not progress.abort_reason and (run := regions.next_run(run.stop)):
+                    await self._start_chunks(group, run)
         with self._aborting_on_error():
             for piece in () if progress.abort_reason else self._busy_pieces:
                 progress.busy += len(piece) * (not await self._try_compare(piece))
@@ -95,6 +94,16 @@ class VerifyTask:
         finally:
             replica.host_gate.leave()
 
+    async def _find_data(self) -> DirtyBitmap:
+        """Return the regions to read. All holes are skipped first, so that the progress shows the amount of work."""
+        regions = DirtyBitmap(self.progress.total_regions * REGION_BYTES)
+        position = 0
+        while position < regions.region_count and not self.progress.abort_reason:
+            runs, position = await self._skip_holes(position)
+            for first, stop in runs:
+                regions.set_range(range(first, stop))
+        return regions
+
     async def _skip_holes(self, first: int) -> tuple[Extents, int]:
         """Count the whole chunks from region ``first`` on that are holes on both replicas as compared.
 
@@ -112,6 +121,7 @@ class VerifyTask:
             for low, high in skipped:
                 await self._store_result(low * REGION_BYTES, high * REGION_BYTES, [])
                 self.progress.compared += high - low
+                self.progress.skipped_regions += high - low
         stop = min(-(-end // chunk_bytes) * CHUNK_REGIONS, self.progress.total_regions)
         return find_gaps(skipped, first, stop), stop
 

@@ -4,9 +4,12 @@ import pytest
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.volume import MediumFailure
+from target.backup.copier import Copier
+from target.backup.transfer import download, verify_points
 from target.model.backup.protocol import HASH, RegionsRequest
+from tests.support.fake_disk import FakeDisk
 from tests.support.snapshot_storage import SIZE_BYTES, block
-from tests.support.vault_bench import VaultBench
+from tests.support.vault_bench import VaultBench, as_image
 from tests.support.virtual_time import until_idle
 
 
@@ -62,3 +65,18 @@ async def test_hosts_wait_only_for_the_regions_that_the_transfer_has_yet_to_read
 async def test_repeated_regions_are_rejected(bench: VaultBench) -> None:
     with pytest.raises(ValueError, match="do not ascend"):
         await bench.vault.call(HASH, RegionsRequest("v", (await bench.back_up()).id, "v", [0, 1, 1]))
+
+
+async def test_progress_of_a_restore_counts_no_holes(bench: VaultBench) -> None:
+    progress = Copier()
+    await download(bench.vault, await bench.back_up(), {"v": as_image(FakeDisk(1 << 30))}, progress)
+    assert progress.done_bytes == progress.total_bytes == REGION_BYTES
+
+
+async def test_progress_of_a_verify_counts_neither_holes_nor_shared_data(bench: VaultBench) -> None:
+    await bench.back_up()
+    await bench.source.volume.write(REGION_BYTES, block(2))
+    await bench.back_up()
+    progress = Copier()
+    await verify_points(bench.vault, await bench.list_points(), progress)
+    assert progress.done_bytes == progress.total_bytes == 2 * REGION_BYTES

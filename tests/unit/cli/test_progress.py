@@ -8,7 +8,7 @@ from storage_model.options.sizes import format_bytes
 from storage_model.pair.states import PairState
 from target.cli.progress_view import RateEstimator, format_progress
 from target.model.management.progress import Progress
-from target.pair_control.progress import measure_progress
+from target.pair_control.progress import GroupProgress, measure_progress
 from tests.support.health import P_VOL
 
 COPY = replace(P_VOL, state=PairState.COPY, size_bytes=16 << 20, differing_bytes=8 << 20)
@@ -29,6 +29,13 @@ def test_copy_progress_shows_rate_and_remaining_time() -> None:
 @pytest.mark.parametrize(("seconds", "text"), [(119, "119 s"), (250, "4 min"), (37800, "10.5 h")])
 def test_long_remaining_time_is_shown_in_larger_units(seconds: int, text: str) -> None:
     assert format_progress(Progress("copying db", 0, seconds << 20, 1 << 20)).endswith(f"/s, about {text}")
+
+
+def test_progress_of_a_wait_keeps_the_copies_that_have_ended() -> None:
+    progress = GroupProgress()
+    other = replace(COPY, volume_name="db", pair_name="db")
+    assert progress.measure([COPY, other]) == Progress("copying quorum, db", 16 << 20, 32 << 20)
+    assert progress.measure([P_VOL, other]) == Progress("copying db", 24 << 20, 32 << 20)
 
 
 def test_progress_of_a_group_is_the_sum_of_its_copies() -> None:

@@ -177,8 +177,8 @@ async def _wait_for_pair(context: Context, volume: SiteVolume, size_bytes: int) 
             raise UserError(f"{pending}: it grows after its resync", fix="see pairvol health")
         progress = Progress(f"waiting for the resync of {name}, which is {control.replica.state.label}")
         if control.growth.is_possible:
-            done_bytes = max(local.copied_bytes, peer.copied_bytes, local.served_bytes)
-            progress = Progress(f"growing {name}", done_bytes, size_bytes)
+            done_bytes = max(local.copied_bytes, peer.copied_bytes, local.served_bytes) - local.served_bytes
+            progress = Progress(f"growing {name}", done_bytes, max(0, size_bytes - local.served_bytes))
         await wait.pause(progress, has_advanced=is_progressing)
 
 

@@ -66,15 +66,15 @@ async def test_rate_change_applies_to_waiting_caller(rate: int, seconds: float) 
     assert time.now - 100.0 == pytest.approx(seconds, rel=0.05)
 
 
-def test_progress_reports_percent_rate_and_summary() -> None:
+def test_progress_reports_work_rate_and_summary() -> None:
     progress = CopyProgress(total_regions=200, started_at=10.0)
-    assert progress.percent(200) == 0
+    assert progress.count_done(200) == 0
     progress.copied_regions = 100
     progress.sent_bytes = 4000
     progress.fetched_bytes = 2000
     progress.hole_regions = 7
-    assert progress.percent(100) == 50
-    assert progress.percent(1) == 99 and progress.percent(0) == 100
+    progress.skipped_regions = 5
+    assert [progress.count_done(left) for left in (300, 100, 0)] == [0, 95, 195]
     assert progress.rate(12.0) == 3000 and progress.rate(10.0) == 0
     assert progress.summary(12.5) == "4000 bytes sent, 2000 fetched, in 2.500 s, for 100 regions (7 were empty)"
 

@@ -22,7 +22,7 @@ from storage_model.protocol.pair_cdb import (
     encode_pair_control_in,
     encode_report_status,
 )
-from storage_model.protocol.pair_status import PairStatus, StatusFlag, VerifyState
+from storage_model.protocol.pair_status import ImageState, ImageStatus, PairStatus, StatusFlag, VerifyState, WorkBytes
 from target.configuration.volumes import MAX_NAME_LENGTH
 
 HOST = ITNexus("iqn.2026-11.org.pairvol:host-a", bytes.fromhex("00023d0000aa"), 1)
@@ -373,6 +373,13 @@ def test_status_round_trips(status: PairStatus) -> None:
     assert int.from_bytes(data[:4], "big") == len(data) - 4
     assert PairStatus.decode(data) == status
     assert PairStatus.decode(memoryview(data)) == status
+
+
+@pytest.mark.parametrize("image", [None, ImageStatus(ImageState.RESTORING, 1, 2)])
+def test_work_is_the_end_of_the_status_with_or_without_an_image(image: ImageStatus | None) -> None:
+    status = replace(STATUS, image=image, reported_work=WorkBytes(1, 2))
+    assert status.encode().endswith(golden("0000000000000001 0000000000000002"))
+    assert PairStatus.decode(status.encode()) == status
 
 
 def test_longest_names_of_a_configuration_fit() -> None:
