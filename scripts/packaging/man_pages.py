@@ -8,18 +8,20 @@ from collections.abc import Iterator
 
 from target.cli.arguments import argument_parser
 from target.cli.command import Command
-from target.cli.table import NOUNS, WORDS, load_commands
+from target.cli.table import TASKS, load_commands, summarize_word
 
 
 def render_pages(version: str) -> Iterator[tuple[str, str]]:
     """Yield the name and the roff source of each page."""
     index = [".SH COMMANDS"]
-    for word in WORDS:
-        commands = load_commands(word)
-        summary = NOUNS.get(word, commands[0].help)
-        index += [".TP", f".BR pairvol\\-{word} (1)", _escape(summary)]
-        body = [line for command in commands for line in _render_command(command)]
-        yield _render_page(f"pairvol-{word}", summary, version, [*body, ".SH SEE ALSO", ".BR pairvol (1)"])
+    for task, words in TASKS.items():
+        index.append(f'.SS "{task.capitalize()}"')
+        for word in words:
+            summary = summarize_word(word)
+            index += [".TP", f".BR pairvol\\-{word} (1)", _escape(summary)]
+            body = [line for command in load_commands(word) for line in _render_command(command)]
+            yield _render_page(f"pairvol-{word}", summary, version, [*body, ".SH SEE ALSO", ".BR pairvol (1)"])
+
     parser = argument_parser([])
     body = [".SH SYNOPSIS", "pairvol COMMAND [ARGUMENT...]", *index, ".SH NOTES", *_render_text(str(parser.epilog))]
     yield _render_page("pairvol", str(parser.description), version, body)

@@ -7,15 +7,17 @@ from typing import Any
 
 from storage_model.errors import ErrorCode, UserError
 from target.cli.command import Command
+from target.cli.help_format import HelpFormatter
 from target.cli.parser import OneLineParser
-from target.cli.table import CCI_NAMES, NOUNS, WORDS, load_commands
+from target.cli.table import CCI_NAMES, NOUNS, TASKS, WORDS, load_commands, summarize_word
 from target.pair_control.exit_codes import USER_ERROR
 
 _EPILOG = """\
 examples:
-  pairvol serve --volume 1G                   serve a volume from memory
-  pairvol run -- make test                    run a command against a temporary array
-  pairvol init berlin --address 192.0.2.1     set up the first of two sites
+  pairvol serve --volume 1G                serve a volume from memory
+  pairvol run -- make test                 run a test against a temporary array
+  pairvol init berlin --address 192.0.2.1  set up the first of two sites
+  pairvol volume add --help                show the options of a command
 
 A command that would lose data, snapshots, redundancy or a host's disk lists the losses and changes nothing, unless you
 confirm them, on a terminal or with --accept KIND:OBJECT. --dry-run prints its plan.
@@ -63,7 +65,8 @@ def parse_arguments(arguments: Sequence[str], program: str = "pairvol") -> argpa
     is_incomplete = not words or (len(words) == 1 and words[0] in NOUNS)
     if is_incomplete and (not rest or set(rest).intersection(_INFORMATION_FLAGS)):
         request = ["--version"] if "--version" in rest else [*words, "--help"]
-        return argument_parser(commands or None).parse_args(request)
+        parser = argument_parser(commands) if commands else _build_overview()
+        return parser.parse_args(request)
     from target.cli.command_advice import explain_command  # imported lazily: a valid command does not need it
 
     raise UsageError(explain_command(words, arguments), USER_ERROR)
@@ -102,28 +105,45 @@ def _split_words(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
 
 def _describe_command(command: Command) -> dict[str, Any]:
     """Return the settings of the parser that make up the command's --help."""
-    is_wrapped = command.description and not command.epilog  # an epilog is formatted by hand
     return {
         "description": command.description or command.help,
         "epilog": command.epilog,
-        "formatter_class": argparse.HelpFormatter if is_wrapped else argparse.RawDescriptionHelpFormatter,
+        "formatter_class": HelpFormatter,
     }
 
 
-def argument_parser(commands: Sequence[Command] | None = None) -> argparse.ArgumentParser:
-    """Declare ``commands``, or all, for the lists of commands in --help, the manual pages and the completions."""
+def _build_root() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         "pairvol",
         description="A user-space iSCSI target with synchronous replication between two sites.",
         epilog=_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
+        formatter_class=HelpFormatter,
     )
     parser.add_argument("--version", action=_PrintVersion, nargs=0, help="print the version, with its commit, and exit")
+    return parser
+
+
+def _build_overview() -> argparse.ArgumentParser:
+    """Return the parser for ``pairvol --help``. argparse cannot group subcommands, so they are listed as arguments."""
+    parser = _build_root()
+    parser.usage = "pairvol COMMAND [ARGUMENT ...]"
+    for task, words in TASKS.items():
+        section = parser.add_argument_group(task)
+        for word in words:
+            section.add_argument(word, help=summarize_word(word))
+    return parser
+
+
+def argument_parser(commands: Sequence[Command] | None = None) -> argparse.ArgumentParser:
+    """Declare ``commands``, or all, for the lists of verbs in --help, the manual pages and the completions."""
+    parser = _build_root()
     by_noun = {"": parser.add_subparsers(required=True, metavar="COMMAND")}
     for command in load_commands() if commands is None else commands:
         noun, _, verb = command.name.rpartition(" ")
         if noun not in by_noun:
-            group = by_noun[""].add_parser(noun, help=NOUNS[noun], description=NOUNS[noun])
-            by_noun[noun] = group.add_subparsers(required=True, metavar="COMMAND")
+            group = by_noun[""].add_parser(
+                noun, help=NOUNS[noun], description=NOUNS[noun], formatter_class=HelpFormatter
+            )
+            by_noun[noun] = group.add_subparsers(title="commands", required=True, metavar="COMMAND")
         command.declare(by_noun[noun].add_parser(verb, help=command.help, **_describe_command(command)))
     return parser

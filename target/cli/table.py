@@ -4,33 +4,19 @@ from importlib import import_module
 
 from target.cli.command import Command
 
-_MODULES = {
-    "demo": "demo",
-    "serve": "serve",
-    "shim": "shim",
-    "run": "run",
-    "capture": "capture",
-    "init": "setup",
-    "join": "setup",
-    "health": "status",
-    "status": "status",
-    "events": "events",
-    "volume": "volume",
-    "host": "host",
-    "snapshot": "snapshot",
-    "backup": "backup",
-    "pair": "pair",
-    "site": "site",
-    "witness": "witness",
-    "token": "token",
-    "config": "config",
-    "path": "path",
-    "fault": "fault",
-    "job": "job",
-    "cci": "cci.table",
+TASKS = {
+    "get started": ("demo", "init", "join", "serve"),
+    "provide storage": ("volume", "host", "shim"),
+    "protect data and fail over": ("snapshot", "backup", "pair", "cci"),
+    "monitor": ("status", "health", "events", "job"),
+    "administer the sites": ("site", "witness", "token", "config", "path"),
+    "test other software": ("run", "fault", "capture"),
 }
-"""The module in ``target.cli.commands`` whose ``COMMANDS`` has the rows that start with each word."""
-WORDS = tuple(_MODULES)
+"""The first words of all commands, by their heading in ``--help``."""
+WORDS = tuple(word for words in TASKS.values() for word in words)
+
+_MODULES = {"init": "setup", "join": "setup", "health": "status", "cci": "cci.table"}
+"""The module in ``target.cli.commands`` whose ``COMMANDS`` has a word's rows, unless it is named after the word."""
 
 NOUNS = {
     "volume": "add, change and remove volumes",
@@ -57,6 +43,11 @@ def load_commands(*words: str) -> list[Command]:
     return [
         command
         for word in words or WORDS
-        for command in import_module(f"target.cli.commands.{_MODULES[word]}").COMMANDS
+        for command in import_module(f"target.cli.commands.{_MODULES.get(word, word)}").COMMANDS
         if command.name.split()[0] == word
     ]
+
+
+def summarize_word(word: str) -> str:
+    """Return the help text of the first word of a command."""
+    return NOUNS.get(word) or load_commands(word)[0].help

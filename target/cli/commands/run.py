@@ -32,7 +32,8 @@ With --two-sites, --volume is only a size, --portal is given once per site, and 
 to both sites. With --quorum, LUN 0 is the quorum disk, LUN 1 is the volume, and all URLs lead through shims.
 
 example:
-  pairvol run --volume 64M -- sh -c 'curl -d fail,on=read,lba=100 "$PAIRVOL_CONTROL/faults" && make test'
+  pairvol run --volume 64M -- \\
+    sh -c 'curl -d fail,on=read,lba=100 "$PAIRVOL_CONTROL/faults" && make test'
 
 environment of COMMAND:
   ISCSI_URL        the first LUN at the first portal, as iscsi://HOST:PORT/TARGET/LUN

@@ -17,8 +17,10 @@ _EPILOG = """\
 examples:
   pairvol serve --portal 127.0.0.1:3260 --volume 256MiB
   pairvol serve --volume 64MiB,file=disk.img,block=4096 --volume 1GiB
-  pairvol serve --volume 10GiB,file=data.img,full --volume file=install.iso,write-protected,removable
-  pairvol config example site-a >site-a.toml && pairvol serve --config site-a.toml --state-dir state-a
+  pairvol serve --volume 10GiB,file=data.img,full \\
+    --volume file=install.iso,write-protected,removable
+  pairvol config example site-a >site-a.toml
+  pairvol serve --config site-a.toml --state-dir state-a
 
 volume settings for --volume (a [[volumes]] section has equivalent keys):
   SIZE             the capacity, such as 256MiB or 10GiB; must come first
@@ -65,7 +67,7 @@ login keys for --login and the [login] section (RFC 7143; discovery uses only Ch
   DiscoveryHeaderDigest, DiscoveryDataDigest  like HeaderDigest and DataDigest
 
 output:
-  one iscsi:// URL per LUN and portal (without volumes, per portal), the http:// URL of --fault-control,
+  one iscsi:// URL per LUN and portal (without volumes, per portal), the http:// URL of --fault-control
   then the line "ready"
 
 signals:

@@ -22,9 +22,11 @@ from target.model.management.configuration import POOL_PREFIX
 _EPILOG = """\
 example:
   w$ sudo pairvol witness serve --systemd --address 192.0.2.9
-  a$ sudo pairvol init --systemd berlin --address 192.0.2.1 --witness WITNESS_TOKEN
+  a$ sudo pairvol init --systemd berlin --address 192.0.2.1 \\
+       --witness WITNESS_TOKEN
   b$ sudo pairvol join --systemd paris --address 192.0.2.2 JOIN_TOKEN
-  Continue with pairvol volume add and pairvol host add. Without --systemd, first start pairvol serve at both sites.
+
+Continue with pairvol volume add and pairvol host add. Without --systemd, first start pairvol serve at both sites.
 
 Both commands can be repeated. A join token works once, and expires after 24 hours.
 

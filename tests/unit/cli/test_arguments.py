@@ -1,6 +1,7 @@
 """The choice of a command from the command line, and the advice for a command or an option that does not exist."""
 
 import re
+from collections.abc import Callable
 
 import pytest
 
@@ -12,7 +13,7 @@ from target.cli.table import NOUNS, WORDS, load_commands
 @pytest.mark.parametrize(
     ("line", "advice"),
     [
-        ("staus", "unknown command 'staus': did you mean status? (pairvol has demo, serve, shim, "),
+        ("staus", "unknown command 'staus': did you mean status? (pairvol has demo, init, join, "),
         ("pair slpit db", "unknown command 'pair slpit': did you mean split? (pairvol pair has split, resync, "),
         ("watch db", "unknown command 'watch'; use pairvol status --watch\n"),
         ("-a DIR failover db", "unknown command 'failover'; use pairvol pair swap; only if the other site is lost, "),
@@ -98,3 +99,30 @@ def test_noun_alone_lists_its_verbs(noun: str, capsys: pytest.CaptureFixture[str
     assert exited.value.code == 0 and [f"{noun} {verb}" for verb in listed] == [
         each.name for each in load_commands(noun)
     ]
+
+
+@pytest.fixture
+def read_help(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Callable[[str], str]:
+    def read(command: str) -> str:
+        with pytest.raises(SystemExit):
+            main([*command.split(), "--help"])
+        return capsys.readouterr().out
+
+    monkeypatch.setenv("COLUMNS", "80")
+    return read
+
+
+def test_help_groups_all_commands_by_task(read_help: Callable[[str], str]) -> None:
+    text = read_help("")
+    assert re.search(r"\n\nmonitor:\n  status +show the sites", text)
+    assert tuple(re.findall(r"^  ([a-z]+)  ", text, re.MULTILINE)) == WORDS
+
+
+def test_every_help_fits_80_columns_and_breaks_no_option(read_help: Callable[[str], str]) -> None:
+    names = "", *NOUNS, *(each.name for each in load_commands())
+    lines = [line for name in names for line in read_help(name).splitlines()]
+    assert [line for line in lines if len(line) > 80 or re.search(r"--\S+-$", line)] == []
+
+
+def test_help_wraps_a_table_within_its_last_column(read_help: Callable[[str], str]) -> None:
+    assert re.search(r"\n  1  at risk: .*\n     foreseeable\n  2  no service", read_help("health"))

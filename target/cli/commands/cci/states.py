@@ -19,12 +19,13 @@ from target.pair_control.steps import POLL_SECONDS
 _VOLCHK_EPILOG = """\
 exit status:
   1  SMPL, 2  P-VOL, 3  S-VOL
+
 with -ss:
-  11  SMPL
-  22  P-VOL in COPY, 23 PAIR, 24 PSUS, 25 PSUE, 26 PDUB (a group's pairs are in different states)
-  32  S-VOL in COPY, 33 PAIR, 34 PSUS (SSUS), 35 PSUE, 36 PDUB
-  236 the volumes of the group are in different roles (EX_ENQVOL)
-  242 invalid arguments, no such pair, or the array is unreachable (EX_ENORMT)
+  11   SMPL
+  22   P-VOL in COPY, 23 PAIR, 24 PSUS, 25 PSUE, 26 PDUB (a group's pairs are in different states)
+  32   S-VOL in COPY, 33 PAIR, 34 PSUS (SSUS), 35 PSUE, 36 PDUB
+  236  the volumes of the group are in different roles (EX_ENQVOL)
+  242  invalid arguments, no such pair, or the array is unreachable (EX_ENORMT)
 """
 _CURCHK_EPILOG = """\
 exit status (for a group, the highest):
