@@ -52,7 +52,7 @@ from target.pair_control.operations import (
     take_over,
 )
 from target.pair_control.progress import is_copying, is_copying_or_verifying, is_verifying
-from target.pair_control.selection import Selection, fetch_problems, find_selected, find_volume
+from target.pair_control.selection import Selection, fetch_problems, find_selected, find_volume, index_volumes
 from target.pair_control.steps import (
     TakeoverOptions,
     add_group_members,
@@ -457,7 +457,8 @@ async def verify(pairs: TwoSiteAccess, operator: Operator, request: VerifyReques
 
 async def activate(pairs: PairAccess, operator: Operator, request: ActivateRequest) -> ActivateResult:
     """Make this array the active gateway of Ceph volumes. Raises UserError."""
-    units = [await find_volume(pairs, name) for name in request.volumes]
+    report = await pairs.report_array()
+    units = [find_volume(report, name) for name in index_volumes(report.health).expand(request.volumes)]
     for unit in units:
         if not unit.gateway_role:
             raise UserError(

@@ -6,9 +6,10 @@ from dataclasses import dataclass
 from storage_model.errors import UnknownName, UserError, suggest_name
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import StatusFlag
-from target.model.array_report import UnitReport
+from target.model.array_report import ArrayReport, UnitReport
 from target.model.health.headline import select_volumes
 from target.model.health.report import Health, list_names
+from target.model.management.groups import Groups, Member
 from target.pair_control.access import PairAccess
 from target.pair_control.display import PairUnit, select_by_name, select_group
 
@@ -35,6 +36,11 @@ class Selection:
         return select_group(units, self.group, self.pair) if self.names else list(units)
 
 
+def index_volumes(health: Health) -> Groups:
+    """Return the names and groups of the reported volumes, without their settings."""
+    return Groups(Member(each.name, each.lun, group=each.group, pair=each.pair) for each in health.volumes)
+
+
 async def find_selected(pairs: PairAccess, selection: Selection) -> list[PairUnit]:
     """Return the selected pairs. Raises UserError, which is an UnknownName if the peer may have the volume."""
     units = await pairs.find(selection.names)
@@ -47,9 +53,11 @@ async def find_selected(pairs: PairAccess, selection: Selection) -> list[PairUni
     except UserError as error:
         if (name := selection.name) is None:
             raise
-        if name in (unit.volume for unit in (await pairs.report_array()).units):
+        groups = index_volumes((await pairs.report_array()).health)
+        if name in groups.members or (name in groups.by_name and not selection.is_single):
+            kind = "volume" if name in groups.members else "group"
             fix = f"to replicate it, run pairvol volume set {name} --active-active or --active-passive"
-            raise UserError(f"volume {name} is local", fix=fix) from None
+            raise UserError(f"{kind} {name} is local", fix=fix) from None
         _check_not_a_site(units, name, selection.site_option)
         raise UnknownName(str(error), name) from None
 
@@ -61,11 +69,12 @@ def _check_not_a_site(units: Sequence[PairUnit], name: str, site_option: str) ->
         raise UserError(f"{name} is a site", fix=f"give a volume or a group ({groups}){option}")
 
 
-async def find_volume(pairs: PairAccess, name: str) -> UnitReport:
-    """Return the volume that has this name, or else this LUN. Raises UnknownName."""
-    units = (await pairs.report_array()).units
+def find_volume(report: ArrayReport, name: str) -> UnitReport:
+    """Return the volume that has this name, or else this LUN. Raises UserError."""
+    units = report.units
     by_name = {str(unit.lun): unit for unit in units} | {unit.volume: unit for unit in units}
     if name not in by_name:
+        index_volumes(report.health).check_not_a_group(name)
         raise UnknownName(f"there is no volume {name}{suggest_name(name, (unit.volume for unit in units))}", name)
     return by_name[name]
 
@@ -79,9 +88,11 @@ async def fetch_problems(pairs: PairAccess, units: Sequence[PairUnit]) -> tuple[
 
 
 async def select_health(pairs: PairAccess, health: Health, selection: Selection) -> Health:
-    """Return the part of ``health`` that concerns the selection, which may also be a local volume."""
+    """Return the part of ``health`` that concerns the selection, which may also have local volumes."""
     if not selection.names:
         return health
-    if local := [each.name for each in health.volumes if each.name == selection.name and not each.pair]:
-        return select_volumes(health, local)
+    members = index_volumes(health).select(selection.name or "")
+    members = tuple(each for each in members if each.volume == selection.name or not selection.is_single)
+    if not all(each.pair for each in members):
+        return select_volumes(health, (each.volume for each in members))
     return select_volumes(health, (unit.status.volume_name for unit in await find_selected(pairs, selection)))

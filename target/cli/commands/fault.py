@@ -59,7 +59,7 @@ def _encode_faults(args: argparse.Namespace, lun: int = 0) -> bytes:
 
 
 async def _run_fault(session: IscsiSession, args: argparse.Namespace) -> int:
-    unit = await find_volume(ScsiPairs(session, args.timeout_seconds), args.volume)
+    unit = find_volume(await ScsiPairs(session, args.timeout_seconds).report_array(), args.volume)
     if not args.faults:
         return _list_faults(unit, args)
     faults = _encode_faults(args, unit.lun)
@@ -82,7 +82,7 @@ async def _run_fault(session: IscsiSession, args: argparse.Namespace) -> int:
 
 
 async def _dry_run_fault(session: IscsiSession, args: argparse.Namespace) -> int:
-    unit = await find_volume(ScsiPairs(session, args.timeout_seconds), args.volume)
+    unit = find_volume(await ScsiPairs(session, args.timeout_seconds).report_array(), args.volume)
     return print_plan(args, _plan(unit, args))
 
 

@@ -98,7 +98,7 @@ def _add_common_arguments(parser: argparse.ArgumentParser, volume_help: str) -> 
 
 
 def _add_add_arguments(parser: argparse.ArgumentParser) -> None:
-    _add_common_arguments(parser, "give the host these volumes")
+    _add_common_arguments(parser, "give the host these volumes or groups")
     parser.add_argument(
         "--group", dest="groups", action="append", default=[], metavar="GROUP", help="add this group's volumes"
     )
@@ -277,7 +277,7 @@ def _format_updates(site: HostPaths, settings: dict[str, str]) -> list[str]:
 
 
 def _add_remove_arguments(parser: argparse.ArgumentParser) -> None:
-    _add_common_arguments(parser, "take only these volumes from the host; its others are not interrupted")
+    _add_common_arguments(parser, "take only these volumes or groups from the host; its others are not interrupted")
 
 
 def _format_removed(result: HostRemoveResult) -> str:
@@ -296,7 +296,7 @@ def _format_removed(result: HostRemoveResult) -> str:
 
 
 def _add_reattach_arguments(parser: argparse.ArgumentParser) -> None:
-    _add_common_arguments(parser, "only these volumes (default: each one whose WWID has changed)")
+    _add_common_arguments(parser, "only these volumes or groups (default: each one whose WWID has changed)")
 
 
 def _format_reattached(result: HostReattachResult) -> str:

@@ -75,7 +75,7 @@ _SET_EPILOG = """\
 --local keeps the volume at this site, and removes the other replica but not its file. It also works if the other site
 is lost. A change between --active-active and --active-passive copies the volume again; its WWID stays, and the primary
 replica keeps serving hosts. The other options copy nothing, and keep all reservations.
---auto-failover and --fence change the whole group. With them and with --reads, NAME may be the name of a group.
+--auto-failover and --fence change the whole group. Except with --group and --new-wwid, NAME may be a group.
 
 examples:
   pairvol volume set db --group shop
@@ -283,12 +283,12 @@ def _format_grown(result: VolumeGrowResult) -> str:
 
 
 def _add_flatten_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("name", metavar="NAME", help="name of the volume")
+    parser.add_argument("name", metavar="NAME", help="name of the volume or group")
 
 
 def _format_flattened(result: VolumeFlattenResult) -> str:
     zeroed = f"; zeros have replaced {result.zeroed}" if result.zeroed else ""
-    return f"volume {result.name} depends on no recovery point: {format_bytes(result.copied_bytes)} copied{zeroed}"
+    return f"{result.name} depends on no recovery point: {format_bytes(result.copied_bytes)} copied{zeroed}"
 
 
 def _add_move_arguments(parser: argparse.ArgumentParser) -> None:
@@ -330,7 +330,7 @@ def _format_accepted(result: AcceptResult) -> str:
 
 
 def _add_activate_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("volumes", nargs="+", metavar="VOLUME", help="names or LUNs of the volumes")
+    parser.add_argument("volumes", nargs="+", metavar="VOLUME", help="names of volumes or groups, or LUNs")
 
 
 def _format_activated(result: ActivateResult) -> str:

@@ -248,6 +248,10 @@ def _select_volumes(
 ) -> Iterator[VolumeMapping]:
     """Yield the named volumes and their replicas. A name that both sites have means this site's. Raises UserError."""
     indexes = {site.serial: Groups(site.inventory.members) for site in sites}
+    everything = Groups(member for site in sites for member in site.inventory.members)
+    groups = [*groups, *filter(everything.find_group, volumes)]
+    volumes = [name for name in volumes if not everything.find_group(name)]
+
     selected: list[tuple[str, Member]] = []
     for name in groups:
         if (serial := next((key for key, each in indexes.items() if name in each.by_name), None)) is None:

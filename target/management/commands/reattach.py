@@ -32,7 +32,8 @@ async def reattach_host(context: Context, request: HostReattachRequest) -> HostR
     array = context.array
     host = _expand_name(context, request.name)
     known = {volume.name for volume in array.config.volumes}
-    if unknown := sorted(set(request.volumes) - known):
+    volumes = array.volumes.groups.expand(request.volumes)
+    if unknown := sorted(set(volumes) - known):
         problem = f"{context.site} has no volume {list_names(unknown)}"
         raise UserError(problem, fix="see pairvol volume list", code=ErrorCode.NOT_FOUND)
     async with AsyncExitStack() as locks:
@@ -42,7 +43,7 @@ async def reattach_host(context: Context, request: HostReattachRequest) -> HostR
                 sites.append(await locks.enter_async_context(context.both_sites(is_optional=True)))
         if len(sites) == 1:
             await locks.enter_async_context(context.this_site())
-        stale = [await site.run(_find_disks, HostReattachRequest(host, request.volumes)) for site in sites]
+        stale = [await site.run(_find_disks, HostReattachRequest(host, volumes)) for site in sites]
         disks = tuple(disk for each in stale for disk in each)
         await context.present(_plan(host, disks))
         for site, each in zip(sites, stale, strict=True):

@@ -425,6 +425,9 @@ def explain_no_backup(context: Context, name: str, missing: str, fix: str) -> Us
     for group, names in volumes.items():
         if group != name and name in names:
             return UserError(f"volume {name} is backed up with its group {group}", fix=f"give {group} instead")
+    if separate := [each for each in context.array.volumes.groups.expand([name]) if each != name and each in volumes]:
+        problem = f"group {name} has no {missing}, because its volumes are backed up separately"
+        return UserError(problem, fix=f"give one of them: {', '.join(separate)}")
     return UserError(f"there is no {missing} of {name[:80]}", fix=fix)
 
 

@@ -4,9 +4,10 @@ import asyncio
 import json
 import time
 import uuid
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TYPE_CHECKING, Generic, Protocol, TypeAlias, get_type_hints
 
 from storage_model.errors import ErrorCode, UserError
@@ -481,6 +482,28 @@ class CommandHandler(Generic[RequestT, ResultT]):
             return document
         context.require_plan()
         return document | {IS_CHANGED: approval.has_changes}
+
+    async def run_for_each(self, context: Context, requests: Mapping[str, RequestT]) -> list[ResultT]:
+        """Run the command for each volume of a group. Nothing changes until the plans of all are confirmed.
+
+        Each run presents its plan again, so a loss that has arisen since then ends the command. Raises UserError.
+        """
+
+        async def run(request: RequestT, context: Context) -> ResultT:
+            return await self.function(context, request)
+
+        plans = [await context.preview(partial(run, request)) for request in requests.values()]
+        await context.present(sum(plans, Plan()))
+
+        results: dict[str, ResultT] = {}
+        for name, request in requests.items():
+            try:
+                results[name] = await run(request, context)
+            except UserError as error:
+                if not results:
+                    raise
+                raise error.within(f"done for {', '.join(results)}, but not for {name}") from None
+        return list(results.values())
 
 
 @dataclass(frozen=True, slots=True)

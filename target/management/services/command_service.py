@@ -273,6 +273,8 @@ class ManagementService:
             if isinstance(error, UnknownName) and name in commands:
                 from target.management.commands.other_site import find_at_peer  # see import_deferred_modules
 
+                if error.snapshot is None:
+                    context.array.volumes.groups.check_not_a_group(error.name)
                 raise await find_at_peer(context, error.name, error.snapshot, command=name) or error from None
             raise UserError.of(error) from None
         except Exception as error:  # a bug in a command must not stop the array

@@ -6,6 +6,7 @@ A replicated volume is always in a group, by default in one with its own name. A
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from storage_model.errors import UserError
 from storage_model.formats import Message, Unsigned
 from target.model.management.catalog import Mode, VolumeSettings
 
@@ -86,6 +87,26 @@ class Groups:
             return self.by_name[name].members
         member = self.find_member(name)
         return () if member is None else (member,)
+
+    def find_group(self, name: str) -> Group | None:
+        """Return the group that ``name`` means in place of a volume.
+
+        Unlike in :meth:`select`, a volume of that name wins, so a command for one volume never reaches the others.
+        """
+        return None if name in self.members else self.by_name.get(name)
+
+    def expand(self, names: Iterable[str]) -> tuple[str, ...]:
+        """Return ``names``, with the volumes of each group in its place. Unknown names stay."""
+        volumes: list[str] = []
+        for name in names:
+            volumes += group.volumes if (group := self.find_group(name)) else [name]
+        return tuple(dict.fromkeys(volumes))
+
+    def check_not_a_group(self, name: str) -> None:
+        """Raise UserError if a command that needs one volume was given a group."""
+        if group := self.find_group(name):
+            fix = f"give one of its volumes: {', '.join(group.volumes)}"
+            raise UserError(f"{name} is a group, but this command takes one volume at a time", fix=fix)
 
     def list_others(self, group: str, volume: str) -> list[Member]:
         """Return the members of ``group``, which need not exist, except ``volume``."""

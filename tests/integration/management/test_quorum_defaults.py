@@ -46,7 +46,7 @@ async def test_command_that_contradicts_the_group_names_the_fix(tmp_path: Path) 
             ("set db --group new --fence data", 2, "--fence data contradicts group new, which has automatic failover"),
             ("set db --group new", 2, "db gives up fence level data"),
             ("set db --reads lease", 2, "give --active-active or --auto-failover"),
-            ("set old --local", 2, "run the command for each of its volumes"),
+            ("set old --local", 2, "--accept redundancy:q1 --accept redundancy:db"),
         ):
             status, output, error = await local_cli(sites.berlin.state, "volume", *line.split())
             assert status == expected_status and text in output + error, f"{line}: {output}{error}"

@@ -20,6 +20,7 @@ from target.management.commands.snapshots import report_while
 from target.management.commands.volume.facts import open_volume
 from target.management.execution.context import Context, handles
 from target.model.backup.protocol import BATCH_REGIONS, LIST, ListRequest
+from target.model.management.groups import Group
 from target.model.management.plan import Loss, LossKind, Plan
 from target.model.management.progress import Progress
 from target.model.management.volumes import VOLUME_FLATTEN, VolumeFlattenRequest, VolumeFlattenResult
@@ -174,6 +175,9 @@ class _Flattening:
 @handles(VOLUME_FLATTEN)
 async def flatten_volume(context: Context, request: VolumeFlattenRequest) -> VolumeFlattenResult:
     """Copy the data that a promoted volume still reads from its recovery point, and release that point."""
+    if group := context.array.volumes.groups.find_group(request.name):
+        return await _flatten_group(context, group)
+
     volume = open_volume(context, request.name)
     name = volume.require().name
     if (flattening := _Flattening.find(context, context.array.volumes.require(name))) is None:
@@ -192,6 +196,12 @@ async def flatten_volume(context: Context, request: VolumeFlattenRequest) -> Vol
     await report_while(context, flattening.copy(is_background=False), lambda: flattening.progress)
     await flattening.finish()
     return VolumeFlattenResult(name, flattening.total_bytes, zeroed)
+
+
+async def _flatten_group(context: Context, group: Group) -> VolumeFlattenResult:
+    results = await flatten_volume.run_for_each(context, {name: VolumeFlattenRequest(name) for name in group.volumes})
+    zeroed = " and ".join(f"{each.zeroed} of {each.name}" for each in results if each.zeroed)
+    return VolumeFlattenResult(group.name, sum(each.copied_bytes for each in results), zeroed)
 
 
 async def flatten_forever(context: Context) -> None:

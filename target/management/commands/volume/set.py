@@ -43,7 +43,6 @@ from target.management.commands.volume.remove import (
 from target.management.execution.context import Context, handles, step
 from target.management.execution.space import measure_allocation
 from target.model.health.facts import name_volume
-from target.model.health.report import list_names
 from target.model.management.catalog import (
     Mode,
     Reconfiguration,
@@ -51,6 +50,7 @@ from target.model.management.catalog import (
     VolumeSettings,
     describe_fence,
 )
+from target.model.management.groups import Group
 from target.model.management.hosts import WwidChanges
 from target.model.management.plan import Loss, LossKind, Plan
 from target.model.management.volumes import (
@@ -67,6 +67,9 @@ async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResul
     name = check_name(request.name, "volume name")
     if request.new_wwid:
         return await _renew_wwid(context, request)
+    group = context.array.volumes.groups.find_group(name)
+    if group and request.group in (None, name) and _needs_each_member(group, request.mode):
+        return await _set_members(context, group, request)
     if _select_group(context, request):
         return await _set_group(context, request)
 
@@ -134,6 +137,32 @@ async def _renew_wwid(context: Context, request: VolumeSetRequest) -> VolumeResu
     return replace(result, wwid_changes=WwidChanges({name: old_wwid}, {name: result.wwid}, stale_hosts))
 
 
+def _needs_each_member(group: Group, mode: Mode | None) -> bool:
+    """Return True if the group is local or changes its mode, so that one version of the catalog cannot change it."""
+    return group.modes == {Mode.LOCAL} or (mode is not None and group.modes != {mode})
+
+
+async def _set_members(context: Context, group: Group, request: VolumeSetRequest) -> VolumeResult:
+    """Change the volumes one by one, and keep them in ``group``. Return the first with a warning, or else the last."""
+    if {Mode.REPLICATED, Mode.ACTIVE_ACTIVE} <= {request.mode, *group.modes} and group.members[1:]:
+        raise UserError(
+            f"the volumes of group {group.name} cannot change between active/active and active/passive together",
+            fix=f"run pairvol volume set {group.name} --local first, or move each to a new --group with the new mode:"
+            f" {', '.join(group.volumes)}",
+        )
+
+    # The quorum disk is first, because the others inherit its automatic failover.
+    names = [each.volume for each in sorted(group.members, key=lambda each: not each.is_quorum)]
+    requests = {name: replace(request, name=name, group=group.name) for name in names}
+    results = await set_volume.run_for_each(context, requests)
+
+    return replace(
+        next((each for each in results if each.warning), results[-1]),
+        is_changed=any(each.is_changed for each in results),
+        group_volumes=tuple(group.volumes),
+    )
+
+
 def _select_group(context: Context, request: VolumeSetRequest) -> list[str]:
     """Return the replicated volumes of a group if ``request`` applies to them all. Raises UserError."""
     groups = context.array.volumes.groups
@@ -148,11 +177,7 @@ def _select_group(context: Context, request: VolumeSetRequest) -> list[str]:
     members = [each for each in group.members if each.pair]
     if members and request.mode in (None, members[0].mode) and request.group in (None, group.name):
         return [each.volume for each in members]
-    if named is None:
-        raise UserError(
-            f"{group.name} is a group, and only the failover and the read mode of a replicated group can be set",
-            fix=f"run the command for each of its volumes: {list_names(group.volumes)}",
-        )
+    groups.check_not_a_group(request.name)
     return []
 
 
