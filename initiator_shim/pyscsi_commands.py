@@ -10,7 +10,7 @@ from typing import Any
 
 from pyscsi.pyscsi.scsi_command import SCSICommand
 from pyscsi.pyscsi.scsi_opcode import OpCode
-from pyscsi.utils.converter import scsi_ba_to_int
+from pyscsi.utils.converter import decode_bits, encode_dict, scsi_ba_to_int
 
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import FenceLevel
@@ -24,6 +24,8 @@ from storage_model.protocol.pair_cdb import (
     encode_report_status,
 )
 from storage_model.protocol.pair_status import PairStatus
+from storage_model.standards.scsi_cdb import cdb_length
+from storage_model.volume import Buffer
 
 RESERVE_6 = OpCode("RESERVE_6", 0x16, {})
 RELEASE_6 = OpCode("RELEASE_6", 0x17, {})
@@ -52,55 +54,71 @@ PAIR_IN = OpCode("PAIR_CONTROL_IN", PAIR_CONTROL_IN, {"REPORT_STATUS": 0x00})
 PAIR_OUT = OpCode("PAIR_CONTROL_OUT", PAIR_CONTROL_OUT, {verb.name: int(verb) for verb in PairOut})
 
 
-class _OpcodeOnly6(SCSICommand):
-    """A six-byte CDB without fields (SPC-2 7.21, 7.23)."""
+class _Command(SCSICommand):
+    """A command that any thread can build.
+
+    pyscsi's constructor stores the CDB layout in one variable for all commands, and rejects vendor opcodes (C0h-FFh).
+    This class replaces that constructor, and the methods that read the variable.
+    """
 
     _cdb_bits = {"opcode": [0xFF, 0]}  # noqa: RUF012 (pyscsi convention)
 
-    def __init__(self, opcode: Any) -> None:
-        SCSICommand.__init__(self, opcode, 0, 0)
-        self.cdb = self.build_cdb(opcode=self.opcode.value)
+    def __init__(self, opcode: Any, cdb: Buffer, dataout: Buffer = b"", datain_length: int = 0) -> None:
+        self.opcode = opcode
+        self.cdb = bytearray(cdb)
+        self.dataout = bytearray(dataout)
+        self.datain = bytearray(datain_length)
+        self.result: dict[str, Any] = {}
+        self.page_code = None
+
+    def build_cdb(self, **fields: int) -> bytearray:
+        """Encode a CDB from its fields, which must include ``opcode``."""
+        return self.marshall_cdb(fields)
+
+    @classmethod
+    def marshall_cdb(cls, cdb: dict[str, int]) -> bytearray:
+        """Encode a CDB from a dictionary of its fields."""
+        encoded = bytearray(cdb_length(cdb["opcode"]))
+        encode_dict(cdb, cls._cdb_bits, encoded)
+        return encoded
+
+    @classmethod
+    def unmarshall_cdb(cls, cdb: Buffer) -> dict[str, int]:
+        """Return the fields of a CDB by name."""
+        fields: dict[str, int] = {}
+        decode_bits(cdb, cls._cdb_bits, fields)
+        return fields
 
 
-class Reserve6(_OpcodeOnly6):
+class Reserve6(_Command):
     """RESERVE(6) of the whole logical unit (SPC-2 7.21)."""
 
     def __init__(self, opcode: Any = RESERVE_6) -> None:
-        _OpcodeOnly6.__init__(self, opcode)
+        _Command.__init__(self, opcode, self.build_cdb(opcode=opcode.value))
 
 
-class Release6(_OpcodeOnly6):
+class Release6(_Command):
     """RELEASE(6) (SPC-2 7.23)."""
 
     def __init__(self, opcode: Any = RELEASE_6) -> None:
-        _OpcodeOnly6.__init__(self, opcode)
+        _Command.__init__(self, opcode, self.build_cdb(opcode=opcode.value))
 
 
-class _OpcodeOnly10(SCSICommand):
-    """A ten-byte CDB without third party or extents (SPC-2 7.22, 7.24)."""
-
-    _cdb_bits = {"opcode": [0xFF, 0]}  # noqa: RUF012 (pyscsi convention)
-
-    def __init__(self, opcode: Any) -> None:
-        SCSICommand.__init__(self, opcode, 0, 0)
-        self.cdb = self.build_cdb(opcode=self.opcode.value)
-
-
-class Reserve10(_OpcodeOnly10):
+class Reserve10(_Command):
     """RESERVE(10) of the whole logical unit (SPC-2 7.22)."""
 
     def __init__(self, opcode: Any = RESERVE_10) -> None:
-        _OpcodeOnly10.__init__(self, opcode)
+        _Command.__init__(self, opcode, self.build_cdb(opcode=opcode.value))
 
 
-class Release10(_OpcodeOnly10):
+class Release10(_Command):
     """RELEASE(10) (SPC-2 7.24)."""
 
     def __init__(self, opcode: Any = RELEASE_10) -> None:
-        _OpcodeOnly10.__init__(self, opcode)
+        _Command.__init__(self, opcode, self.build_cdb(opcode=opcode.value))
 
 
-class PersistentReserveIn(SCSICommand):
+class PersistentReserveIn(_Command):
     """PERSISTENT RESERVE IN (SPC-4 6.15). ``result`` holds ``pr_generation`` and the service action's fields.
 
     ``alloclen`` is the allocation length in bytes.
@@ -113,8 +131,8 @@ class PersistentReserveIn(SCSICommand):
     }
 
     def __init__(self, opcode: Any = PERSISTENT_RESERVE_IN, service_action: int = 0, alloclen: int = 4096) -> None:
-        SCSICommand.__init__(self, opcode, 0, alloclen)
-        self.cdb = self.build_cdb(opcode=self.opcode.value, service_action=service_action, alloc_len=alloclen)
+        cdb = self.build_cdb(opcode=opcode.value, service_action=service_action, alloc_len=alloclen)
+        _Command.__init__(self, opcode, cdb, b"", alloclen)
 
     def unmarshall(self, **_: Any) -> None:
         """Decode ``datain`` into ``result``, after the command has been executed."""
@@ -139,7 +157,7 @@ class PersistentReserveIn(SCSICommand):
         return result
 
 
-class PersistentReserveOut(SCSICommand):
+class PersistentReserveOut(_Command):
     """PERSISTENT RESERVE OUT with the basic parameter list (SPC-4 6.16).
 
     The keys are unsigned 64-bit numbers, and others raise OverflowError. ``aptpl`` and ``all_tg_pt`` are 0 or 1.
@@ -164,38 +182,26 @@ class PersistentReserveOut(SCSICommand):
         aptpl: int = 0,
         all_tg_pt: int = 0,
     ) -> None:
-        SCSICommand.__init__(self, opcode, 24, 0)
-        self.dataout = bytearray(reservation_key.to_bytes(8) + service_action_reservation_key.to_bytes(8) + bytes(8))
-        self.dataout[20] = all_tg_pt << 2 | aptpl
-        self.cdb = self.build_cdb(
-            opcode=self.opcode.value,
+        parameter_list = bytearray(reservation_key.to_bytes(8) + service_action_reservation_key.to_bytes(8) + bytes(8))
+        parameter_list[20] = all_tg_pt << 2 | aptpl
+        cdb = self.build_cdb(
+            opcode=opcode.value,
             service_action=service_action,
             scope=scope,
             pr_type=pr_type,
-            parameter_list_length=len(self.dataout),
+            parameter_list_length=len(parameter_list),
         )
+        _Command.__init__(self, opcode, cdb, parameter_list)
 
 
-class _PairCommand(SCSICommand):
-    """Base of the pair-control commands. It skips pyscsi's constructor, which rejects vendor opcodes (C0h-FFh)."""
-
-    def __init__(self, opcode: Any, cdb: bytes, dataout: bytes, datain_length: int) -> None:
-        self.opcode = opcode
-        self.cdb = bytearray(cdb)
-        self.dataout = bytearray(dataout)
-        self.datain = bytearray(datain_length)
-        self.result: dict[str, Any] = {}
-        self.page_code = None
-
-
-class PairControlInCommand(_PairCommand):
+class PairControlInCommand(_Command):
     """PAIR CONTROL IN, REPORT PAIR STATUS; ``result`` has the fields of ``PairStatus``.
 
     ``alloclen`` is the allocation length in bytes.
     """
 
     def __init__(self, opcode: Any = PAIR_IN, alloclen: int = 4096) -> None:
-        _PairCommand.__init__(self, opcode, encode_report_status(alloclen), b"", alloclen)
+        _Command.__init__(self, opcode, encode_report_status(alloclen), b"", alloclen)
 
     @staticmethod
     def unmarshall_datain(data: Any) -> dict[str, Any]:
@@ -204,7 +210,7 @@ class PairControlInCommand(_PairCommand):
         return {name: getattr(status, name) for name in PairStatus.__slots__}
 
 
-class PairControlOutCommand(_PairCommand):
+class PairControlOutCommand(_Command):
     """PAIR CONTROL OUT. ``claim`` is the I_T nexus that requests or gives up ownership of the quorum volume."""
 
     def __init__(
@@ -218,4 +224,4 @@ class PairControlOutCommand(_PairCommand):
     ) -> None:
         parameter_list = b"" if claim is None else encode_claim(claim)
         command = PairControlOut(service_action, options, fence, expected_epoch, len(parameter_list))
-        _PairCommand.__init__(self, opcode, command.encode(), parameter_list, 0)
+        _Command.__init__(self, opcode, command.encode(), parameter_list)

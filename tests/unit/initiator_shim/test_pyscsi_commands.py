@@ -1,6 +1,13 @@
 """The SCSICommand classes that pairvol adds to pyscsi: their CDBs, parameter lists and results, byte by byte."""
 
+import sys
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
 import pytest
+from pyscsi.pyscsi.scsi_cdb_read16 import Read16
+from pyscsi.pyscsi.scsi_enum_command import sbc
 
 from initiator_shim.pyscsi_commands import (
     PERSISTENT_RESERVE_IN,
@@ -84,3 +91,40 @@ def test_pair_control_out_encodes_cdb_and_claim() -> None:
     )
     assert bytes(command.dataout) == encode_claim(claim)
     assert command.cdb.hex() == "c1030800000000050000" + f"{len(command.dataout):08x}" + "0000"
+
+
+def build_interleaved(build: Callable[[], Any], other: Callable[[], Any]) -> Any:
+    """Return ``build()``, and run ``other`` at each of its calls and returns, as another thread could."""
+    previous = sys.getprofile()
+    sys.setprofile(lambda *_: other())
+    try:
+        return build()
+    finally:
+        sys.setprofile(previous)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        Reserve6,
+        Release6,
+        Reserve10,
+        Release10,
+        PersistentReserveIn,
+        PersistentReserveOut,
+        PairControlInCommand,
+        PairControlOutCommand,
+    ],
+)
+def test_commands_that_are_built_at_the_same_time_keep_their_cdbs(command) -> None:
+    read = partial(Read16, sbc.READ_16, 512, 7, 1)
+    assert build_interleaved(command, read).cdb == command().cdb
+    assert build_interleaved(read, command).cdb == read().cdb
+
+
+def test_cdb_is_decoded_and_encoded_with_the_layout_of_its_own_class() -> None:
+    command = PersistentReserveIn(service_action=1, alloclen=256)
+    Read16(sbc.READ_16, 512, 7, 1)
+    fields = command.unmarshall_cdb(command.cdb)
+    assert fields == {"opcode": 0x5E, "service_action": 1, "alloc_len": 256}
+    assert PersistentReserveIn.marshall_cdb(fields) == command.cdb
