@@ -83,6 +83,18 @@ class CheckCondition(SCSICheckCondition):
         super().__init__(bytearray(_convert_to_fixed_format(sense)))
         self.sense = bytearray(sense)
 
+    def __str__(self) -> str:
+        try:
+            return str(super().__str__())  # existing scripts match pyscsi's wording
+        except KeyError:  # its tables lack many codes, even 00/00
+            return f"Check Condition: {self._describe()}"
+
+    def __repr__(self) -> str:
+        return f"<CheckCondition {self._describe()}>"
+
+    def _describe(self) -> str:
+        return Sense(_convert_to_fixed_format(bytes(self.sense))).description
+
 
 class Device:
     """One session to the logical unit at ``url``, which is ``iscsi://[USER%SECRET@]HOST[:PORT]/TARGET/LUN``.

@@ -16,6 +16,7 @@ FIXED_CURRENT = 0x70
 DESCRIPTOR_CURRENT = 0x72
 FIXED_LENGTH = 18
 
+_MAX_SENSE_BYTES = 252
 _INFORMATION_DESCRIPTOR = 0x00
 _COMMAND_SPECIFIC_DESCRIPTOR = 0x01
 _SENSE_KEY_SPECIFIC_DESCRIPTOR = 0x02
@@ -196,7 +197,7 @@ def _encode_forwarded(sense: SenseData) -> bytes:
     """Encode the status and sense data that the copy manager received from the copy source or destination."""
     if sense.segment is None or sense.segment.status is None:
         return b""
-    return bytes((sense.segment.status,)) + sense.segment.sense
+    return bytes((sense.segment.status,)) + sense.segment.sense[: _MAX_SENSE_BYTES - FIXED_LENGTH - 1]
 
 
 def _command_specific(sense: SenseData) -> int:
