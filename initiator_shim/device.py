@@ -64,9 +64,11 @@ class ScsiStatusError(RuntimeError):
     """A status other than GOOD and CHECK CONDITION; pyscsi's own device raises a bare RuntimeError for these."""
 
     def __init__(self, status: int) -> None:
-        known = status in ScsiStatus._value2member_map_
-        super().__init__(ScsiStatus(status).name.replace("_", " ") if known else f"status {status:02X}h")
-        self.status = status
+        self.status = status  # ``args`` stays as the caller gave it, because pickle passes it to the constructor
+
+    def __str__(self) -> str:
+        is_known = self.status in ScsiStatus._value2member_map_
+        return ScsiStatus(self.status).name.replace("_", " ") if is_known else f"status {self.status:02X}h"
 
 
 class ReservationConflict(ScsiStatusError):

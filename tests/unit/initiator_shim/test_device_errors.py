@@ -1,8 +1,10 @@
 """The exceptions that ``Device`` raises for pyscsi commands."""
 
+import pickle
+
 import pytest
 
-from initiator_shim.device import CheckCondition
+from initiator_shim.device import CheckCondition, ReservationConflict, ScsiStatusError
 from storage_model.standards.scsi_sense import SenseData, encode_sense
 
 
@@ -27,3 +29,17 @@ def test_check_condition_without_valid_sense_data_prints_no_sense(sense: bytes) 
 def test_check_condition_accepts_more_forwarded_sense_data_than_the_fixed_format_holds() -> None:
     sense = bytes.fromhex("71 00 0a 00000000 f4 01000000").ljust(252, b"\0")
     assert "COPY ABORTED" in str(CheckCondition(sense))
+
+
+@pytest.mark.parametrize(
+    ("error", "text"),
+    [
+        (ReservationConflict(), "RESERVATION CONFLICT"),
+        (ScsiStatusError(0x08), "BUSY"),
+        (ScsiStatusError(0x7E), "status 7Eh"),
+        (CheckCondition(encode_sense(SenseData(0xB, 0))), "(B/00/00)"),
+    ],
+)
+def test_error_can_be_returned_from_a_child_process(error: Exception, text: str) -> None:
+    received = pickle.loads(pickle.dumps(error))  # noqa: S301 (the test's own data)
+    assert type(received) is type(error) and str(received).endswith(text)
