@@ -7,9 +7,11 @@ import sys
 def main() -> int:
     """Run ``pairvol`` and return its exit status."""
     gc.disable()  # imports create many objects and hardly any garbage, so collections would only delay the start
+    from storage_model.process.standard_streams import line_buffered_output
     from target.cli.main import main as run
 
-    return run()
+    with line_buffered_output():
+        return run()
 
 
 if __name__ == "__main__":

@@ -1,7 +1,8 @@
-"""Non-blocking standard output and error, each with a bounded queue and a writer thread. [IO]
+"""Standard output and error: line-buffered for every command, and non-blocking for servers. [IO]
 
-Without them, a full pipe, a terminal stopped with Ctrl-S or a hung journal would block the event loop, and with it all
-I/O. The descriptors are not set to O_NONBLOCK, because other processes share them.
+A non-blocking stream has a bounded queue and a writer thread. Without them, a full pipe, a terminal stopped with Ctrl-S
+or a hung journal would block the event loop, and with it all I/O. The descriptors are not set to O_NONBLOCK, because
+other processes share them.
 """
 
 import io
@@ -143,6 +144,24 @@ class NonBlockingStream(io.RawIOBase):
                 self._queue.end_write(written, error)
                 self._is_keeping_up = self._is_keeping_up or self._queue.is_idle
                 self._changed.notify_all()
+
+
+@contextmanager
+def line_buffered_output() -> Iterator[None]:
+    """Write each line of standard output at once, even to a file or a pipe, and thus in order with standard error."""
+    output = sys.stdout
+    if not isinstance(output, io.TextIOWrapper):  # closed, or replaced by an embedding program
+        yield
+        return
+
+    output.reconfigure(line_buffering=True)
+    try:
+        yield
+    finally:
+        try:
+            output.flush()
+        except OSError:  # a failed line stays in the buffer, and Python would report it again at exit
+            os.dup2(os.open(os.devnull, os.O_WRONLY), output.fileno())
 
 
 @contextmanager

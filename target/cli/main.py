@@ -2,9 +2,9 @@
 
 import gc
 import json
-import os
 import signal
 import sys
+from contextlib import suppress
 
 from storage_model.errors import ErrorCode, PairvolError, UserError, fix_for_file
 from storage_model.volume import VolumeError
@@ -31,7 +31,6 @@ def main(arguments: list[str] | None = None) -> int:
             gc.enable()
         return command.execute(args)
     except BrokenPipeError:  # the reader closed the pipe, as `head` does
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # otherwise the flush at exit fails too
         return 128 + signal.SIGPIPE
     except (PairvolError, VolumeError, OSError) as error:
         code = report_error(error, is_json=is_json)
@@ -49,5 +48,6 @@ def report_error(error: Exception, *, is_json: bool) -> ErrorCode:
     failure = Failure.of(UserError.of(error))
     print_error(str(error))
     if is_json:
-        print(json.dumps(failure.as_json(), indent=2))
+        with suppress(OSError):  # the error may be that standard output is not writable
+            print(json.dumps(failure.as_json(), indent=2))
     return failure.code

@@ -109,7 +109,7 @@ class ChildProcess:
             process = await spawn(
                 *command,
                 cwd=root,
-                env={**os.environ, **search_path, "PYTHONUNBUFFERED": "1"},
+                env=os.environ | search_path,
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
                 stderr=log_file,
