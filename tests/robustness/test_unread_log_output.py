@@ -1,4 +1,4 @@
-"""A stalled or closed log reader blocks neither I/O nor shutdown of the array or the shim."""
+"""A stalled or closed log reader blocks neither I/O nor shutdown of the array, the shim or the witness."""
 
 import asyncio
 import fcntl
@@ -109,6 +109,22 @@ async def test_closed_log_pipe_affects_neither_io_nor_shutdown(side: str, tmp_pa
         program.process.terminate()
         await wait_until(lambda: program.process.poll() is not None, within=15, what="the exit")
         assert program.process.returncode == 0
+
+
+async def test_full_log_pipe_does_not_block_the_witness(tmp_path: Path) -> None:
+    options = "--address=127.0.0.1", f"--port={free_port()}", f"--state-dir={tmp_path}"
+    witness = Unread(["witness", "serve", *options])
+    try:
+        assert b"is running" in await asyncio.wait_for(asyncio.to_thread(witness.output.readline), 30)
+        pipe = os.open(f"/proc/self/fd/{witness.errors.fileno()}", os.O_WRONLY | os.O_NONBLOCK)
+        with open(pipe, "wb", buffering=0) as log:
+            while log.write(b"x"):  # None when the pipe is full
+                pass
+        witness.process.terminate()
+        assert witness.process.wait(EXIT_FLUSH_TIMEOUT_SECONDS + 10) == 0
+    finally:
+        witness.process.kill()
+        witness.process.communicate()
 
 
 async def test_closed_standard_streams_are_reopened_on_dev_null(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from storage_model.options.token import WitnessToken
 from storage_model.process.locations import default_witness_dir
 from storage_model.process.secret_files import read_secret_file
 from storage_model.process.service import configure_logging, is_service
-from storage_model.process.standard_streams import print_checked
+from storage_model.process.standard_streams import non_blocking_streams, print_checked
 from target.cli.client import array_command
 from target.cli.command import LocalCommand
 from target.cli.commands.setup import parse_port
@@ -52,6 +52,7 @@ def _add_serve_arguments(parser: argparse.ArgumentParser) -> None:
     modes.add_argument("--insecure", action="store_true", help="for tests on loopback: no TLS and no token")
 
 
+@non_blocking_streams()
 def _serve(args: argparse.Namespace) -> int:
     from target.management.setup.witness_service import WitnessDirectory, serve_insecurely  # slow to import
 
