@@ -29,8 +29,7 @@ class Build:
         """Return the command line that runs ``pairvol`` with ``arguments`` in this build."""
         if self.bin_directory is None:
             return sys.executable, "-m", "target", *arguments
-        program = str(self.bin_directory / "pairvol")
-        return "env", "--unset=PYTHONPATH", program, *arguments  # PYTHONPATH names this checkout
+        return str(self.bin_directory / "pairvol"), *arguments
 
     def select(self, program: _ProgramT) -> _ProgramT:
         """Make an array or a shim run the code of this build, and return it."""

@@ -96,7 +96,7 @@ pairvol_is_installed() {
     done
 }
 
-# Many containers set PYTHONDONTWRITEBYTECODE. Without bytecode, every array that a test starts would compile itself.
+# Many containers set PYTHONDONTWRITEBYTECODE. Without bytecode, every array of the demo would compile itself.
 pairvol_compile() {
     [ -z "${PYTHONDONTWRITEBYTECODE:-}" ] ||
         "$PAIRVOL_PYTHON" -m compileall -qq -j 0 "$PAIRVOL_ROOT"/{storage_model,target,initiator_shim,scripts} || true

@@ -8,3 +8,7 @@
     suite_run.py      the array and tool processes
     __main__.py       the command line
 """
+
+from scripts.harness.environment import remove_python_variables
+
+remove_python_variables()

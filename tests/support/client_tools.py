@@ -1,7 +1,6 @@
 """Helpers that run external tools, libiscsi's reservation suites and test campaigns with a timeout."""
 
 import asyncio
-import os
 import random
 import re
 import signal
@@ -73,7 +72,6 @@ async def run_script(module: str, *arguments: str, seconds: float, interrupt_aft
     """
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", module, *arguments, cwd=ROOT, start_new_session=True,
-        env={**os.environ, "PYTHONUNBUFFERED": "1"},
         stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT,
     )  # fmt: skip
     assert process.stdout is not None

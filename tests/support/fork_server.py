@@ -51,7 +51,7 @@ class ForkServer:
         if command[:2] != (sys.executable, "-m") or options["cwd"] != ROOT:
             return await asyncio.create_subprocess_exec(*command, **options)
         if self._server is None:
-            server = [sys.executable, "-u", "-m", __name__]
+            server = [sys.executable, "-m", __name__]
             with self._server_end:
                 self._server = subprocess.Popen(
                     server, cwd=ROOT, stdin=self._server_end.fileno(), stdout=subprocess.DEVNULL, start_new_session=True

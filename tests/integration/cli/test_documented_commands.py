@@ -297,7 +297,6 @@ async def test_commands_of_a_page_succeed(
     name: str, tmp_path: Path, require_tool: Callable[[str], str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]))
-    monkeypatch.setenv("PYTHONPATH", str(ROOT))
     async with reader(tmp_path, require_tool) as one:
         one.has_witness = name in _PAGES_WITH_WITNESS
         for block in commands_of(page(name)):
@@ -321,7 +320,6 @@ async def test_trial_of_a_guide_restores_the_overwritten_data(
     name: str, heading: str, tmp_path: Path, require_tool: Callable[[str], str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]))
-    monkeypatch.setenv("PYTHONPATH", str(ROOT))
     patterns = {"VAULT_TOKEN": PLACEHOLDERS["VAULT_TOKEN"], "POINT": re.compile(r"[\d-]{10}T[\d:]{8}")}
     values: dict[str, str] = {}
     async with reader(tmp_path, require_tool) as one:

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 
 
 def run(directory: Path, *command: str | Path) -> str:
-    dates = {"GIT_COMMITTER_DATE": "2030-01-02T12:00:00Z", "PYTHONPATH": ""}
+    dates = {"GIT_COMMITTER_DATE": "2030-01-02T12:00:00Z"}
     done = subprocess.run(command, cwd=directory, env=os.environ | dates, capture_output=True, text=True, timeout=600)
     assert done.returncode == 0, done.stderr
     return done.stdout.strip()

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import os
 import signal
+import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
@@ -72,16 +73,14 @@ def test_rows_are_measured_in_a_directory_too_long_for_a_socket(tools: None, tmp
     assert processes_in(directory) == [] and list(directory.iterdir()) == []
 
 
-def test_other_build_runs_without_the_modules_of_this_checkout(
-    tools: None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_other_build_runs_without_the_modules_of_this_checkout(tools: None, tmp_path: Path) -> None:
     array = tmp_path / "pairvol"
     results = tmp_path / "results.json"
     array.write_text(f'#!/bin/sh\necho "[$PYTHONPATH]" >{tmp_path}/path\nexec {sys.executable} -m target "$@"\n')
     array.chmod(0o755)
-    monkeypatch.setenv("PYTHONPATH", str(ROOT))
     options = f"--directory={tmp_path}", f"--json={results}", f"--against={tmp_path}"
-    assert command.main([*SHORT, *options, "--only", "unreplicated: write, FUA"]) == 0
+    bench = sys.executable, "-m", "scripts.benchmark", *SHORT, *options, "--only", "unreplicated: write, FUA"
+    subprocess.run(["env", f"PYTHONPATH={ROOT}", *bench], check=True, timeout=300)
     (result,) = Report.load(results).rows.values()
     assert result.other_build_iops is not None and result.qemu_iops is None
     assert result.other_build_ratio == pytest.approx(result.iops / result.other_build_iops, abs=0.01)

@@ -40,7 +40,7 @@ def test_environment_gets_the_constraints_and_is_installed_again_only_if_they_ch
     constraints = tmp_path / "a checkout" / "constraints.txt"
     constraints.parent.mkdir()
     script = """
-        unset PYTHON PYTHONDONTWRITEBYTECODE
+        unset PYTHON
         . scripts/lib/environment.sh
         PAIRVOL_VENV=$1 PAIRVOL_CONSTRAINTS=$2
         "$3" -m venv --without-pip "$PAIRVOL_VENV"

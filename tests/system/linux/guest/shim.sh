@@ -1,7 +1,7 @@
 # Run a shim that listens on LISTEN (loopback) and connects to ARRAY, until the harness sends a message.
 . "$PAIRVOL_GUEST/lib.sh"
 cd "$PAIRVOL_ROOT"
-export PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1
+export PYTHONDONTWRITEBYTECODE=1
 mkfifo "/run/step-$STEP.out"
 "$PAIRVOL_VENV/bin/python" -m target shim --listen "$LISTEN" --array "$ARRAY" --name "$PAIRVOL_NAME" \
     >"/run/step-$STEP.out" &
