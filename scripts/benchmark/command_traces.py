@@ -50,11 +50,13 @@ def read_recording(name: str) -> list[Command]:
     return [Command(Operation(operation), *map(int, numbers)) for operation, *numbers in records]
 
 
-def build_commits(count: int, length_bytes: int, stride_bytes: int) -> list[Command]:
+def build_commits(
+    count: int, length_bytes: int, stride_bytes: int, write: Operation = Operation.WRITE
+) -> list[Command]:
     """Return ``count`` writes at queue depth 1, each followed by a flush."""
     commands = []
     for number in range(count):
-        commands.append(Command(Operation.WRITE, number * stride_bytes // BLOCK_BYTES, length_bytes // BLOCK_BYTES))
+        commands.append(Command(write, number * stride_bytes // BLOCK_BYTES, length_bytes // BLOCK_BYTES))
         commands.append(Command(Operation.FLUSH))
     return commands
 

@@ -29,6 +29,7 @@ _TRACES: dict[str, Callable[[], list[Command]]] = {
     "pgbench, 8 clients": partial(read_recording, "pgbench-8"),
     "log of 64 KiB commits": partial(build_commits, 256, 64 * KIB, stride_bytes=64 * KIB),
     "4 KiB commits": partial(build_commits, 128, 4 * KIB, stride_bytes=128 * KIB),
+    "4 KiB O_DSYNC writes": partial(build_commits, 128, 4 * KIB, stride_bytes=128 * KIB, write=Operation.FUA),
 }
 
 
@@ -67,6 +68,7 @@ SYNTHETIC = (
     Replay("log of 64 KiB commits", _SLOW_DISKS, has_snapshot=True),
     Replay("4 KiB commits", _DISTANT_SLOW_DISKS),
     Replay("4 KiB commits", _DISTANT_SLOW_DISKS, is_at_secondary=True),
+    Replay("4 KiB O_DSYNC writes", _SLOW_DISKS),
 )
 REPLAYS = RECORDED + SYNTHETIC
 

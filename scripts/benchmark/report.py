@@ -97,7 +97,9 @@ class Report:
     def commit_table(self, replays: Sequence[commits.Replay]) -> str:
         lines = []
         for replay in replays:
-            result = self.workloads.commits[str(replay)]
+            result = self.workloads.commits.get(str(replay))
+            if result is None:  # the row is newer than the published run
+                continue
             times = (f"{each.milliseconds:.2f}" for each in (result, result.tgt))
             lines.append([replay.trace, replay.describe_conditions(), *times, _bold_if_slower(result.tgt.ratio)])
         return _table(["load", "conditions", "ms per commit", "tgt, ms per commit", "ratio"], lines)

@@ -120,6 +120,17 @@ async def test_simultaneous_flushes_and_fua_writes_share_one_fdatasync(volume, d
     assert (len(disk.syncs), disk.durable_writes) == (1, [])
 
 
+@pytest.mark.parametrize("length", [len(PAGE), 2 * BACKLOG_BYTES])
+async def test_fua_write_and_flush_of_a_host_with_o_dsync_wait_for_the_disk_once(volume, disk, length):
+    disk.open()
+    await volume.flush()
+    disk.syncs.clear()
+    for commits in range(1, 2 * MIN_CONFIDENCE):
+        await volume.write(0, bytes(length), fua=True)
+        await volume.flush()
+        assert len(disk.syncs) + len(disk.durable_writes) == commits
+
+
 async def test_late_flushes_wait_for_an_fdatasync_that_starts_after_them(volume, disk):
     running = [await start_commit(volume, disk) for _ in range(MAX_CONCURRENT_FLUSHES)]
     late = []
