@@ -4,9 +4,8 @@ Each scenario starts with the volumes of ``invocations.SETUP``, and asserts its 
 """
 
 import asyncio
-import json
 import os
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import Context
 from itertools import count
@@ -15,15 +14,10 @@ from tempfile import TemporaryDirectory
 from typing import Any
 from unittest.mock import patch
 
-from initiator_shim.initiator.command_executor import execute_with_ua_retry
-from initiator_shim.initiator.transport import IscsiSession
 from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.request import PairRequest
 from storage_model.pair.restored_wwid import is_restored_wwid
-from storage_model.process.locations import ISCSI_SOCKET
-from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
-from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer, MediumFailure, SpaceExhausted
 from target.array.snapshots import point_source
 from target.backup import transfer
@@ -35,22 +29,32 @@ from target.management.setup.commands import SiteOptions, init_vault
 from target.snapshots.rollback import SnapshotRollback
 from target.volumes.file_system import PageCache
 from target.volumes.file_volume import FileVolume
-from tests.simulation.event_loop import Process
 from tests.simulation.management.invocations import NODE
 from tests.simulation.management.state_disk import Image, read_image
+from tests.simulation.management.steps import (
+    BAD_DATA,
+    GOOD_DATA,
+    NEW_DATA,
+    SETTLE_SECONDS,
+    SIZE_BYTES,
+    Scenario,
+    back_up,
+    expect_loss,
+    expect_refusal,
+    fill,
+    find_advice,
+    has_data,
+    kill,
+    list_advice,
+    list_snapshots,
+    lose_file,
+    query,
+)
 from tests.simulation.management.world import MACHINES, START_SECONDS, VAULT, Site, World
-from tests.support.pair_of_arrays import BLOCK, read_cdb, write_cdb
+from tests.support.pair_of_arrays import BLOCK
 
-Scenario = Callable[[World], Coroutine[Any, Any, None]]
 SCENARIOS: list[Scenario] = []
-_SIZE_BYTES = 1 << 20
-_STEP_BYTES = 4 * REGION_BYTES
-_SETTLE_SECONDS = 20.0
-_TIMEOUT_SECONDS = 5.0
 _HOUR_SECONDS = 3600
-_GOOD = b"g" * _SIZE_BYTES
-_BAD = b"b" * _SIZE_BYTES
-_NEW = b"n" * _SIZE_BYTES
 
 
 def scenario(function: Scenario) -> Scenario:
@@ -58,102 +62,9 @@ def scenario(function: Scenario) -> Scenario:
     return function
 
 
-async def _query(world: World, command: str, site: str = "berlin") -> Any:
-    return json.loads((await world.pairvol(f"{command} --json", site)).output)
-
-
-async def _transfer(world: World, name: str, site: str, data: bytes | None) -> bytes | None:
-    """Write ``data`` to a volume, or read it. Return None if the array refuses that."""
-
-    async def run() -> bytes | None:
-        path = str(world.machines[site].disk.root / ISCSI_SOCKET)
-        session = await IscsiSession.connect(
-            path, 0, None, ADMIN_INITIATOR_NAME, b"\x80" + os.urandom(5), _TIMEOUT_SECONDS
-        )
-        found = b""
-        try:
-            for start in range(0, _SIZE_BYTES, _STEP_BYTES):
-                cdb = (read_cdb if data is None else write_cdb)(start // BLOCK, _STEP_BYTES // BLOCK)
-                piece = b"" if data is None else data[start : start + _STEP_BYTES]
-                outcome = await execute_with_ua_retry(
-                    session, lun, cdb, piece, _STEP_BYTES - len(piece), _TIMEOUT_SECONDS
-                )
-                if outcome.status != ScsiStatus.GOOD:
-                    return None
-                found += bytes(outcome.data_in)
-        finally:
-            await session.logout()
-        return found
-
-    lun = world.machines[site].array.volumes.groups.members[name].lun
-    return await Process("host", world.network.machine("host"), world.loop).start(run())
-
-
-async def _fill(world: World, name: str, data: bytes, site: str = "berlin") -> None:
-    assert await _transfer(world, name, site, data) is not None
-
-
-async def _has(world: World, name: str, data: bytes | None, site: str = "berlin") -> bool:
-    """Return True if hosts read ``data``, or are refused if that is None."""
-    return await _transfer(world, name, site, None) == data
-
-
-async def _back_up(world: World, name: str, *volumes: str) -> None:
-    """Give the volumes of ``name`` a recovery point with the good data, and then the bad data."""
-    token = await world.start_vault()
-    await world.must("pair swap db")
-    for volume in volumes or (name,):
-        await _fill(world, volume, _GOOD)
-    await world.must(f"backup add {name} {token} --every 52w")
-    await asyncio.sleep(START_SECONDS)
-    for volume in volumes or (name,):
-        await _fill(world, volume, _BAD)
-
-
-async def _lose_file(world: World, site: str, *names: str) -> None:
-    await world.sites[site].stop()
-    for name in names:
-        (world.sites[site].disk.root / f"{name}.img").unlink()
-    world.sites[site].start()
-    await asyncio.sleep(_SETTLE_SECONDS)
-
-
-async def _kill(world: World, site: str) -> None:
-    world.machines[site].freeze(loses_power=False)()
-    await asyncio.sleep(_SETTLE_SECONDS)
-
-
-async def _list_snapshots(world: World, site: str = "berlin") -> list[str]:
-    listed = (await _query(world, "snapshot list", site))["snapshots"]
-    return [each["snapshot"] for each in listed if each["state"] == "valid"]
-
-
-async def _list_advice(world: World, site: str = "berlin") -> list[str]:
-    return [fix["command"] for each in (await _query(world, "health", site))["findings"] for fix in each["fixes"]]
-
-
-async def _find_advice(world: World, start: str, site: str = "berlin") -> str:
-    """Return the only advised command that begins with ``start``, without the program's name."""
-    advice = await _list_advice(world, site)
-    found = {each for each in advice if each.startswith(f"pairvol {start}")}
-    assert len(found) == 1, advice
-    return found.pop().removeprefix("pairvol ")
-
-
-async def _expect_refusal(world: World, line: str, text: str, site: str = "berlin") -> None:
-    for option in (" --dry-run", ""):
-        reply = await world.pairvol(line + option, site)
-        assert reply.status and text in reply.error, reply
-
-
-async def _expect_loss(world: World, line: str, text: str, site: str = "berlin") -> None:
-    reply = await world.pairvol(line, site)
-    assert reply.status and text in reply.error and "repeat it with --accept" in reply.error, reply
-
-
 async def _list_points(world: World, name: str) -> dict[str, str]:
     """Return the reason why the vault keeps each point, by the name of the point."""
-    return {each["point"]: each["kept"] for each in (await _query(world, f"backup list {name}", VAULT))["points"]}
+    return {each["point"]: each["kept"] for each in (await query(world, f"backup list {name}", VAULT))["points"]}
 
 
 def _limit_space(free_bytes: int) -> Any:
@@ -186,31 +97,31 @@ async def _interrupt(world: World, name: str, point: str = "latest") -> None:
 
 @scenario
 async def overwritten_data_is_kept_as_a_snapshot_and_both_sites_change(world: World) -> None:
-    await _back_up(world, "db")
+    await back_up(world, "db")
     assert "as the snapshot before-restore" in await world.must("backup restore db latest --dry-run", "paris")
     await world.must("backup restore db latest --force", "paris")
-    assert [(each.disk.root / "db.img").read_bytes() == _GOOD for each in world.sites.values()] == [True, True]
+    assert [(each.disk.root / "db.img").read_bytes() == GOOD_DATA for each in world.sites.values()] == [True, True]
     await world.must("snapshot restore db before-restore --force", "paris")
-    assert await _has(world, "db", _BAD)
+    assert await has_data(world, "db", BAD_DATA)
 
 
 @scenario
 async def one_volume_of_a_group_is_restored_alone(world: World) -> None:
     await world.must("volume add wal 1M --active-active --group db")
-    await _back_up(world, "db", "db", "wal")
+    await back_up(world, "db", "db", "wal")
     assert "group db is no longer consistent" in (await world.pairvol("backup restore wal latest")).error
     await world.must("backup restore wal latest --force")
-    assert await _has(world, "wal", _GOOD, "paris") and await _has(world, "db", _BAD, "paris")
+    assert await has_data(world, "wal", GOOD_DATA, "paris") and await has_data(world, "db", BAD_DATA, "paris")
 
 
 @scenario
 async def restore_needs_no_space_and_gives_up_only_scheduled_snapshots(world: World) -> None:
-    await _back_up(world, "solo")
+    await back_up(world, "solo")
     await world.must("snapshot schedule solo --every 52w --keep 1")
     await asyncio.sleep(START_SECONDS)
     await world.must("snapshot create solo mine")
     with _limit_space(0):
-        await _expect_refusal(world, "backup restore solo latest --force", "not enough space")
+        await expect_refusal(world, "backup restore solo latest --force", "not enough space")
         await world.must("snapshot delete solo mine --force")
         plan = await world.must("backup restore solo latest --dry-run")
         assert (
@@ -218,55 +129,55 @@ async def restore_needs_no_space_and_gives_up_only_scheduled_snapshots(world: Wo
         )
         with _filling_side_files(world, "solo"):
             await world.must("backup restore solo latest --force")
-    assert await _has(world, "solo", _GOOD)
-    assert await _list_snapshots(world) == []
+    assert await has_data(world, "solo", GOOD_DATA)
+    assert await list_snapshots(world) == []
 
 
 @scenario
 async def offline_volume_gets_a_new_store_as_health_advises(world: World) -> None:
-    await _back_up(world, "solo")
-    await _lose_file(world, "berlin", "solo")
-    await _find_advice(world, "backup restore solo latest --accept data:solo ")
-    with _limit_space(_SIZE_BYTES // 2):
-        await _expect_refusal(world, "backup restore solo latest --force", "not enough space")
+    await back_up(world, "solo")
+    await lose_file(world, "berlin", "solo")
+    await find_advice(world, "backup restore solo latest --accept data:solo ")
+    with _limit_space(SIZE_BYTES // 2):
+        await expect_refusal(world, "backup restore solo latest --force", "not enough space")
     await world.must("backup restore solo latest --force")
-    assert await _has(world, "solo", _GOOD)
+    assert await has_data(world, "solo", GOOD_DATA)
 
 
 @scenario
 async def foreign_store_is_overwritten_only_if_it_is_named(world: World) -> None:
-    await _back_up(world, "solo")
+    await back_up(world, "solo")
     await world.sites["berlin"].stop()
     (path := world.sites["berlin"].disk.root / "solo.img").unlink()
-    path.write_bytes(foreign := b"f" * _SIZE_BYTES)
+    path.write_bytes(foreign := b"f" * SIZE_BYTES)
     world.sites["berlin"].start()
     await asyncio.sleep(START_SECONDS)
     await world.must("backup restore solo latest --force")
-    assert await _has(world, "solo", _GOOD) and path.read_bytes() == foreign
+    assert await has_data(world, "solo", GOOD_DATA) and path.read_bytes() == foreign
     assert f"the data in {path} is overwritten" in await world.must(
         f"backup restore solo latest --file {path} --dry-run"
     )
     await world.must(f"backup restore solo latest --file {path} --force")
-    assert await _has(world, "solo", _GOOD) and path.read_bytes() == _GOOD
+    assert await has_data(world, "solo", GOOD_DATA) and path.read_bytes() == GOOD_DATA
 
 
 @scenario
 async def store_that_has_become_empty_is_filled_again(world: World) -> None:
-    await _back_up(world, "solo")
+    await back_up(world, "solo")
     await world.sites["berlin"].stop()
-    for size_bytes in (0, _SIZE_BYTES):
+    for size_bytes in (0, SIZE_BYTES):
         os.truncate(path := world.sites["berlin"].disk.root / "solo.img", size_bytes)
     world.sites["berlin"].start()
     await asyncio.sleep(START_SECONDS)
-    assert await _has(world, "solo", None)
+    assert await has_data(world, "solo", None)
     await world.must("backup restore solo latest --force")
-    assert await _has(world, "solo", _GOOD) and path.read_bytes() == _GOOD
+    assert await has_data(world, "solo", GOOD_DATA) and path.read_bytes() == GOOD_DATA
 
 
 @scenario
 async def disk_that_has_lost_writes_is_rewritten_in_full(world: World) -> None:
-    await _back_up(world, "solo")
-    await _fill(world, "solo", _GOOD)
+    await back_up(world, "solo")
+    await fill(world, "solo", GOOD_DATA)
     store = world.sites["berlin"].array.volumes["solo"].store
     assert isinstance(store, FileVolume)
 
@@ -274,28 +185,28 @@ async def disk_that_has_lost_writes_is_rewritten_in_full(world: World) -> None:
         store.unflushed.set_lost([(0, BLOCK)])
 
     await world.sites["berlin"].process.start(lose_write())
-    assert (await _query(world, "backup restore solo latest --force"))["restored"]["restored_bytes"] == _SIZE_BYTES
-    assert await _has(world, "solo", _GOOD) and not store.has_lost_writes
+    assert (await query(world, "backup restore solo latest --force"))["restored"]["restored_bytes"] == SIZE_BYTES
+    assert await has_data(world, "solo", GOOD_DATA) and not store.has_lost_writes
 
 
 @scenario
 async def wwid_is_kept_on_request_also_on_a_new_store(world: World) -> None:
-    await _back_up(world, "solo")
+    await back_up(world, "solo")
     for _ in range(2):
-        restored = (await _query(world, "backup restore solo latest --keep-wwid --force"))["restored"]
+        restored = (await query(world, "backup restore solo latest --keep-wwid --force"))["restored"]
         assert restored["wwids"] == restored["old_wwids"]
-        assert await _has(world, "solo", _GOOD)
+        assert await has_data(world, "solo", GOOD_DATA)
         if (world.sites["berlin"].disk.root / "solo.img").exists():
-            await _lose_file(world, "berlin", "solo")
+            await lose_file(world, "berlin", "solo")
 
 
 @scenario
 async def last_point_before_a_restore_that_keeps_the_wwid_is_held(world: World) -> None:
-    await _back_up(world, "log")
+    await back_up(world, "log")
     await world.must("backup add log --every 1h")
     await world.must("backup vault --keep 1 --force", VAULT)
     await world.must("snapshot create log mine")
-    await _fill(world, "log", b"n" * _SIZE_BYTES)
+    await fill(world, "log", b"n" * SIZE_BYTES)
     held = []
     for restore, site in (("backup restore log latest", "paris"), ("snapshot restore log mine", "berlin")):
         world.skip_time(_HOUR_SECONDS)
@@ -308,13 +219,13 @@ async def last_point_before_a_restore_that_keeps_the_wwid_is_held(world: World) 
     points = await _list_points(world, "log")
     reason = "held as the last point before log was restored, replaced or removed"
     assert [points.get(each) for each in held] == [reason, reason], points
-    assert len(points) == 3 and not await _list_advice(world)
+    assert len(points) == 3 and not await list_advice(world)
 
 
 @scenario
 async def unreadable_blocks_are_overwritten(world: World) -> None:
-    await _back_up(world, "solo")
-    await _fill(world, "solo", _GOOD)
+    await back_up(world, "solo")
+    await fill(world, "solo", GOOD_DATA)
     snapshot_filter = world.sites["berlin"].array.volumes["solo"].filter
     read = snapshot_filter.read
 
@@ -326,107 +237,107 @@ async def unreadable_blocks_are_overwritten(world: World) -> None:
     with patch.object(snapshot_filter, "read", read_with_bad_block):
         for name in ("read_now", "readv_now", "submit_reads"):
             setattr(snapshot_filter, name, lambda *arguments: None)
-        restored = (await _query(world, "backup restore solo latest --force"))["restored"]
+        restored = (await query(world, "backup restore solo latest --force"))["restored"]
     assert restored["restored_bytes"] == 2 * REGION_BYTES, "the bad region, and that of the marker"
 
 
 @scenario
 async def lost_replica_is_not_restored_while_the_peer_has_one(world: World) -> None:
-    await _back_up(world, "log")
-    await _lose_file(world, "berlin", "log")
-    await _expect_refusal(world, "backup restore log latest --force", "run pairvol volume move log --site berlin")
+    await back_up(world, "log")
+    await lose_file(world, "berlin", "log")
+    await expect_refusal(world, "backup restore log latest --force", "run pairvol volume move log --site berlin")
     await world.must("backup restore log latest --force", "paris")
     await world.must("volume move log --site berlin --force")
-    assert await _has(world, "log", _GOOD, "paris")
-    assert (world.sites["berlin"].disk.root / "log.2.img").read_bytes() == _GOOD
+    assert await has_data(world, "log", GOOD_DATA, "paris")
+    assert (world.sites["berlin"].disk.root / "log.2.img").read_bytes() == GOOD_DATA
 
 
 @scenario
 async def group_is_restored_after_the_loss_of_all_its_disks(world: World) -> None:
     await world.must("volume add wal 1M --active-active --group db")
-    await _back_up(world, "db", "db", "wal")
+    await back_up(world, "db", "db", "wal")
     for site in world.sites:
-        await _lose_file(world, site, "db", "wal")
+        await lose_file(world, site, "db", "wal")
     assert "berlin takes over db, wal" in (await world.pairvol("backup restore db latest")).error
     await world.must("backup restore db latest --force")
-    assert await _has(world, "db", _GOOD) and await _has(world, "wal", _GOOD)
+    assert await has_data(world, "db", GOOD_DATA) and await has_data(world, "wal", GOOD_DATA)
 
 
 @scenario
 async def disk_that_fails_while_the_peer_is_lost_is_replaced(world: World) -> None:
-    await _back_up(world, "db")
-    await _kill(world, "paris")
+    await back_up(world, "db")
+    await kill(world, "paris")
     (world.sites["berlin"].disk.root / "db.img").unlink()
     await world.must("backup restore db latest --force")
-    assert await _has(world, "db", _GOOD)
+    assert await has_data(world, "db", GOOD_DATA)
 
 
 @scenario
 async def fenced_replica_takes_over_and_the_returning_peer_does_not_undo_that(world: World) -> None:
-    await _back_up(world, "db")
+    await back_up(world, "db")
     world.set_connected("berlin", "paris", is_connected=False)
-    await asyncio.sleep(_SETTLE_SECONDS)
-    await _fill(world, "db", b"n" * _SIZE_BYTES)
-    await _kill(world, "berlin")
+    await asyncio.sleep(SETTLE_SECONDS)
+    await fill(world, "db", b"n" * SIZE_BYTES)
+    await kill(world, "berlin")
     assert "both sites accept writes" in (await world.pairvol("backup restore db latest", "paris")).error
     assert "paris has taken over" in await world.must("backup restore db latest --force", "paris")
     world.set_connected("berlin", "paris", is_connected=True)
     world.sites["berlin"].start()
-    await asyncio.sleep(_SETTLE_SECONDS)
-    assert await _has(world, "db", _GOOD, "paris")
+    await asyncio.sleep(SETTLE_SECONDS)
+    assert await has_data(world, "db", GOOD_DATA, "paris")
     await world.must("pair resync db --from paris --force --wait", "paris")
-    assert await _has(world, "db", _GOOD)
+    assert await has_data(world, "db", GOOD_DATA)
 
 
 @scenario
 async def force_does_not_take_over_from_a_peer_that_may_be_running(world: World) -> None:
-    await _back_up(world, "log")
+    await back_up(world, "log")
     world.set_connected("berlin", "paris", is_connected=False)
-    await asyncio.sleep(_SETTLE_SECONDS)
+    await asyncio.sleep(SETTLE_SECONDS)
     restore = "backup restore log latest --force"
-    await _expect_refusal(world, restore, "the witness shows that berlin is running", "paris")
+    await expect_refusal(world, restore, "the witness shows that berlin is running", "paris")
     world.network.block(MACHINES["paris"], world.etcd.machine.name)
-    await _expect_refusal(world, restore, "no witness shows whether berlin is running", "paris")
-    assert await _has(world, "log", _BAD)
-    assert (world.sites["paris"].disk.root / "log.img").read_bytes() == _BAD
-    await _kill(world, "berlin")
+    await expect_refusal(world, restore, "no witness shows whether berlin is running", "paris")
+    assert await has_data(world, "log", BAD_DATA)
+    assert (world.sites["paris"].disk.root / "log.img").read_bytes() == BAD_DATA
+    await kill(world, "berlin")
     await world.must(f"{restore} --takeover", "paris")
-    assert await _has(world, "log", _GOOD, "paris")
+    assert await has_data(world, "log", GOOD_DATA, "paris")
 
 
 @scenario
 async def half_restored_volume_is_not_used_and_continues_when_the_vault_is_back(world: World) -> None:
-    await _back_up(world, "log")
+    await back_up(world, "log")
     await _interrupt(world, "log")
     world.sites["berlin"].freeze(loses_power=True)()
     world.sites["berlin"].start()
-    await asyncio.sleep(_SETTLE_SECONDS)
-    assert await _has(world, "log", None)
-    assert any(each.startswith("pairvol backup restore log 20") for each in await _list_advice(world))
+    await asyncio.sleep(SETTLE_SECONDS)
+    assert await has_data(world, "log", None)
+    assert any(each.startswith("pairvol backup restore log 20") for each in await list_advice(world))
     assert (await world.pairvol("pair resync log --force")).status
     assert (await world.pairvol("snapshot create log now")).status
-    assert (world.sites["paris"].disk.root / "log.img").read_bytes() == _BAD
+    assert (world.sites["paris"].disk.root / "log.img").read_bytes() == BAD_DATA
     world.machines[VAULT].start()
-    await asyncio.sleep(_SETTLE_SECONDS)
-    assert await _has(world, "log", _GOOD)
-    assert (world.sites["paris"].disk.root / "log.img").read_bytes() == _GOOD
+    await asyncio.sleep(SETTLE_SECONDS)
+    assert await has_data(world, "log", GOOD_DATA)
+    assert (world.sites["paris"].disk.root / "log.img").read_bytes() == GOOD_DATA
 
 
 @scenario
 async def restore_without_its_vault_is_aborted_or_replaced_by_its_snapshot(world: World) -> None:
-    await _back_up(world, "log")
+    await back_up(world, "log")
     for way_out in ("backup restore log latest --abort --force", "snapshot restore log before-restore --force"):
         await _interrupt(world, "log")
         await world.must(way_out)
         world.machines[VAULT].start()
-        await asyncio.sleep(_SETTLE_SECONDS)
-        assert await _has(world, "log", _BAD)
+        await asyncio.sleep(SETTLE_SECONDS)
+        assert await has_data(world, "log", BAD_DATA)
         await world.must("pair wait log in-sync")
 
 
 @scenario
 async def point_outlasts_the_retention_until_its_interrupted_restore_has_ended(world: World) -> None:
-    await _back_up(world, "solo")
+    await back_up(world, "solo")
     (point,) = await _list_points(world, "solo")
     world.skip_time(_HOUR_SECONDS)
     await world.must("backup run solo")
@@ -436,16 +347,16 @@ async def point_outlasts_the_retention_until_its_interrupted_restore_has_ended(w
     await world.machines[VAULT].start_and_wait()
     await world.must("backup vault --keep 1 --force", VAULT)
     assert (await _list_points(world, "solo")).get(point) == "held for a restore at berlin"
-    await _expect_loss(world, "backup promote solo", "berlin has begun to restore solo", VAULT)
+    await expect_loss(world, "backup promote solo", "berlin has begun to restore solo", VAULT)
     world.sites["berlin"].start()
-    await asyncio.sleep(_SETTLE_SECONDS)
-    assert await _has(world, "solo", _GOOD)
+    await asyncio.sleep(SETTLE_SECONDS)
+    assert await has_data(world, "solo", GOOD_DATA)
     assert not (await _list_points(world, "solo")).get(point)
 
 
 @scenario
 async def vault_reports_a_restore_that_its_site_has_not_continued(world: World) -> None:
-    await _back_up(world, "solo")
+    await back_up(world, "solo")
     (point,) = await _list_points(world, "solo")
     await _interrupt(world, "solo")
     await world.sites["berlin"].stop()
@@ -453,25 +364,25 @@ async def vault_reports_a_restore_that_its_site_has_not_continued(world: World) 
     assert "restore_unfinished" not in await _list_kinds(world, VAULT)
     world.skip_time(31 * 24 * _HOUR_SECONDS)
     await asyncio.sleep(START_SECONDS)
-    await _find_advice(world, f"backup release solo {point} --accept snapshots:solo --accept data:solo ", VAULT)
-    assert len(await _list_advice(world, VAULT)) == 1
+    await find_advice(world, f"backup release solo {point} --accept snapshots:solo --accept data:solo ", VAULT)
+    assert len(await list_advice(world, VAULT)) == 1
     await world.must(f"backup release solo {point} --force", VAULT)
-    assert not await _list_advice(world, VAULT)
+    assert not await list_advice(world, VAULT)
 
 
 @scenario
 async def restore_names_the_writes_to_a_promotion_until_that_is_removed(world: World) -> None:
-    await _back_up(world, "solo")
+    await back_up(world, "solo")
     await world.must("backup promote solo", VAULT)
-    await asyncio.sleep(_SETTLE_SECONDS)  # it is flattened
+    await asyncio.sleep(SETTLE_SECONDS)  # it is flattened
     loss = "oslo serves solo from a promotion"
-    await _expect_loss(world, "backup restore solo latest", loss)
+    await expect_loss(world, "backup restore solo latest", loss)
     reply = await world.pairvol("backup restore solo latest --force")
     assert reply.status == 0 and loss in reply.output + reply.error
     await world.must("backup restore solo latest --as copy")
     await world.must("volume remove solo --erase --force")
-    token = (await _query(world, "backup vault", VAULT))["token"]
-    await _expect_loss(world, f"backup restore solo latest --vault {token}", loss)
+    token = (await query(world, "backup vault", VAULT))["token"]
+    await expect_loss(world, f"backup restore solo latest --vault {token}", loss)
     await world.must("volume remove solo --erase --force", VAULT)
     await world.must(f"backup restore solo latest --vault {token}")
 
@@ -480,10 +391,10 @@ async def _promote_group(world: World) -> None:
     """Back up the group shop, which has the volumes a and b, stop its site, and promote it."""
     for name in "ab":
         await world.must(f"volume add {name} 1M --local --group shop")
-    await _back_up(world, "shop", "a", "b")
+    await back_up(world, "shop", "a", "b")
     await world.sites["berlin"].stop()
     assert "(vault oslo) is promoted" in await world.must("backup promote shop", VAULT)
-    await asyncio.sleep(_SETTLE_SECONDS)
+    await asyncio.sleep(SETTLE_SECONDS)
 
 
 async def _back_up_promotion(world: World) -> None:
@@ -493,8 +404,8 @@ async def _back_up_promotion(world: World) -> None:
         image = read_image(Path(directory))
     world.machines["rome"] = Site(world, "rome", world.machines[VAULT].disk.root.parent, image)
     await world.machines["rome"].start_and_wait()
-    await _fill(world, "b", _NEW, VAULT)
-    token = (await _query(world, "backup vault", "rome"))["token"]
+    await fill(world, "b", NEW_DATA, VAULT)
+    token = (await query(world, "backup vault", "rome"))["token"]
     await world.must(f"backup add shop {token} --every 52w", VAULT)
     await asyncio.sleep(START_SECONDS)
 
@@ -505,22 +416,22 @@ async def volume_has_the_same_points_at_all_vaults_in_list_verify_and_restore(wo
     await _back_up_promotion(world)
     await world.must("volume remove b --erase --force", VAULT)
     assert "(vault rome) restored" in await world.must("backup restore b latest", VAULT)
-    assert await _has(world, "b", _NEW, VAULT)
-    old, new = (await _query(world, "backup list b", VAULT))["points"]
+    assert await has_data(world, "b", NEW_DATA, VAULT)
+    old, new = (await query(world, "backup list b", VAULT))["points"]
     assert [old["vault"], new["vault"]] == [VAULT, "rome"]
-    assert [each["id"] for each in (await _query(world, "backup verify b", VAULT))["points"]] == [old["id"], new["id"]]
+    assert [each["id"] for each in (await query(world, "backup verify b", VAULT))["points"]] == [old["id"], new["id"]]
     await world.must(f"backup restore b {new['point']} --as new", VAULT)
-    assert await _has(world, "new", _NEW, VAULT)
+    assert await has_data(world, "new", NEW_DATA, VAULT)
 
     await world.machines["rome"].stop()
-    await _expect_refusal(world, "backup restore b latest --as other", "vault rome", VAULT)
+    await expect_refusal(world, "backup restore b latest --as other", "vault rome", VAULT)
     await world.must(f"backup restore b {old['point']} --as old", VAULT)
-    assert await _has(world, "old", _GOOD, VAULT)
+    assert await has_data(world, "old", GOOD_DATA, VAULT)
 
     await world.machines["rome"].start_and_wait()
     await world.sites["berlin"].start_and_wait()
     await world.must("backup run shop")
-    await _expect_refusal(world, "backup restore b latest --as other", "several vaults have points of b", VAULT)
+    await expect_refusal(world, "backup restore b latest --as other", "several vaults have points of b", VAULT)
 
 
 @scenario
@@ -528,15 +439,15 @@ async def advice_for_an_overdue_source_keeps_the_backup_that_the_vault_sends(wor
     await _promote_group(world)
     await _back_up_promotion(world)
     await world.must("backup expect shop --every 1s", VAULT)
-    await asyncio.sleep(2 * _SETTLE_SECONDS)
-    await world.must((await _list_advice(world, VAULT))[-1].removeprefix("pairvol "), VAULT)
-    assert not await _list_advice(world, VAULT)
+    await asyncio.sleep(2 * SETTLE_SECONDS)
+    await world.must((await list_advice(world, VAULT))[-1].removeprefix("pairvol "), VAULT)
+    assert not await list_advice(world, VAULT)
     await world.must("backup run shop", VAULT)
     assert "run there: pairvol backup remove shop --received" in await world.must("backup remove shop --force", VAULT)
 
 
 async def _list_kinds(world: World, site: str) -> set[str]:
-    return {each["kind"] for each in (await _query(world, "health", site))["findings"]}
+    return {each["kind"] for each in (await query(world, "health", site))["findings"]}
 
 
 @scenario
@@ -545,16 +456,16 @@ async def old_site_and_vault_report_a_promotion_until_it_is_removed(world: World
     await world.sites["berlin"].start_and_wait()
     await asyncio.sleep(START_SECONDS)
     assert "backup_promoted" in await _list_kinds(world, "berlin") - await _list_kinds(world, VAULT)
-    point = (await _query(world, "backup run shop"))["point"]
+    point = (await query(world, "backup run shop"))["point"]
     await asyncio.sleep(START_SECONDS)
     assert "backup_promoted" in await _list_kinds(world, VAULT)
     for line, site in (("restore shop latest --force", VAULT), ("restore a latest --as copy", "berlin")):
-        await _expect_refusal(world, f"backup {line}", "shop was promoted at oslo, and berlin has sent points", site)
+        await expect_refusal(world, f"backup {line}", "shop was promoted at oslo, and berlin has sent points", site)
     await world.must(f"backup restore a {point} --as copy", VAULT)
-    assert await _has(world, "copy", _BAD, VAULT)
+    assert await has_data(world, "copy", BAD_DATA, VAULT)
     for name in "ab":
         await world.must(f"volume remove {name} --erase --force", VAULT)
-    await asyncio.sleep(_SETTLE_SECONDS)
+    await asyncio.sleep(SETTLE_SECONDS)
     assert "backup_promoted" not in await _list_kinds(world, "berlin") | await _list_kinds(world, VAULT)
     await world.must("backup restore shop latest --force")
 
@@ -562,18 +473,18 @@ async def old_site_and_vault_report_a_promotion_until_it_is_removed(world: World
 @scenario
 async def promoted_group_can_be_backed_up_to_its_own_vault(world: World) -> None:
     await _promote_group(world)
-    token = (await _query(world, "backup vault", VAULT))["token"]
+    token = (await query(world, "backup vault", VAULT))["token"]
     await world.must(f"backup add shop {token} --every 52w --force", VAULT)
     await world.must("backup run shop", VAULT)
-    await asyncio.sleep(_SETTLE_SECONDS)
+    await asyncio.sleep(SETTLE_SECONDS)
     assert "backup_promoted" not in await _list_kinds(world, VAULT)
     await world.must("backup restore shop latest --force", VAULT)
 
 
 async def _accept_other_disk(world: World) -> None:
-    await _back_up(world, "solo")
-    await _lose_file(world, "berlin", "solo")
-    (world.sites["berlin"].disk.root / "solo.img").write_bytes(_NEW)
+    await back_up(world, "solo")
+    await lose_file(world, "berlin", "solo")
+    (world.sites["berlin"].disk.root / "solo.img").write_bytes(NEW_DATA)
     await world.must("config reload")
     await world.must("volume accept solo --force")
 
@@ -583,7 +494,7 @@ async def health_does_not_advise_the_restore_that_has_just_ended(world: World) -
     await _accept_other_disk(world)
     await world.must("backup run solo")
     await asyncio.sleep(START_SECONDS)
-    restore = next(each for each in await _list_advice(world) if "backup restore" in each)
+    restore = next(each for each in await list_advice(world) if "backup restore" in each)
     await world.must(restore.removeprefix("pairvol "))
     assert not await _list_kinds(world, "berlin") & {"backup_newer", "schedule_failed"}
 
@@ -591,24 +502,24 @@ async def health_does_not_advise_the_restore_that_has_just_ended(world: World) -
 @scenario
 async def advice_to_keep_the_data_of_the_site_ends_the_finding(world: World) -> None:
     await _accept_other_disk(world)
-    await asyncio.sleep(_SETTLE_SECONDS)
-    _, *keep = await _list_advice(world)
+    await asyncio.sleep(SETTLE_SECONDS)
+    _, *keep = await list_advice(world)
     for command, site in zip(keep, ("berlin", VAULT), strict=True):
         await world.must(command.removeprefix("pairvol "), site)
-    await asyncio.sleep(_SETTLE_SECONDS)
-    assert not await _list_advice(world) and not await _list_advice(world, VAULT)
+    await asyncio.sleep(SETTLE_SECONDS)
+    assert not await list_advice(world) and not await list_advice(world, VAULT)
 
 
 async def _empty_served_store(world: World) -> str:
     """Back up solo, let another program empty its store, and return the name of the good point."""
-    await _back_up(world, "solo")
+    await back_up(world, "solo")
     await world.must("backup add solo --every 1h")
     await world.must("backup vault --keep 1 --force", VAULT)
-    await _fill(world, "solo", _GOOD)
+    await fill(world, "solo", GOOD_DATA)
     world.skip_time(_HOUR_SECONDS)
     await asyncio.sleep(START_SECONDS)
     with (world.sites["berlin"].disk.root / "solo.img").open("r+b") as store:
-        store.write(bytes(_SIZE_BYTES))
+        store.write(bytes(SIZE_BYTES))
     return max(await _list_points(world, "solo"))
 
 
@@ -618,7 +529,7 @@ async def _expect_one_break(world: World, good: str) -> None:
         await asyncio.sleep(START_SECONDS)
     points = await _list_points(world, "solo")
     assert points.get(good) == "held as the last point before a break" and len(points) == 2, points
-    await _find_advice(world, f"backup restore solo {good} --accept data:solo ")
+    await find_advice(world, f"backup restore solo {good} --accept data:solo ")
 
 
 @scenario
@@ -626,14 +537,14 @@ async def store_that_is_emptied_under_an_idle_volume_breaks_the_history(world: W
     with patch.object(transfer, "FULL_COMPARISON_SECONDS", 0):
         await _expect_one_break(world, await _empty_served_store(world))
     await world.must("backup restore solo latest --force")
-    assert await _has(world, "solo", _GOOD)
+    assert await has_data(world, "solo", GOOD_DATA)
 
 
 @scenario
 async def emptied_store_breaks_the_history_although_it_is_written_and_restarted_first(world: World) -> None:
     good = await _empty_served_store(world)
     berlin = world.sites["berlin"]
-    await berlin.process.start(berlin.array.volumes["solo"].filter.write(0, _NEW[:BLOCK]))
+    await berlin.process.start(berlin.array.volumes["solo"].filter.write(0, NEW_DATA[:BLOCK]))
     await berlin.stop()
     await berlin.start_and_wait()
     await _expect_one_break(world, good)
@@ -641,25 +552,25 @@ async def emptied_store_breaks_the_history_although_it_is_written_and_restarted_
 
 async def _take_over_twice(world: World, newest: str, stale: str) -> None:
     """Back up db, and let the site ``newest`` write alone. Then let ``stale`` take over, which fences the other."""
-    await _back_up(world, "db")
+    await back_up(world, "db")
     await world.must("pair swap db", stale)
     await world.must("pair wait db protected")
-    await _kill(world, stale)
-    await _fill(world, "db", _NEW, newest)
-    await _kill(world, newest)
+    await kill(world, stale)
+    await fill(world, "db", NEW_DATA, newest)
+    await kill(world, newest)
     await world.sites[stale].start_and_wait()
-    await asyncio.sleep(_SETTLE_SECONDS)
+    await asyncio.sleep(SETTLE_SECONDS)
     await world.must("pair takeover db --force --incomplete", stale)
     await world.sites[newest].start_and_wait()
-    await asyncio.sleep(_SETTLE_SECONDS)
+    await asyncio.sleep(SETTLE_SECONDS)
     assert "rolled_back" in await _list_kinds(world, newest)
 
 
 async def _keep_data_after_two_takeovers(world: World, site: str) -> None:
-    (advice,) = (each for each in await _list_advice(world, site) if "paircreate" in each)
+    (advice,) = (each for each in await list_advice(world, site) if "paircreate" in each)
     for command in advice.split(" && "):
         await world.must(command.removeprefix("pairvol "), site)
-    await asyncio.sleep(_SETTLE_SECONDS)
+    await asyncio.sleep(SETTLE_SECONDS)
 
 
 async def _check_fenced_site_continues_the_history(world: World, newest: str, stale: str) -> None:
@@ -669,7 +580,7 @@ async def _check_fenced_site_continues_the_history(world: World, newest: str, st
     assert "backup_newer" not in await _list_kinds(world, newest)
     await world.must("backup run db", newest)
     await world.must("backup restore db latest --as copy", newest)
-    assert await _has(world, "copy", _NEW, newest)
+    assert await has_data(world, "copy", NEW_DATA, newest)
 
 
 @scenario
@@ -687,10 +598,10 @@ async def vault_is_newer_than_a_fenced_site_whose_store_has_changed(world: World
     await _take_over_twice(world, "paris", "berlin")
     paris = world.sites["paris"]
     await paris.stop()
-    (paris.disk.root / "db.img").write_bytes(_BAD)
+    (paris.disk.root / "db.img").write_bytes(BAD_DATA)
     await paris.start_and_wait()
     await world.pairvol("volume accept db --force", "paris")
-    await asyncio.sleep(_SETTLE_SECONDS)
+    await asyncio.sleep(SETTLE_SECONDS)
     assert "backup_newer" in await _list_kinds(world, "paris")
 
 
@@ -705,31 +616,31 @@ async def backup_of_one_member_names_the_rest_of_its_group(world: World) -> None
 
 @scenario
 async def output_states_only_what_the_site_knows(world: World) -> None:
-    await _back_up(world, "solo")
+    await back_up(world, "solo")
     assert "newest point of each backup" in await world.must("backup list")
     assert "newest point of each backup" not in await world.must("backup list solo")
     assert "site token" not in await world.must("backup restore solo latest --as copy")
-    await _lose_file(world, "berlin", "solo")
-    await _expect_loss(world, "backup restore solo latest", "are lost (if there were any)")
+    await lose_file(world, "berlin", "solo")
+    await expect_loss(world, "backup restore solo latest", "are lost (if there were any)")
 
 
 @scenario
 async def resumed_restore_waits_for_space_instead_of_losing_snapshots(world: World) -> None:
-    await _back_up(world, "solo")
+    await back_up(world, "solo")
     await world.must("snapshot create solo mine")
     await _interrupt(world, "solo")
     with _filling_side_files(world, "solo") as check_space:
         world.machines[VAULT].start()
-        await asyncio.sleep(_SETTLE_SECONDS)
-        assert check_space.called and await _has(world, "solo", None)
-    await asyncio.sleep(_SETTLE_SECONDS)
-    assert await _has(world, "solo", _GOOD)
-    assert sorted(await _list_snapshots(world)) == ["before-restore", "mine"]
+        await asyncio.sleep(SETTLE_SECONDS)
+        assert check_space.called and await has_data(world, "solo", None)
+    await asyncio.sleep(SETTLE_SECONDS)
+    assert await has_data(world, "solo", GOOD_DATA)
+    assert sorted(await list_snapshots(world)) == ["before-restore", "mine"]
 
 
 @scenario
 async def half_restored_data_never_keeps_the_wwid(world: World) -> None:
-    await _back_up(world, "solo")
+    await back_up(world, "solo")
     old_wwid = (volume := world.sites["berlin"].array.volumes["solo"]).wwid
     with _losing_vault_midway(world):
         assert (await world.pairvol("backup restore solo latest --force --keep-wwid")).status
@@ -745,16 +656,16 @@ async def crash_between_two_takeovers_leaves_no_volume_held(world: World) -> Non
         await asyncio.sleep(START_SECONDS)
 
     await world.must("volume add wal 1M --active-passive --group log")
-    await _back_up(world, "log", "log", "wal")
-    await _kill(world, "paris")
-    await _lose_file(world, "berlin", "log", "wal")
+    await back_up(world, "log", "log", "wal")
+    await kill(world, "paris")
+    await lose_file(world, "berlin", "log", "wal")
     with patch.object(backup_in_place, "take_over", take_over_one):
         await world.pairvol("backup restore log latest --force")
     world.sites["berlin"].start()
-    await asyncio.sleep(_SETTLE_SECONDS)
-    assert await _has(world, "log", _GOOD) and await _has(world, "wal", None)
+    await asyncio.sleep(SETTLE_SECONDS)
+    assert await has_data(world, "log", GOOD_DATA) and await has_data(world, "wal", None)
     await world.must("backup restore log latest --force")
-    assert await _has(world, "wal", _GOOD)
+    assert await has_data(world, "wal", GOOD_DATA)
 
 
 @scenario
@@ -762,11 +673,11 @@ async def repeated_restore_of_a_group_covers_its_missing_and_its_existing_volume
     download = vars(restored_volumes)["download_point"]
 
     async def download_late(*arguments: Any, **options: Any) -> Any:
-        await asyncio.sleep(_SETTLE_SECONDS)
+        await asyncio.sleep(SETTLE_SECONDS)
         return await download(*arguments, **options)
 
     await world.must("volume add wal 1M --active-active --group db")
-    await _back_up(world, "db", "db", "wal")
+    await back_up(world, "db", "db", "wal")
     await world.must("volume remove wal --erase --force")
     with patch.object(restored_volumes, "download_point", download_late):
         with patch.object(backup_in_place, "_prepare", side_effect=UserError("the vault is lost")):
@@ -774,12 +685,12 @@ async def repeated_restore_of_a_group_covers_its_missing_and_its_existing_volume
         assert "all writes to db since" in (await world.pairvol("backup restore db latest")).error
         assert "complete the restore" in await world.must("backup restore db latest --dry-run")
         await world.must("backup restore db latest --force")
-    assert await _has(world, "db", _GOOD) and await _has(world, "wal", _GOOD)
+    assert await has_data(world, "db", GOOD_DATA) and await has_data(world, "wal", GOOD_DATA)
 
 
 @scenario
 async def refusal_names_a_first_step_if_both_replicas_are_rolled_back(world: World) -> None:
-    await _back_up(world, "log")
+    await back_up(world, "log")
     for site in world.sites.values():
         replica = site.array.volumes.list_controls(["log"])[0].replica
         await site.process.start(replica.save_rolled_back({replica.identity.serial}))
@@ -787,66 +698,66 @@ async def refusal_names_a_first_step_if_both_replicas_are_rolled_back(world: Wor
         await site.stop()
     for site in world.sites.values():
         site.start()
-    await asyncio.sleep(_SETTLE_SECONDS)
-    await _expect_refusal(world, "backup restore log latest --force", "pairvol pair resync log --from berlin")
+    await asyncio.sleep(SETTLE_SECONDS)
+    await expect_refusal(world, "backup restore log latest --force", "pairvol pair resync log --from berlin")
     refusal = (await world.pairvol("backup restore log latest --force", "paris")).error
     await world.must(refusal.rpartition("pairvol ")[2].strip() + " --force", "paris")
     await world.must("backup restore log latest --force", "paris")
-    assert [(each.disk.root / "log.img").read_bytes() == _GOOD for each in world.sites.values()] == [True, True]
+    assert [(each.disk.root / "log.img").read_bytes() == GOOD_DATA for each in world.sites.values()] == [True, True]
 
 
 @scenario
 async def refusal_names_a_first_step_if_both_disks_have_failed(world: World) -> None:
-    await _back_up(world, "log")
+    await back_up(world, "log")
     for site in world.sites.values():
         replica = site.array.volumes.list_controls(["log"])[0].replica
         await site.process.start(replica.save_lost_writes([replica.identity.serial]))
         await site.process.start(replica.suspend("the disk has failed"))
-    await asyncio.sleep(_SETTLE_SECONDS)
-    await _expect_refusal(world, "backup restore log latest --force", "stop the array at berlin", "paris")
-    await _expect_refusal(world, "backup restore log latest --force", "stop the array at paris")
+    await asyncio.sleep(SETTLE_SECONDS)
+    await expect_refusal(world, "backup restore log latest --force", "stop the array at berlin", "paris")
+    await expect_refusal(world, "backup restore log latest --force", "stop the array at paris")
     await world.sites["paris"].stop()
     await world.must("backup restore log latest --force")
     world.sites["paris"].start()
-    await asyncio.sleep(_SETTLE_SECONDS)
+    await asyncio.sleep(SETTLE_SECONDS)
     await world.must("volume move log --site paris --force")
-    assert await _has(world, "log", _GOOD) and await _has(world, "log", _GOOD, "paris")
+    assert await has_data(world, "log", GOOD_DATA) and await has_data(world, "log", GOOD_DATA, "paris")
 
 
 @scenario
 async def move_starts_its_resync_if_the_kernel_cannot_report_dirty_pages(world: World) -> None:
-    await _fill(world, "log", _GOOD)
+    await fill(world, "log", GOOD_DATA)
     with patch.object(PageCache, "is_clean", return_value=False):  # as before Linux 6.5
         await world.must("volume move log --site paris --force")
-    assert await _has(world, "log", _GOOD, "paris")
+    assert await has_data(world, "log", GOOD_DATA, "paris")
 
 
 @scenario
 async def restored_state_directory_does_not_repeat_a_restore_over_later_writes(world: World) -> None:
     berlin = world.sites["berlin"]
-    await _back_up(world, "solo")
+    await back_up(world, "solo")
     await _interrupt(world, "solo")
     during = read_image(berlin.disk.root)
     world.machines[VAULT].start()
-    await asyncio.sleep(_SETTLE_SECONDS)
-    await _fill(world, "solo", later := b"l" * _SIZE_BYTES)
+    await asyncio.sleep(SETTLE_SECONDS)
+    await fill(world, "solo", later := b"l" * SIZE_BYTES)
     await berlin.stop()
     berlin.disk.replace_contents(during | {"solo.img": read_image(berlin.disk.root)["solo.img"]})
     berlin.start()
-    await asyncio.sleep(_SETTLE_SECONDS)
+    await asyncio.sleep(SETTLE_SECONDS)
     assert (berlin.disk.root / "solo.img").read_bytes() == later
 
 
 @scenario
 async def interrupted_restore_never_serves_the_new_store_of_a_local_volume(world: World) -> None:
-    await _back_up(world, "solo")
+    await back_up(world, "solo")
     await _interrupt_each_step(world, "solo")
 
 
 @scenario
 async def interrupted_restore_never_serves_the_new_store_of_the_last_replica(world: World) -> None:
-    await _back_up(world, "log")
-    await _kill(world, "paris")
+    await back_up(world, "log")
+    await kill(world, "paris")
     await _interrupt_each_step(world, "log")
 
 
@@ -856,22 +767,22 @@ async def restore_after_a_rollback_rejects_all_hosts_although_the_site_has_forgo
     await berlin.stop()
     image = read_image(berlin.disk.root)
     await berlin.start_and_wait()
-    await _back_up(world, "solo")
-    token = (await _query(world, "backup vault", VAULT))["token"]
+    await back_up(world, "solo")
+    token = (await query(world, "backup vault", VAULT))["token"]
     await world.sites["paris"].stop()
     await berlin.stop()
     berlin.disk.replace_contents(image)
     await berlin.start_and_wait()
-    result = await _query(world, f"backup restore solo latest --vault {token} --force")
+    result = await query(world, f"backup restore solo latest --vault {token} --force")
     assert result["restored"]["stale_hosts"] == [NODE]
 
 
 @scenario
 async def state_directory_from_the_start_of_a_snapshot_restore_does_not_bring_the_old_wwid_back(world: World) -> None:
     berlin = world.sites["berlin"]
-    await _fill(world, "solo", _GOOD)
+    await fill(world, "solo", GOOD_DATA)
     await world.must("snapshot create solo good")
-    await _fill(world, "solo", _BAD)
+    await fill(world, "solo", BAD_DATA)
     old_wwid = berlin.array.volumes["solo"].wwid
     backup: Image = {}
     write_back = SnapshotRollback.write_back
@@ -886,16 +797,16 @@ async def state_directory_from_the_start_of_a_snapshot_restore_does_not_bring_th
     volume = {name: each for name, each in read_image(berlin.disk.root).items() if name.startswith("solo.")}
     berlin.disk.replace_contents(backup | volume)
     await berlin.start_and_wait()
-    assert await _has(world, "solo", _GOOD)
+    assert await has_data(world, "solo", GOOD_DATA)
     assert berlin.array.volumes["solo"].wwid != old_wwid
 
 
 @scenario
 async def state_directories_from_before_a_restore_serve_neither_replica_under_the_old_wwid(world: World) -> None:
     await world.must("pair swap db")
-    await _fill(world, "db", _GOOD)
+    await fill(world, "db", GOOD_DATA)
     await world.must("snapshot create db good")
-    await _fill(world, "db", _BAD)
+    await fill(world, "db", BAD_DATA)
     backups = {name: read_image(site.disk.root) for name, site in world.sites.items()}
     await world.must("snapshot restore db good --force")
     await world.must("pair wait db protected")
@@ -906,7 +817,7 @@ async def state_directories_from_before_a_restore_serve_neither_replica_under_th
         site.disk.replace_contents(backups[name] | volume)
         await site.start_and_wait()
         assert site.array.volumes["db"].control.replica.is_rolled_back  # type: ignore[union-attr]  # db is paired
-        assert await _has(world, "db", None, name)
+        assert await has_data(world, "db", None, name)
         await site.stop()
     for site in world.sites.values():
         await site.start_and_wait()
@@ -926,12 +837,12 @@ async def _interrupt_each_step(world: World, name: str) -> None:
             break
         berlin.start()
         await asyncio.sleep(START_SECONDS)
-        if await _has(world, name, None):  # the restore had not begun, or its takeover had not happened
+        if await has_data(world, name, None):  # the restore had not begun, or its takeover had not happened
             assert not berlin.array.volumes.point_restores.by_volume, f"step {step}"
             await world.must(f"backup restore {name} latest --force")
-        assert await _has(world, name, _GOOD), f"step {step}"
+        assert await has_data(world, name, GOOD_DATA), f"step {step}"
         await berlin.stop()
-    assert step > 1 and await _has(world, name, _GOOD)
+    assert step > 1 and await has_data(world, name, GOOD_DATA)
 
 
 async def _restore_until(world: World, name: str, step: int) -> bool:
@@ -953,33 +864,33 @@ async def _restore_until(world: World, name: str, step: int) -> bool:
 
 @scenario
 async def restore_continues_if_a_link_loss_suspends_the_pair_first(world: World) -> None:
-    await _fill(world, "log", _GOOD)
+    await fill(world, "log", GOOD_DATA)
     await world.must("snapshot create log good")
-    await _fill(world, "log", _BAD)
+    await fill(world, "log", BAD_DATA)
     control = world.sites["berlin"].array.volumes["log"].control
     assert control is not None
     execute = control.request
 
     async def execute_after_link_loss(request: PairRequest) -> object:
         world.set_connected("berlin", "paris", is_connected=False)
-        await asyncio.sleep(_SETTLE_SECONDS)
+        await asyncio.sleep(SETTLE_SECONDS)
         return await execute(request)
 
     with patch.object(control, "request", execute_after_link_loss):
         await world.must("snapshot restore log good --force")
-    assert await _has(world, "log", _GOOD)
+    assert await has_data(world, "log", GOOD_DATA)
 
 
 @scenario
 async def site_that_waits_for_its_resync_is_not_advised_to_restore(world: World) -> None:
-    await _back_up(world, "db")
+    await back_up(world, "db")
     world.set_connected("berlin", "paris", is_connected=False)
-    await asyncio.sleep(_SETTLE_SECONDS)
-    await _fill(world, "db", _NEW)
+    await asyncio.sleep(SETTLE_SECONDS)
+    await fill(world, "db", NEW_DATA)
     await world.must("backup run db")
     await asyncio.sleep(REFRESH_SECONDS)
     assert "backup_newer" in await _list_kinds(world, "paris")
-    assert not [each for each in await _list_advice(world, "paris") if "backup" in each]
+    assert not [each for each in await list_advice(world, "paris") if "backup" in each]
 
     world.set_connected("berlin", "paris", is_connected=True)
     await world.must("pair wait db protected")
@@ -996,7 +907,7 @@ async def backup_run_reports_the_blocks_that_it_cannot_read(world: World) -> Non
             raise MediumFailure("bad block")
         return await read(store, offset_bytes, length_bytes)
 
-    await _back_up(world, "solo")
+    await back_up(world, "solo")
     read = FileVolume.read
     with patch.object(FileVolume, "read", read_with_bad_block):
         reply = await world.pairvol("backup run solo")
@@ -1006,34 +917,34 @@ async def backup_run_reports_the_blocks_that_it_cannot_read(world: World) -> Non
 
 @scenario
 async def dry_run_of_a_backup_finds_the_dead_vault_at_both_sites(world: World) -> None:
-    await _back_up(world, "log")
-    await _kill(world, VAULT)
+    await back_up(world, "log")
+    await kill(world, VAULT)
     for site in world.sites:
-        await _expect_refusal(world, "backup run log", f"vault {VAULT}", site)
+        await expect_refusal(world, "backup run log", f"vault {VAULT}", site)
 
 
 async def _take_over_half_copy(world: World, mode: str) -> None:
     """Back up solo, lose berlin during the copy to a new store at paris, and take over there."""
-    await _back_up(world, "solo")
-    await _fill(world, "solo", _NEW)
+    await back_up(world, "solo")
+    await fill(world, "solo", NEW_DATA)
     await world.must(f"volume set solo {mode}")
     await world.must("pair throttle solo 64K")
     await world.must("volume move solo --site paris --no-wait --force")
     await asyncio.sleep(START_SECONDS)
-    await _kill(world, "berlin")
+    await kill(world, "berlin")
     await world.must("pair takeover solo --force --incomplete", "paris")
     await world.sites["paris"].stop()
     await world.sites["paris"].start_and_wait()
-    await asyncio.sleep(_SETTLE_SECONDS)
+    await asyncio.sleep(SETTLE_SECONDS)
     await _expect_half_copy(world, "paris")
 
 
 async def _expect_half_copy(world: World, *sites: str) -> None:
     """Check that health names exactly ``sites``, and that the first of them preserves no data."""
-    findings = (await _query(world, "health", sites[0]))["findings"]
+    findings = (await query(world, "health", sites[0]))["findings"]
     assert {each["site"] for each in findings if each["kind"] == "inconsistent"} == set(sites), findings
     for line in ("backup run solo", "snapshot create solo now", "volume set solo --local --force"):
-        await _expect_refusal(world, line, "a copy that never finished", sites[0])
+        await expect_refusal(world, line, "a copy that never finished", sites[0])
     assert len(await _list_points(world, "solo")) == 1
 
 
@@ -1042,20 +953,20 @@ async def half_copy_is_backed_up_only_after_its_restore(world: World) -> None:
     await _take_over_half_copy(world, "--active-active")
     await world.must("backup restore solo latest --force", "paris")
     await world.must("backup run solo", "paris")
-    assert await _has(world, "solo", _GOOD, "paris") and "inconsistent" not in await _list_kinds(world, "paris")
+    assert await has_data(world, "solo", GOOD_DATA, "paris") and "inconsistent" not in await _list_kinds(world, "paris")
 
 
 @scenario
 async def half_copy_does_not_overwrite_the_complete_replica_that_returns(world: World) -> None:
     await _take_over_half_copy(world, "--active-active")
     await world.sites["berlin"].start_and_wait()
-    await asyncio.sleep(_SETTLE_SECONDS)
+    await asyncio.sleep(SETTLE_SECONDS)
     await _expect_half_copy(world, "paris")
 
     await world.must("pair resync solo --from berlin --force --wait")
     await asyncio.sleep(START_SECONDS)
     await world.must("backup run solo")
-    assert await _has(world, "solo", _NEW, "paris")
+    assert await has_data(world, "solo", NEW_DATA, "paris")
     assert "inconsistent" not in await _list_kinds(world, "paris")
 
 
@@ -1063,7 +974,7 @@ async def half_copy_does_not_overwrite_the_complete_replica_that_returns(world: 
 async def half_copy_is_not_backed_up_from_either_site_until_it_is_accepted(world: World) -> None:
     await _take_over_half_copy(world, "--active-passive")
     await world.sites["berlin"].start_and_wait()
-    await asyncio.sleep(_SETTLE_SECONDS)
+    await asyncio.sleep(SETTLE_SECONDS)
     await world.must("pair resync solo --from paris --force --wait")
     await world.must("pair swap solo")
     await asyncio.sleep(START_SECONDS)

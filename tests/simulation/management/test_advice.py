@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.simulation.management.advice_scenarios import SCENARIOS
-from tests.simulation.management.restore_scenarios import Scenario
+from tests.simulation.management.steps import Scenario
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda each: each.__name__)

@@ -25,7 +25,7 @@ from target.management.commands.status_document import build_status
 from target.model.health import evaluate
 from target.model.health.report import Level
 from target.scsi.unit.lun_mask import LunMask, Role
-from tests.simulation.management.restore_scenarios import Scenario
+from tests.simulation.management.steps import Scenario
 from tests.simulation.management.world import World
 
 _IDLE_SECONDS = 20

@@ -4,7 +4,8 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.simulation.management.restore_scenarios import SCENARIOS, Scenario
+from tests.simulation.management.restore_scenarios import SCENARIOS
+from tests.simulation.management.steps import Scenario
 
 
 def _as_parameter(scenario: Scenario) -> object:

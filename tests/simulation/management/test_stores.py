@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.simulation.management.restore_scenarios import Scenario
+from tests.simulation.management.steps import Scenario
 from tests.simulation.management.store_scenarios import SCENARIOS
 
 
