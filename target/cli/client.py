@@ -276,7 +276,7 @@ def print_plan(args: argparse.Namespace, plan: Plan, missing_options: str = "") 
 def print_result(args: argparse.Namespace, result: JsonObject, output: Output) -> None:
     """Print ``result`` as JSON if the command line has --json, and otherwise ``output``."""
     if text := json.dumps(result, indent=2) if args.json else render(output):
-        print(text, flush=True)
+        print(text)
 
 
 def add_name(parser: argparse.ArgumentParser, *, is_optional: bool = False) -> None:

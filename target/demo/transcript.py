@@ -32,11 +32,11 @@ class Transcript:
 
     def print(self, *blocks: Block) -> None:
         """Print ``blocks``. A terminal gets a string wrapped, like a paragraph."""
-        print(render(Paragraph("", each) if isinstance(each, str) else each for each in blocks), flush=True)
+        print(render(Paragraph("", each) if isinstance(each, str) else each for each in blocks))
 
     def print_commands(self, *commands: str) -> None:
         """Print commands to paste, which are never wrapped."""
-        print(*(f"  {command}" for command in commands), sep="\n", flush=True)
+        print(*(f"  {command}" for command in commands), sep="\n")
 
     def begin_section(self, title: str, *introduction: str) -> None:
         self.print("", Paragraph("", Styled(title, TITLE)), *introduction)

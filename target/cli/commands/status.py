@@ -108,11 +108,11 @@ async def _print_status(fetch: Callable[[StatusRequest], Awaitable[Status]], arg
     while True:
         status = await fetch(request)
         if args.json:
-            print(json.dumps(status.as_json(), indent=None if args.watch else 2), flush=True)
+            print(json.dumps(status.as_json(), indent=None if args.watch else 2))
         elif args.watch:
             output.show(view.present(status))
         else:
-            print(render(view.present(status)).rstrip(), flush=True)
+            print(render(view.present(status)).rstrip())
         if not args.watch:
             return OK
         await asyncio.sleep(max(_MIN_INTERVAL_SECONDS, 1.0 if args.interval is None else args.interval))
