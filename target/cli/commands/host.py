@@ -76,6 +76,9 @@ _VOLUME_ADVICE = {SURPLUS_WORD: "--volume before the names of volumes"}
 _START_SHIM = "pairvol shim --systemd {}"
 _STOP_SHIM = "systemctl disable --now pairvol-shim"
 _RESCAN = "iscsiadm -m session --rescan"
+# iscsiadm fails if it has nothing to do. These suffixes accept only that status, so a script can repeat the command.
+_OR_LOGGED_IN = "|| [ $? = 15 ]"
+_OR_NOT_FOUND = "|| [ $? = 21 ]"
 _LIST_HEADER = ("HOST", "NEAR", "ACCESS", "CHAP", "SESSIONS", "VOLUMES")
 
 
@@ -167,10 +170,10 @@ def _format_settings(host: HostAddResult) -> list[str]:
 
 def _format_added(host: HostAddResult) -> str:
     """Return the settings, and the whole setup of a Linux host."""
-    lines = _format_settings(host)
+    lines = [*_format_settings(host), *_format_iscsid_conf(host)]
     if host.has_stale_shim_login:
         lines += ["", "# Move the cluster's resources off the host. Then remove its old login and shim, as root:"]
-        lines += [f"iscsiadm -m node -p {DEFAULT_LISTEN} {action}" for action in ("--logout", "-o delete")]
+        lines += [f"iscsiadm -m node -p {DEFAULT_LISTEN} {verb} {_OR_NOT_FOUND}" for verb in ("--logout", "-o delete")]
         lines.append(_STOP_SHIM)
     if _needs_multipath(host):
         lines += ["", "# On the host, add this to /etc/multipath.conf:", MULTIPATH_CONF]
@@ -184,16 +187,29 @@ def _format_added(host: HostAddResult) -> str:
         lines += [_START_SHIM.format(host.shim.token), "", f"# Then log in, to {host.shim.site} through the shim:"]
     else:
         lines += ["", "# Then log in:"]
-    settings = {"node.startup": "automatic"} | (_list_chap_settings(host) if host.chap else {})
-    if host.shim:  # a lost site then delays the boot by 15 s instead of 120 s, and pairvol-login.service keeps trying
-        settings["node.session.initial_login_retry_max"] = "1"
-    for site in _list_logins(host):  # without discovery, which may require another account
-        node = _format_node(site)
-        lines += [f"{node} -p {shlex.quote(f'{portal.address},{portal.tag}')} -o new" for portal in site.portals]
-        lines += [*_format_updates(site, settings), f"{node} --login"]
+
+    # Store all records before the first login, which can fail. A discovery might require another account.
+    nodes = [node for site in _list_logins(host) for node in _format_nodes(site)]
+    lines += [f"{node} -o new" for node in nodes]
+    lines += _format_updates(host, _list_node_settings(host))
+    lines.append('# A login that reports "already present" (status 15) does no harm.')
+    lines += [f"{node} --login {_OR_LOGGED_IN}" for node in nodes]
+
     if any(site.logged_in for site in host.sites):
         lines += ["", "# The host is already logged in. To find new volumes, rescan:", _RESCAN]
     return "\n".join([*lines, *_format_quorum_devices(host)])
+
+
+def _format_iscsid_conf(host: HostAddResult) -> list[str]:
+    """Return the settings that a host needs because each discovery recreates its node records from ``iscsid.conf``."""
+    if host.shim:
+        return ["", "# Run no discovery on this host: it would reset the logins, and bypass the shim."]
+    return [
+        "",
+        "# If the host ever runs a discovery, as Proxmox does, put these lines in",
+        "# /etc/iscsi/iscsid.conf, in place of its node.startup and CHAP account:",
+        *(f"{key} = {value}" for key, value in _list_node_settings(host).items()),
+    ]
 
 
 def _needs_multipath(host: HostAddResult) -> bool:
@@ -236,14 +252,14 @@ def _format_changed(args: argparse.Namespace, host: HostAddResult) -> str:
             settings = {"node.session.auth.username_in": "", "node.session.auth.password_in": ""} | settings
         if args.new_secret:
             lines.append("Existing sessions stay logged in, but each login or reconnect now needs the new secret.")
-        lines += ["", "# On the host, change the account, as root:"]
-        lines += [line for site in _list_logins(host) for line in _format_updates(site, settings)]
+        lines += _format_iscsid_conf(host)
+        lines += ["", "# On the host, change the account, as root:", *_format_updates(host, settings)]
         if host.shim:
             lines += ["", "# Then restart the shim with the new account. First move the cluster's resources away:"]
             lines.append(_START_SHIM.format(host.shim.token))
-        if sites := [site for site in host.sites if site.logged_in]:
+        if nodes := [node for site in _list_logins(host) if site.logged_in for node in _format_nodes(site)]:
             lines += ["", "# Then log in again, one site at a time. First unmount volumes that only that site serves:"]
-            lines += [f"{_format_node(site)} --{verb}" for site in sites for verb in ("logout", "login")]
+            lines += [f"{node} {verb}" for node in nodes for verb in (f"--logout {_OR_NOT_FOUND}", "--login")]
     if args.volumes or args.groups:
         lines += ["", "# On the host, add the volumes to multipath, and then rescan, as root:"]
         lines += [*_format_wwids(host), _RESCAN]
@@ -259,6 +275,13 @@ def _format_wwids(host: HostAddResult) -> list[str]:
     return [f"multipath -a {wwid}" for wwid in wwids]
 
 
+def _list_node_settings(host: HostAddResult) -> dict[str, str]:
+    settings = {"node.startup": "automatic"} | (_list_chap_settings(host) if host.chap else {})
+    if host.shim:  # a lost site then delays the boot by 15 s instead of 120 s, and pairvol-login.service keeps trying
+        settings["node.session.initial_login_retry_max"] = "1"
+    return settings
+
+
 def _list_chap_settings(host: HostAddResult) -> dict[str, str]:
     settings = {"node.session.auth.authmethod": "CHAP" if host.chap else "None"}
     for suffix, account in (("", host.chap), ("_in", host.mutual)):
@@ -268,12 +291,18 @@ def _list_chap_settings(host: HostAddResult) -> dict[str, str]:
     return settings
 
 
-def _format_node(site: HostPaths) -> str:
+def _format_target(site: HostPaths) -> str:
     return f"iscsiadm -m node -T {shlex.quote(site.target)}"
 
 
-def _format_updates(site: HostPaths, settings: dict[str, str]) -> list[str]:
-    return [f"{_format_node(site)} -o update -n {key} -v {shlex.quote(value)}" for key, value in settings.items()]
+def _format_nodes(site: HostPaths) -> list[str]:
+    """Return the start of a command for each portal. The target name alone would select the other site too."""
+    return [f"{_format_target(site)} -p {shlex.quote(f'{portal.address},{portal.tag}')}" for portal in site.portals]
+
+
+def _format_updates(host: HostAddResult, settings: dict[str, str]) -> list[str]:
+    targets = dict.fromkeys(map(_format_target, _list_logins(host)))
+    return [f"{each} -o update -n {key} -v {shlex.quote(value)}" for each in targets for key, value in settings.items()]
 
 
 def _add_remove_arguments(parser: argparse.ArgumentParser) -> None:

@@ -40,7 +40,7 @@ def _check_replica(
     for name in volume.single_site_hosts:
         if name not in refused:
             condition = f"At that host, check its network to {other_site}, and that it knows the portals; then"
-            fix = Fix(condition, "iscsiadm -m node --loginall=all; iscsiadm -m session -R")
+            fix = Fix(condition, "iscsiadm -m node --loginall=all || [ $? = 15 ]; iscsiadm -m session -R")
             yield view.report(Kind.HOST_AT_ONE_SITE, f"{name} has paths only to {site}", risk, fix, site=other_site)
 
 

@@ -148,7 +148,7 @@ def list_replacement_steps(old_wwids: Mapping[str, str], hosts: Iterable[str]) -
     """Yield the commands that detach the disks ``old_wwids``, by volume name, and then admit ``hosts`` again."""
     yield "# On each host that still has the old devices, unmount them, and remove them as root:"
     for wwid in old_wwids.values():
-        yield f"multipath -f {wwid}"
+        yield f"multipath -f {wwid} || [ ! -e /dev/disk/by-id/dm-uuid-mpath-{wwid} ]"  # fails only if the map remains
         paths = f"$(udevadm trigger -nv -y 'sd*[a-z]' -p ID_SERIAL={wwid})"
         yield f"for path in {paths}; do echo 1 >$path/device/delete; done"
     if commands := [format_reattach(host, old_wwids) for host in hosts]:

@@ -150,6 +150,21 @@ async def test_set_prints_only_the_commands_for_its_change_and_is_logged_as_itse
     assert f"host set {NODE} (new_secret) by" in (await local_cli(sites.a.state, "events")).output
 
 
+async def test_each_printed_login_selects_one_portal_and_iscsid_conf_follows_the_account(sites: Sites) -> None:
+    added = (await local_cli(sites.a.state, "host", "add", NODE, "--volume", "db", "--mutual")).output
+    nodes = re.findall(r"(?m)^(.* -p \S+) -o new$", added)
+    assert added.splitlines()[-2:] == [f"{node} --login || [ $? = 15 ]" for node in nodes]
+
+    session = await log_in(sites.b, await manage(sites.a.state, "host set", name=NODE))
+    changed = (await local_cli(sites.a.state, "host", "set", NODE, "--new-secret", "--force")).output
+    session.close()
+    assert re.findall(r"(?m)^(.*) --log(?:in|out)", changed) == 2 * [nodes[1]]
+
+    for output in (added, changed):
+        updates = dict(re.findall(r"-o update -n (\S+) -v (\S+)", output))
+        assert dict(re.findall(r"(?m)^(node\S+) = (.*)", output)) == {"node.startup": "automatic"} | updates
+
+
 async def test_first_rule_keeps_hosts_that_are_logged_in_and_a_refusal_changes_nothing(sites: Sites) -> None:
     a = sites.a
     b = sites.b

@@ -159,7 +159,8 @@ async def test_restore_prints_the_commands_for_hosts_only_if_the_wwids_change(si
     output = (await berlin.cli("snapshot", "restore", "db", "one", "--force")).output
     (new,) = await list_wwids(berlin)
     flush, delete, add, rescan = (line for line in output.partition("\n\n")[2].splitlines() if line[:1].isalpha())
-    assert (flush, add, rescan) == (f"multipath -f {old}", f"multipath -a {new}", "iscsiadm -m session --rescan")
+    assert flush == f"multipath -f {old} || [ ! -e /dev/disk/by-id/dm-uuid-mpath-{old} ]"
+    assert (add, rescan) == (f"multipath -a {new}", "iscsiadm -m session --rescan")
     assert delete.replace(old, "WWID") in (ROOT / "target/docs/restoring.md").read_text()  # which a Linux guest runs
 
 

@@ -156,7 +156,7 @@ async def test_host_add_prints_the_shim_and_the_login_through_it(lab: QuorumSite
     (command,) = re.findall(r"^pairvol shim --systemd \w+$", text, re.MULTILINE)
     assert login.findall(text) == [(paris.iqn, "127.0.0.1:3261")]
     assert f"/dev/disk/by-path/ip-127.0.0.1:3261-iscsi-{paris.iqn}-lun-0" in text
-    assert "multipath" not in text
+    assert "multipath" not in text and "iscsid.conf" not in text
 
     await lab.run("volume add data 8M --active-passive")
     text = await lab.run("host set node1 --volume data")
@@ -218,7 +218,9 @@ async def test_shim_of_a_read_only_host_does_not_start(lab: QuorumSites) -> None
 
 
 async def test_host_set_prints_the_removal_of_a_login_through_the_former_shim(lab: QuorumSites) -> None:
-    removal = "iscsiadm -m node -p 127.0.0.1:3261 --logout\niscsiadm -m node -p 127.0.0.1:3261 -o delete\n"
+    removal = "".join(
+        f"iscsiadm -m node -p 127.0.0.1:3261 {verb} || [ $? = 21 ]\n" for verb in ("--logout", "-o delete")
+    )
     assert removal not in await lab.run(f"host add {NODE} --volume quorum --near berlin")
     assert removal not in await lab.run("host set node1 --near berlin")
 

@@ -76,8 +76,7 @@ class Administrator:
             output = await self.run(machine, command)
             added = re.match(rf"pairvol host add {_IQN_PREFIX}(\w+)", command)
             if added and added[1] in self._configured:
-                # As in an interactive shell, the "already present" error of an existing session stops nothing.
-                await self.run(added[1], "set +e" + output.partition("# Then log in:")[2])
+                await self.run(added[1], output.partition("# Then log in:")[2])
             elif added and added[1] in self.hosts:
                 await self.run(added[1], make_setup_script(output))
                 self._configured.add(added[1])
