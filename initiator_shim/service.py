@@ -5,14 +5,14 @@ import logging
 import secrets
 import signal
 from collections.abc import AsyncIterator, Collection
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 from initiator_shim.arbitration import Decision
 from initiator_shim.config import ShimConfig
 from initiator_shim.control_session import ControlSession
 from initiator_shim.event_bus import ShimEventBus
 from initiator_shim.initiator.session_errors import LoginRefused, SessionError, access_rule_hint
-from initiator_shim.initiator.transport import discover
+from initiator_shim.initiator.transport import IscsiSession, discover
 from initiator_shim.pair_client import PairCommandFailed, report_array, report_pair_status
 from initiator_shim.portal import DecisionListener, ShimPortal
 from storage_model.errors import UserError
@@ -26,6 +26,7 @@ from storage_model.protocol.pair_status import StatusFlag
 from storage_model.standards.iscsi_codes import LoginStatus
 
 _STATUS_TIMEOUT_SECONDS = 10.0
+_PROBE_TIMEOUT_SECONDS = 2.0
 _HOST_ADD_ADVICE = "start the shim with the token that pairvol host add prints"
 
 _log = logging.getLogger("pairvol.shim")
@@ -101,7 +102,7 @@ async def _check_volumes(config: ShimConfig, controls: Collection[ControlSession
     for control, lun in units:
         if await _is_quorum_disk(control, lun):
             if config.token is not None:
-                await _check_can_win(config.token, control, lun)
+                await _check_token(config, config.token, control, lun)
             return
     if config.token is not None:
         raise UserError(
@@ -123,17 +124,39 @@ async def _check_volumes(config: ShimConfig, controls: Collection[ControlSession
 class _HostAccess(Message, frozen=True):
     """The part of REPORT ARRAY that the shim needs."""
 
+    serial: str
     is_read_only: bool = False
 
 
-async def _check_can_win(token: ShimToken, control: ControlSession, lun: int) -> None:
-    """Raise UserError if the token's host is read-only. The shim logs in under the access rule of that host."""
+async def _check_token(config: ShimConfig, token: ShimToken, control: ControlSession, lun: int) -> None:
+    """Raise UserError if the token's host is read-only, or if ``--array`` leads to the other site."""
     report = await report_array(control, lun, _STATUS_TIMEOUT_SECONDS, _HostAccess)
     if report.is_read_only:
         raise UserError(
             f"host {token.host} is read-only, so it cannot win the quorum disk and needs no shim",
             fix=f"run pairvol host set {token.host} --no-read-only, or log in to the array directly",
         )
+
+    # The sites can share a target name, so the login does not show which one this is.
+    if config.array != token.array:
+        with suppress(SessionError):  # an unreachable address in the token is the usual reason for --array
+            if await _read_serial(config, token, lun) != report.serial:
+                raise _explain_other_array(config, token)
+
+
+async def _read_serial(config: ShimConfig, token: ShimToken, lun: int) -> str:
+    """Return the serial number of the array at the token's address. Raises SessionError."""
+    session = await IscsiSession.connect(
+        *token.array, token.target_name, config.initiator_name, timeout=_PROBE_TIMEOUT_SECONDS, chap=config.chap
+    )
+    try:
+        return (await report_array(session, lun, _PROBE_TIMEOUT_SECONDS, _HostAccess)).serial
+    finally:
+        await session.logout()
+
+
+def _explain_other_array(config: ShimConfig, token: ShimToken) -> UserError:
+    return UserError(f"--array {config.array}: the token is for another array, at {token.array}", fix="omit --array")
 
 
 async def _is_quorum_disk(control: ControlSession, lun: int) -> bool:
@@ -154,8 +177,7 @@ def _explain_failure(config: ShimConfig, error: SessionError) -> UserError:
         return UserError(f"--array {config.array}: {error}", fix=fix)
     is_other_target = isinstance(error, LoginRefused) and error.status == LoginStatus.NOT_FOUND
     if is_other_target and config.array != token.array:
-        problem = f"--array {config.array}: the token is for another array, at {token.array}"
-        return UserError(problem, fix="omit --array")
+        return _explain_other_array(config, token)
     renewal = f"pairvol host add {token.host} at an array prints the current token"
     if isinstance(error, LoginRefused):
         return UserError(f"the array at {config.array} refused the token: {error.reason}", fix=renewal)

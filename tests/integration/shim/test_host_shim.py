@@ -7,14 +7,19 @@ from pathlib import Path
 
 import pytest
 
+from initiator_shim.config import ShimConfig
 from initiator_shim.initiator.logical_units import report_luns
 from initiator_shim.initiator.session_errors import LoginRefused
 from initiator_shim.initiator.transport import IscsiSession, discover
 from initiator_shim.pair_client import PairCommandFailed, send_pair_control
+from initiator_shim.service import serve_shim
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, run_module
 from storage_model.nexus import ITNexus
+from storage_model.options.address import Address
+from storage_model.options.token import ShimToken
 from storage_model.pair.states import Refusal
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut, encode_claim, name_shim
+from target.harness.processes import free_port
 from target.harness.waiting import wait_until
 from tests.support.pair_of_arrays import BLOCK, write_cdb
 from tests.support.quorum_sites import QUORUM_LUN, QuorumSites, quorum_sites, send
@@ -185,6 +190,14 @@ async def test_refused_shim_prints_one_line_with_the_fix(lab: QuorumSites) -> No
     await assert_shim_fails("has no quorum disk", token)
     await lab.run("host remove node1")
     await assert_shim_fails("refused the token: authorization failure", token)
+
+
+async def test_shim_starts_at_another_address_of_its_own_array(lab: QuorumSites) -> None:
+    token = ShimToken.decode((await lab.add_host("node1", "berlin")).token)
+    for address in (Address("localhost", token.array.port), Address("127.0.0.1", free_port())):
+        config = ShimConfig.from_token(replace(token, array=address))
+        async with serve_shim(replace(config, listen=Address("127.0.0.1", 0), array=token.array)) as urls:
+            assert urls
 
 
 async def test_shim_starts_after_its_quorum_disk_has_become_active_active(lab: QuorumSites) -> None:
