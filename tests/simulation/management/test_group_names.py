@@ -4,14 +4,14 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.simulation.management.restore_scenarios import (
-    _GOOD,
+from tests.simulation.management.steps import (
+    GOOD_DATA,
     Scenario,
-    _back_up,
-    _expect_refusal,
-    _fill,
-    _has,
-    _query,
+    back_up,
+    expect_refusal,
+    fill,
+    has_data,
+    query,
 )
 from tests.simulation.management.world import VAULT, World
 
@@ -24,11 +24,11 @@ async def _add_group(world: World, mode: str, group: str = "shop") -> None:
 
 
 async def _list_modes(world: World, name: str = "shop") -> list[str]:
-    return [each["kind"] for each in (await _query(world, f"status {name}"))["volumes"]]
+    return [each["kind"] for each in (await query(world, f"status {name}"))["volumes"]]
 
 
 async def _list_granted(world: World) -> list[list[str]]:
-    sites = (await _query(world, "host list"))["sites"]
+    sites = (await query(world, "host list"))["sites"]
     return [host["volumes"] for site in sites for host in site["hosts"] if host["name"] == _HOST]
 
 
@@ -45,10 +45,10 @@ async def command_for_one_volume_names_the_members(world: World) -> None:
         "pair split shop --single",
         "fault shop fail",
     ):
-        await _expect_refusal(world, line, "give one of its volumes: orders, stock")
+        await expect_refusal(world, line, "give one of its volumes: orders, stock")
     await world.must(f"backup add stock {await world.start_vault()} --every 52w")
-    await _expect_refusal(world, "backup remove shop --force", "give one of them: stock")
-    await _expect_refusal(world, "volume activate shop", "activate orders: not a Ceph volume")
+    await expect_refusal(world, "backup remove shop --force", "give one of them: stock")
+    await expect_refusal(world, "volume activate shop", "activate orders: not a Ceph volume")
 
 
 async def host_gets_and_loses_a_group(world: World) -> None:
@@ -62,8 +62,8 @@ async def host_gets_and_loses_a_group(world: World) -> None:
 
 async def group_changes_its_mode_only_with_all_confirmations(world: World) -> None:
     await _add_group(world, "--local")
-    await _fill(world, "stock", _GOOD)
-    await _expect_refusal(world, "pair split shop", "group shop is local; to replicate it, run pairvol volume set shop")
+    await fill(world, "stock", GOOD_DATA)
+    await expect_refusal(world, "pair split shop", "group shop is local; to replicate it, run pairvol volume set shop")
     await world.must("volume set orders --active-passive")  # as after an interruption
     assert await _list_modes(world) == ["active/passive", "local"]
     assert "group shop changed" in await world.must("volume set shop --active-passive")
@@ -74,13 +74,13 @@ async def group_changes_its_mode_only_with_all_confirmations(world: World) -> No
     assert await _list_modes(world) == ["active/passive"] * 2
 
     await world.must("volume set shop --local --accept redundancy:orders --accept redundancy:stock")
-    assert await _list_modes(world) == ["local"] * 2 and await _has(world, "stock", _GOOD)
+    assert await _list_modes(world) == ["local"] * 2 and await has_data(world, "stock", GOOD_DATA)
     assert "group shop is unchanged" in await world.must("volume set shop --local")
 
 
 async def replicated_group_changes_its_mode(world: World) -> None:
     await _add_group(world, "--active-passive")
-    await _expect_refusal(world, "volume set shop --active-active --force", "run pairvol volume set shop --local first")
+    await expect_refusal(world, "volume set shop --active-active --force", "run pairvol volume set shop --local first")
     await world.must("volume set shop --local --force")
     await world.must("volume set shop --active-active --force")
     assert await _list_modes(world) == ["active/active"] * 2
@@ -98,10 +98,10 @@ async def volume_with_the_name_of_its_group_is_changed_alone(world: World) -> No
 
 async def promoted_group_is_flattened(world: World) -> None:
     await _add_group(world, "--local")
-    await _back_up(world, "shop", "orders", "stock")
+    await back_up(world, "shop", "orders", "stock")
     await world.must("backup promote shop --as drill", VAULT)
     assert "2.0 MiB copied" in await world.must("volume flatten drill", VAULT)
-    assert await _has(world, "drill-stock", _GOOD, VAULT)
+    assert await has_data(world, "drill-stock", GOOD_DATA, VAULT)
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from target.management.commands.status_document import build_status
-from tests.simulation.management.restore_scenarios import _GOOD, _SIZE_BYTES, Scenario, _fill
+from tests.simulation.management.steps import GOOD_DATA, SIZE_BYTES, Scenario, fill
 from tests.simulation.management.world import World
 
 _HALF_SECONDS = 8
@@ -16,7 +16,7 @@ _HALF_SECONDS = 8
 
 async def _add_thin_volume(world: World) -> None:
     await world.must("volume add thin 64M --active-passive")
-    await _fill(world, "thin", _GOOD)
+    await fill(world, "thin", GOOD_DATA)
     await world.must("pair throttle thin 64K")
 
 
@@ -38,7 +38,7 @@ async def _expect_half_copied(world: World) -> None:
 async def resync_counts_the_changed_regions(world: World) -> None:
     await _add_thin_volume(world)
     await world.must("pair split thin")
-    await _fill(world, "thin", b"n" * _SIZE_BYTES)
+    await fill(world, "thin", b"n" * SIZE_BYTES)
     await world.must("pair resync thin")
     await _expect_half_copied(world)
 
@@ -60,7 +60,7 @@ async def verify_counts_no_holes(world: World) -> None:
 async def backup_counts_no_holes(world: World) -> None:
     await _add_thin_volume(world)
     await world.must("volume add second 64M --active-passive --group thin")
-    await _fill(world, "second", b"s" * _SIZE_BYTES)
+    await fill(world, "second", b"s" * SIZE_BYTES)
     await world.must(f"backup add thin {await world.start_vault()} --every 52w --rate 64K")
     await asyncio.sleep(_HALF_SECONDS)
     assert "sending, 1.0 MiB of 2.0 MiB" in await world.must("status")
