@@ -46,6 +46,12 @@ async def test_a_hidden_unit_is_not_reachable(bench: CopyBench, one_segment) -> 
     assert await bench.content(0) == await bench.content(2) == bytes(SIZE)
 
 
+async def test_designator_of_two_units_reaches_neither(bench: CopyBench) -> None:
+    bench.units[2].identity = bench.units[0].identity
+    assert str(sense(await bench.copy(bench.request(segment(HIDDEN, 2, 8))))) == "Ah 0Dh/02h"
+    assert await bench.content(0) == await bench.content(2) == bytes(SIZE)
+
+
 async def test_hidden_and_nonexistent_units_give_the_same_sense(bench: CopyBench) -> None:
     hidden = await as_masked(bench, segment(0, HIDDEN, 8))
     none: Cscd = bench.cscd(HIDDEN)

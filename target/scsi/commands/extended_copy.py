@@ -143,7 +143,10 @@ def _resolve_cscd(
 
 def _find_unit(context: CommandContext, cscd: Cscd) -> LogicalUnit | None:
     units = context.server.visible_units(context.task.nexus).values()
-    return next((unit for unit in units if cscd.designator in unit.identity.unit_designators()), None)
+    found = [unit for unit in units if cscd.designator in unit.identity.unit_designators()]
+
+    # Disks from two tgt servers can share their short NAA designator. A guess could overwrite the wrong disk.
+    return found[0] if len(found) == 1 else None
 
 
 async def _read(context: CommandContext, segment_copy: _SegmentCopy, offset: int, size: int) -> Buffer:
