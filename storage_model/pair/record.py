@@ -174,6 +174,12 @@ class PairEpoch(Stored, frozen=True):
         return self.owner is not None and self.owner.serial == serial and self.owner.nexus == nexus
 
 
+def shorten_wwid(wwid: str) -> str:
+    """Return ``wwid`` as vaults and the witness know it. The long one of a migrated disk is replaced by its hash."""
+    digest = sha256(wwid.encode()).hexdigest()
+    return min(wwid, digest, key=len)
+
+
 def derive_wwid(wwid: str, number: int, serial: str) -> str:
     """Return a new WWID, hashed from the old ``wwid``, the epoch ``number`` and an array's ``serial``.
 
@@ -181,7 +187,7 @@ def derive_wwid(wwid: str, number: int, serial: str) -> str:
     is that of the P-VOL, or of the unpaired volume. Partitioned arrays can use the same epoch number, so without
     ``serial`` they would give one WWID to different data.
     """
-    return sha256(f"{wwid} {number} {serial}".encode()).hexdigest()[:32]
+    return sha256(f"{shorten_wwid(wwid)} {number} {serial}".encode()).hexdigest()[:32]
 
 
 class PendingRestore(Stored, frozen=True):

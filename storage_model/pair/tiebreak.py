@@ -14,7 +14,7 @@ from the register's name.
 
 from dataclasses import replace
 
-from storage_model.pair.record import PairEpoch, PairRecord, is_handover
+from storage_model.pair.record import PairEpoch, PairRecord, is_handover, shorten_wwid
 from storage_model.pair.request import PairRequest, make_takeover_epoch
 from storage_model.pair.states import PairState, PairVerb
 
@@ -80,7 +80,7 @@ def epoch_logs(value: PairEpoch) -> tuple[str, ...]:
 
     The WWID distinguishes the pair from an earlier one with the same name, whose epochs had the same numbers.
     """
-    return tuple(value.arbiter.split()) or (p_vol_arbiter(f"epoch-{value.epoch}-{value.wwid}"),)
+    return tuple(value.arbiter.split()) or (p_vol_arbiter(f"epoch-{value.epoch}-{shorten_wwid(value.wwid)}"),)
 
 
 def make_forced_epoch(record: PairRecord, value: PairEpoch, number: int, serials: tuple[str, str]) -> PairEpoch:

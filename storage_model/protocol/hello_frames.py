@@ -20,17 +20,21 @@ VERSIONS = (7, 8)
 """The supported protocol versions. Consecutive releases must overlap, because sites are upgraded one at a time."""
 AUTO_FAILOVER_VERSION = 8
 """The first protocol version in which an active/passive pair can have automatic failover."""
+DISK_IDENTITY_VERSION = 8
+"""The first protocol version in which a pair's WWID can hold the whole identity of a migrated disk."""
 MAX_HELLO_LENGTH = 2 << 20
 """The HELLO size limit, which bounds the memory an unauthenticated client can tie up. 4096 pairs fit."""
 ACTIVE_ACTIVE_FEATURE = "active_active"
 """Required feature: support for the frames of active/active pairs."""
 AUTO_FAILOVER_FEATURE = "auto_failover"
 """Required feature: support for epochs with ``has_auto_failover``. It keeps out a peer that has been downgraded."""
+DISK_IDENTITY_FEATURE = "disk_identity"
+"""Required feature: support for the WWIDs of ``storage_model.disk_identity``. Without it, hosts would see two disks."""
 PROBE_FEATURE = "probe"
 """Required feature: the connection only tests the settings. It is closed after the handshake, and replaces no other."""
 ANY_BLANK_ARRAY = ""
 """The expected identity of a peer that is being replaced: any array that has no pair records is accepted."""
-FEATURES = frozenset({ACTIVE_ACTIVE_FEATURE, AUTO_FAILOVER_FEATURE, PROBE_FEATURE})
+FEATURES = frozenset({ACTIVE_ACTIVE_FEATURE, AUTO_FAILOVER_FEATURE, DISK_IDENTITY_FEATURE, PROBE_FEATURE})
 _MAX_LISTED_VERSIONS = 8
 _ReleaseName = Annotated[str, Meta(pattern=r"\A[!-~]{0,80}\Z")]
 

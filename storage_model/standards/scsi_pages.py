@@ -4,7 +4,7 @@ These formats are not on the data path, so target and initiator share their ``co
 """
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import IntEnum
 from hashlib import sha256
 
@@ -94,10 +94,13 @@ def vpd_page(page_code: int, body: bytes, *, peripheral: int = PERIPHERAL_DISK) 
 class DesignatorType(IntEnum):
     """The DESIGNATOR TYPE field (SPC-4 table 589)."""
 
+    VENDOR_SPECIFIC = 0
     T10_VENDOR_ID = 1
+    EUI_64 = 2
     NAA = 3
     RELATIVE_TARGET_PORT = 4
     TARGET_PORT_GROUP = 5
+    LOGICAL_UNIT_GROUP = 6
     SCSI_NAME_STRING = 8
 
 
@@ -110,11 +113,10 @@ class Association(IntEnum):
 
 
 _PROTOCOL_ISCSI = 0x5
+_BINARY = 1
 _CODE_SET: dict[int, int] = {
+    DesignatorType.VENDOR_SPECIFIC: 2,
     DesignatorType.T10_VENDOR_ID: 2,
-    DesignatorType.NAA: 1,
-    DesignatorType.RELATIVE_TARGET_PORT: 1,
-    DesignatorType.TARGET_PORT_GROUP: 1,
     DesignatorType.SCSI_NAME_STRING: 3,
 }
 
@@ -126,15 +128,23 @@ class Designator:
     designator_type: int
     value: bytes
     association: int = Association.LOGICAL_UNIT
+    code_set: int = field(default=0, compare=False)
+    """The CODE SET field, or 0 for the usual one of the type."""
+
+    @property
+    def is_text(self) -> bool:
+        return self._get_code_set() != _BINARY
+
+    def _get_code_set(self) -> int:
+        return self.code_set or _CODE_SET.get(self.designator_type, _BINARY)
 
     def encode(self) -> bytes:
-        code_set = _CODE_SET.get(self.designator_type, 1)
         # PIV marks the protocol identifier as valid. It may be set only for ports and devices.
         port_or_device = self.association != Association.LOGICAL_UNIT
         return (
             bytes(
                 (
-                    (_PROTOCOL_ISCSI << 4 if port_or_device else 0) | code_set,
+                    (_PROTOCOL_ISCSI << 4 if port_or_device else 0) | self._get_code_set(),
                     (0x80 if port_or_device else 0) | self.association << 4 | self.designator_type,
                     0,
                     len(self.value),
@@ -149,7 +159,7 @@ def decode_designators(page: bytes) -> list[Designator]:
     rest = bytes(page[4 : 4 + int.from_bytes(page[2:4], "big")])
     designators = []
     while len(rest) >= 4 and len(rest) >= 4 + rest[3]:
-        designators.append(Designator(rest[1] & 0x0F, rest[4 : 4 + rest[3]], rest[1] >> 4 & 0x3))
+        designators.append(Designator(rest[1] & 0x0F, rest[4 : 4 + rest[3]], rest[1] >> 4 & 0x3, rest[0] & 0x0F))
         rest = rest[4 + rest[3] :]
     return designators
 
@@ -163,6 +173,11 @@ def split_records(data: bytes, noun: str, measure: Callable[[bytes], int]) -> li
         records.append(data[:length])
         data = data[length:]
     return records
+
+
+def split_vpd_pages(data: bytes) -> list[bytes]:
+    """Return the VPD pages in ``data``, with their headers. Raises ValueError."""
+    return split_records(data, "page", lambda page: 4 + int.from_bytes(page[2:4]))
 
 
 def split_designators(body: bytes) -> list[bytes]:

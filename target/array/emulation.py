@@ -7,7 +7,7 @@ from functools import cached_property
 from storage_model.standards import scsi_pages as pages
 from storage_model.standards.scsi_cdb import OperationCode
 from storage_model.standards.scsi_mode import CONTROL_SWP, DPOFUA, WRITE_PROTECT, ModePage, ModePageLayout
-from storage_model.standards.scsi_pages import Association, DesignatorType, VpdPage
+from storage_model.standards.scsi_pages import DesignatorType, VpdPage
 from target.configuration.device_profiles.identifiers import replace_identifiers
 from target.configuration.device_profiles.profile import LBPU, DeviceProfile, ModeData, split_identification
 from target.configuration.volumes import VolumeConfig
@@ -89,9 +89,7 @@ def make_identity(config: VolumeConfig, wwid: str, volume_id: str) -> UnitIdenti
     codes = profile.vpd_codes & {*VpdPage, *profile.vpd}
     if config.max_transfer_bytes:
         codes |= {VpdPage.SUPPORTED_PAGES, VpdPage.BLOCK_LIMITS}
-    descriptors, _ = split_identification(profile.vpd.get(VpdPage.DEVICE_IDENTIFICATION, b""))
-    page = pages.vpd_page(VpdPage.DEVICE_IDENTIFICATION, b"".join(descriptors))
-    designators = [each for each in pages.decode_designators(page) if each.association == Association.LOGICAL_UNIT]
+    designators = profile.designators
     designators.sort(key=lambda each: (each.designator_type != DesignatorType.NAA, -len(each.value)))  # the WWID first
     vpd = {**profile.vpd, VpdPage.SUPPORTED_PAGES: bytes(sorted(codes))}
     if config.thin and not profile.has_unmap:

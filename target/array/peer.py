@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import cached_property, partial
 
+from storage_model.disk_identity import MIGRATED_PREFIX
 from storage_model.pair.generation import Generation
 from storage_model.pair.record import SUSPENDED_STATES, with_rolled_back
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole
@@ -18,7 +19,14 @@ from storage_model.pair.timeouts import (
     WRITE_INTENT_PERIOD_SECONDS,
 )
 from storage_model.process.version import VERSION
-from storage_model.protocol.hello_frames import AUTO_FAILOVER_FEATURE, VERSIONS, AdvertisedPair, Hello, PairsUpdate
+from storage_model.protocol.hello_frames import (
+    AUTO_FAILOVER_FEATURE,
+    DISK_IDENTITY_FEATURE,
+    VERSIONS,
+    AdvertisedPair,
+    Hello,
+    PairsUpdate,
+)
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.site_names import SiteNames
 from storage_model.volume import VolumeError
@@ -533,10 +541,13 @@ class Peer:
         settings = (
             each for replica in self.replicas for each in (replica.record.settings, replica.record.prepared_settings)
         )
-        has_auto_failover = any(each is not None and each.has_auto_failover for each in settings)
+        features = {
+            AUTO_FAILOVER_FEATURE: any(each is not None and each.has_auto_failover for each in settings),
+            DISK_IDENTITY_FEATURE: any(replica.wwid.startswith(MIGRATED_PREFIX) for replica in self.replicas),
+        }
         return replace(
             hello,
-            required_features=(AUTO_FAILOVER_FEATURE,) if has_auto_failover else (),
+            required_features=tuple(name for name, is_used in features.items() if is_used),
             created_pairs=(*names, *self.offline_pairs),
             is_blank=not self.offline_pairs and all(replica.record.is_blank for replica in self.replicas),
             retired_peers=self.replacement.retired_peers,

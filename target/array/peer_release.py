@@ -2,8 +2,9 @@
 
 from collections.abc import Iterable
 
+from storage_model.disk_identity import MIGRATED_PREFIX
 from storage_model.errors import UserError
-from storage_model.protocol.hello_frames import AUTO_FAILOVER_VERSION
+from storage_model.protocol.hello_frames import AUTO_FAILOVER_VERSION, DISK_IDENTITY_VERSION
 from storage_model.release import Release
 from target.configuration.pairs import PairConfig
 
@@ -14,6 +15,15 @@ def check_supports_auto_failover(peer: str, release: Release | None, subject: st
         raise UserError(
             f"{subject} cannot have automatic failover yet, because {peer} last ran {release}",
             fix=f"upgrade {peer} first, or {alternative}",
+        )
+
+
+def check_supports_wwid(peer: str, protocol: int, volume: str, wwid: str) -> None:
+    """Raise UserError if the site ``peer``, with its newest link ``protocol``, would misread a stored ``wwid``."""
+    if wwid.startswith(MIGRATED_PREFIX) and protocol < DISK_IDENTITY_VERSION:
+        raise UserError(
+            f"volume {volume} has the identity of a migrated disk, which the version at {peer} does not support",
+            fix=f"upgrade {peer} first",
         )
 
 

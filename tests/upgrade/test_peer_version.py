@@ -12,7 +12,7 @@ from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedS
 from storage_model.errors import UserError
 from storage_model.process.locations import SITE_RECORD_FILE
 from storage_model.process.version import VERSION
-from storage_model.protocol.hello_frames import AUTO_FAILOVER_VERSION, VERSIONS
+from storage_model.protocol.hello_frames import AUTO_FAILOVER_VERSION, DISK_IDENTITY_VERSION, VERSIONS
 from target.harness.processes import ProcessResult, run_to_end
 from target.harness.waiting import wait_until
 from target.model.health.report import Finding, Health, Kind, Level
@@ -116,6 +116,19 @@ async def test_hand_written_automatic_failover_is_refused_until_the_peer_is_upgr
     await upgrade(sites.paris, *VERSIONS)
     await sites.linked()
     assert (await sites.berlin.cli("config", "reload")).status == 0
+
+
+async def test_migrated_disk_is_not_replicated_to_a_version_that_would_show_another_wwid(sites: ManagedSites) -> None:
+    await upgrade(sites.paris, DISK_IDENTITY_VERSION - 1)
+    await sites.linked()
+    disk = {"name": "old", "size": "1M", "file": str(sites.directory / "old.img"), "wwid": "1IET_00010001"}
+    with pytest.raises(UserError, match="upgrade paris first"):
+        await sites.berlin.manage("volume add", mode="active/passive", **disk)
+
+    await sites.berlin.manage("volume add", **disk)
+    for site in (sites.berlin, sites.paris):
+        with pytest.raises(UserError, match="upgrade paris first"):
+            await site.manage("volume add", name="old", mode="active/passive")
 
 
 async def collect_refusals(directory: Path, format_number: int) -> list[str]:

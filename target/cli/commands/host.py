@@ -39,24 +39,33 @@ from target.runtime.output.blocks import (
     Table,
 )
 
-MULTIPATH_CONF = """\
-devices {
-  device {
-    vendor "PAIRVOL"
-    product ".*"
+_PATH_SETTINGS = """\
     path_grouping_policy group_by_prio
     prio alua
     path_checker tur
     failback immediate
-    no_path_retry queue
+    no_path_retry queue"""
+_OWN_DEVICES = f"""\
+  device {{
+    vendor "PAIRVOL"
+    product ".*"
+{_PATH_SETTINGS}
     recheck_wwid yes
-  }
-  device {
+  }}
+  device {{
     vendor "PAIRVOL"
     product "SNAPSHOT"
     no_path_retry fail
-  }
-}"""
+  }}"""
+# The vendor and product of a migrated disk would also match the disks that its old target still serves.
+_MIGRATED_DEVICE = f"""\
+  device {{
+    vendor ".*"
+    product ".*"
+    revision "PVOL"
+{_PATH_SETTINGS}
+    recheck_wwid %s
+  }}"""
 
 _ADD_EPILOG = """\
 Run this on the machine of either array. Repeating it prints the same secret, adds volumes, and keeps every setting that
@@ -176,7 +185,7 @@ def _format_added(host: HostAddResult) -> str:
         lines += [f"iscsiadm -m node -p {DEFAULT_LISTEN} {verb} {_OR_NOT_FOUND}" for verb in ("--logout", "-o delete")]
         lines.append(_STOP_SHIM)
     if _needs_multipath(host):
-        lines += ["", "# On the host, add this to /etc/multipath.conf:", MULTIPATH_CONF]
+        lines += ["", "# On the host, add this to /etc/multipath.conf:", format_multipath_conf(_list_migrated(host))]
         lines += ["", "# Then set up multipath, as root. Without these commands, the host has no failover:"]
         lines += [*_format_wwids(host), "multipathd reconfigure"]
     if host.shim:
@@ -261,9 +270,26 @@ def _format_changed(args: argparse.Namespace, host: HostAddResult) -> str:
             lines += ["", "# Then log in again, one site at a time. First unmount volumes that only that site serves:"]
             lines += [f"{node} {verb}" for node in nodes for verb in (f"--logout {_OR_NOT_FOUND}", "--login")]
     if args.volumes or args.groups:
+        if migrated := _list_migrated(host):
+            lines += ["", "# On the host, update this section of /etc/multipath.conf:", format_multipath_conf(migrated)]
+            lines += ["", "# Then load it, as root:", "multipathd reconfigure"]
         lines += ["", "# On the host, add the volumes to multipath, and then rescan, as root:"]
         lines += [*_format_wwids(host), _RESCAN]
     return "\n".join(lines)
+
+
+def _list_migrated(host: HostAddResult) -> list[str]:
+    return [volume.wwid for site in host.sites for volume in site.volumes if volume.is_migrated]
+
+
+def format_multipath_conf(migrated_wwids: Sequence[str] = ()) -> str:
+    """Return the section of multipath.conf for a host that has these migrated disks."""
+    devices = [_OWN_DEVICES]
+    if migrated_wwids:
+        # multipathd spells a SCSI name string differently from udev, and would remove each returning path as changed.
+        can_recheck = not any(wwid.startswith("8") for wwid in migrated_wwids)
+        devices.append(_MIGRATED_DEVICE % ("yes" if can_recheck else "no"))
+    return "\n".join(("devices {", *devices, "}"))
 
 
 def _format_wwids(host: HostAddResult) -> list[str]:

@@ -2,12 +2,13 @@
 
 import argparse
 import os
+from functools import partial
 
 from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import ARMED
-from target.cli.client import array_command
+from target.cli.client import Call, array_command, choosing_command
 from target.cli.command import SURPLUS_WORD
 from target.cli.commands.pair import VERIFY
 from target.cli.connection import SiteRule
@@ -53,8 +54,11 @@ _SIZE_ADVICE = {SURPLUS_WORD: "one name, and then the size as one word, such as 
 _SNAPSHOT_ADVICE = {"-s": "pairvol snapshot create for a snapshot; a volume is thin by default"}
 _TEST_SETTING_ADVICE = {
     f"--{name}": f"the setting {name} of pairvol serve --volume, or of a [[volumes]] section"
-    for name in ("memory", "removable", "emulate", "vendor", "product", "revision", "max-transfer")
+    for name in ("memory", "removable", "emulate", "revision", "max-transfer")
 }
+_IDENTITY_ADVICE = dict.fromkeys(
+    ("--vendor", "--product", "--serial"), "--identity for a migrated disk, or pairvol serve --volume for a test disk"
+)
 _ADD_EPILOG = """\
 Without --active-active or --active-passive, the volume exists at this site only. With either, the command replicates
 an existing local volume of that name, which keeps its data. An interrupted command completes by itself.
@@ -151,9 +155,10 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--ceph-conf", metavar="FILE", help="Ceph configuration file")
     parser.add_argument("--ceph-user", metavar="NAME", help="Ceph user")
     parser.add_argument("--write-protected", action="store_true", help="serve an existing store read-only")
-    parser.add_argument(
-        "--wwid", help="with --file, keep the disk's WWID from another target, as multipath -ll shows it"
-    )
+    text = "with --file, keep the WWID, vendor, product, serial number and block sizes that the disk had at another"
+    text += " target; PROFILE is the output of pairvol capture --keep-identifiers"
+    parser.add_argument("--identity", metavar="PROFILE", help=text)
+    parser.add_argument("--wwid", help="with --file, keep only the disk's WWID, as multipath -ll shows it")
 
 
 def _build_add_request(args: argparse.Namespace) -> VolumeAddRequest:
@@ -161,6 +166,11 @@ def _build_add_request(args: argparse.Namespace) -> VolumeAddRequest:
         raise UserError(f"{args.size!r} is not a size", fix=f"put the name {args.size} before the size {args.name}")
     given = {name: value for name, value in vars(args).items() if value is not None}
     given |= {name: find_stable_path(given[name]) for name in ("file", "ceph_conf") if given.get(name)}
+    if args.identity is not None:
+        from target.cli.migration import read_identity_options  # slow to import
+
+        captured = read_identity_options(given.pop("identity"), None if args.size else args.file)
+        given = captured | given
     if args.quorum or args.fence == AUTO_FAILOVER:
         given.setdefault("mode", Mode.REPLICATED)
     fields = {name: given.pop(name) for name in VolumeAddRequest.__struct_fields__ if name in given}
@@ -212,6 +222,13 @@ def _format_volume(result: VolumeResult, changed: str, unchanged: str) -> str:
         lines.append("protected: if either site is lost, the other takes over")
     elif result.state == PairState.PAIR.label:
         lines.append(f"{result.state}: both sites have all data")
+    return "\n".join(lines)
+
+
+def _format_added(args: argparse.Namespace, result: VolumeResult) -> str:
+    lines = [_format_volume(result, "added", "exists")]
+    if args.wwid and result.is_changed:
+        lines.append("warning: the disk's by-id links without this WWID change; --identity would keep them all")
     return "\n".join(lines)
 
 
@@ -338,15 +355,13 @@ def _format_activated(result: ActivateResult) -> str:
 
 
 COMMANDS = [
-    array_command(
-        VOLUME_ADD,
+    choosing_command(
+        VOLUME_ADD.name,
         "add a volume at this site or at both, and print its LUN, WWID and URLs",
-        lambda result: _format_volume(result, "added", "exists"),
+        lambda args: Call(VOLUME_ADD, partial(_format_added, args), _build_add_request, _get_exit_status),
         _add_arguments,
-        _build_add_request,
-        _get_exit_status,
         epilog=_ADD_EPILOG,
-        replaced_options=_REPLACED_OPTIONS | _SIZE_ADVICE | _SNAPSHOT_ADVICE | _TEST_SETTING_ADVICE,
+        replaced_options=_REPLACED_OPTIONS | _SIZE_ADVICE | _SNAPSHOT_ADVICE | _TEST_SETTING_ADVICE | _IDENTITY_ADVICE,
     ),
     array_command(VOLUME_LIST, "list the volumes of this site", _format_list, sites=SiteRule.ANY),
     array_command(

@@ -24,7 +24,6 @@ _ADDRESS_LISTS = (0x84, 0x85)  # Software Interface Identification, Management N
 _KNOWN_VPD_PAGES = {*VpdPage, *_ADDRESS_LISTS, ATA_INFORMATION, 0x87, 0x8A, 0x8D, 0x90, 0x91, 0x92, *range(0xB3, 0xBA)}
 """The pages that have no identifiers, or have them in places that this module knows."""
 _KNOWN_MODE_PAGES = {*range(0x01, 0x0D), 0x18, 0x19, 0x1A, 0x1C, 0x011A, 0x011C, 0x021C, *range(0x010A, 0x090A, 0x100)}
-_EUI_64 = 2
 _LOGICAL_UNIT_GROUP = 6
 _UUID = 10
 _NUMBERS = (DesignatorType.RELATIVE_TARGET_PORT, DesignatorType.TARGET_PORT_GROUP, _LOGICAL_UNIT_GROUP)
@@ -71,7 +70,7 @@ def _keep_known(data: ModeData | None) -> ModeData | None:
 
 def _get_prefix_mask(kind: int, value: bytes) -> str:
     """Return the hexadecimal mask of the bits that name the vendor in a binary designator."""
-    if kind == _EUI_64:
+    if kind == DesignatorType.EUI_64:
         return "0000000000000000ffffff" if len(value) == 16 else "ffffff"
     if kind != DesignatorType.NAA or not value:
         return ""
@@ -167,7 +166,7 @@ class _Replacer:
         """Replace one designator (SPC-4 7.8.6)."""
         if kind in _NUMBERS or not any(old):
             return old
-        if kind in (DesignatorType.NAA, _EUI_64) and is_binary:
+        if kind in (DesignatorType.NAA, DesignatorType.EUI_64) and is_binary:
             return self._embed_serial(old, self._binary(old, _get_prefix_mask(kind, old)))
         if kind == DesignatorType.SCSI_NAME_STRING:
             return self._name(old)
@@ -188,7 +187,7 @@ class _Replacer:
     def _name(self, old: bytes) -> bytes:
         if name := re.match(rb"(naa\.|eui\.)((?:[0-9A-Fa-f]{16})+)(,[tL],0x)?", old):
             new = self._designator(
-                DesignatorType.NAA if name[1] == b"naa." else _EUI_64, bytes.fromhex(name[2].decode())
+                DesignatorType.NAA if name[1] == b"naa." else DesignatorType.EUI_64, bytes.fromhex(name[2].decode())
             )
             return name[1] + new.hex().upper().encode() + (name[3] or b"") + self.text(old[name.end() :])
         if old.startswith(b"iqn."):

@@ -14,7 +14,18 @@ from storage_model.errors import UserError
 from storage_model.formats import FrozenStruct
 from storage_model.standards.scsi_cdb import OperationCode
 from storage_model.standards.scsi_mode import NO_PAGE, SUBPAGE_FORMAT, ModePage
-from storage_model.standards.scsi_pages import LBPME, PERIPHERAL_DISK, VpdPage, split_designators, split_records
+from storage_model.standards.scsi_pages import (
+    LBPME,
+    PERIPHERAL_DISK,
+    Association,
+    Designator,
+    VpdPage,
+    decode_designators,
+    split_designators,
+    split_records,
+    split_vpd_pages,
+    vpd_page,
+)
 from target.configuration.login import LoginConfig
 from target.configuration.schema import NOT_A_KEY, Converted, Table
 from target.scsi.unit.features import ListedCommand
@@ -95,8 +106,7 @@ def _decode_capacity(data: bytes) -> bytes:
 
 
 def _decode_vpd(data: bytes) -> Mapping[int, bytes]:
-    pages = split_records(data, "page", lambda page: 4 + int.from_bytes(page[2:4]))
-    bodies = _index([(page[1], page[4:]) for page in pages])
+    bodies = _index([(page[1], page[4:]) for page in split_vpd_pages(data)])
     list(split_ports(bodies.get(VpdPage.SCSI_PORTS, b"")))
     return MappingProxyType(bodies)
 
@@ -167,7 +177,7 @@ class DeviceProfile(Table, frozen=True, kw_only=True):
     """Whether volumes report the profile's serial number and WWID, instead of their own in the same format."""
     inquiry: Annotated[bytes, _reply(_decode_inquiry)] = b""
     capacity: Annotated[bytes, _reply(_decode_capacity)] = b""
-    """In the format of READ CAPACITY(16). The number of blocks is unused."""
+    """In the format of READ CAPACITY(16). Emulation ignores the number of blocks."""
     vpd: Annotated[Mapping[int, bytes], _reply(_decode_vpd)] = _NO_PAGES
     """The pages without their headers, by page code."""
     mode: Annotated[ModeData | None, _reply(_decode_mode)] = None
@@ -191,6 +201,13 @@ class DeviceProfile(Table, frozen=True, kw_only=True):
     def vpd_codes(self) -> set[int]:
         """The VPD pages that the disk lists. Without page 00h, the profile's pages add to those of pairvol."""
         return set(self.vpd.get(VpdPage.SUPPORTED_PAGES, (*VpdPage, *self.vpd)))
+
+    @property
+    def designators(self) -> list[Designator]:
+        """The designators of the logical unit in page 83h, without those of its ports and its target."""
+        descriptors, _ = split_identification(self.vpd.get(VpdPage.DEVICE_IDENTIFICATION, b""))
+        page = vpd_page(VpdPage.DEVICE_IDENTIFICATION, b"".join(descriptors))
+        return [each for each in decode_designators(page) if each.association == Association.LOGICAL_UNIT]
 
     @property
     def has_unmap(self) -> bool:

@@ -9,6 +9,7 @@ from msgspec import field
 
 from storage_model.errors import UserError
 from storage_model.formats import Stored
+from storage_model.pair.record import shorten_wwid
 from storage_model.pair.replica_state import DataState, compute_replica_state
 from storage_model.pair.restored_wwid import is_restored_wwid
 from storage_model.pair.states import PairRole, PairState, Side
@@ -72,7 +73,7 @@ class Marks:
 
 def describe_data(array: Array, name: str, members: Sequence[ServedVolume]) -> Provenance:
     """Return the provenance of the backup ``name`` with the volumes ``members``, without its place in a line."""
-    wwids = {each.shared_name: each.wwid for each in members}
+    wwids = {each.shared_name: shorten_wwid(each.wwid) for each in members}
     lacks = sorted({each.shared_name for each in array.volumes.groups.select(name)}.difference(wwids))
     sender = Sender(array.metadata.identity)
     if (peer := array.peer) is not None:
@@ -105,10 +106,10 @@ def observe(mark: Mark, members: Sequence[ServedVolume]) -> Mark:
         if replica is None or replica.role is PairRole.SMPL:
             mark = replace(mark, line="", accepted="") if volume.has_foreign_writes else mark
         elif is_damaged(volume, mark):
-            doubted.add(volume.wwid)
+            doubted.add(shorten_wwid(volume.wwid))
             continue
         elif replica.record.state is PairState.PAIR:
-            doubted.discard(volume.wwid)
+            doubted.discard(shorten_wwid(volume.wwid))
         if replica is not None and not (volume.has_foreign_writes or volume.unit.is_restoring):
             intact[volume.backend.volume_id] = _follow_wwid(mark.intact.get(volume.backend.volume_id), replica)
     return replace(mark, doubted=frozenset(doubted), intact=intact)
@@ -116,12 +117,13 @@ def observe(mark: Mark, members: Sequence[ServedVolume]) -> Mark:
 
 def _follow_wwid(known: IntactStore | None, replica: Replica) -> IntactStore:
     """Return the entry that follows ``known``. A replica gets its volume's own WWID only when its pair is deleted."""
+    wwid = shorten_wwid(replica.wwid)
     if known is None:
-        return IntactStore(replica.wwid)
-    if known.wwid == replica.wwid:
+        return IntactStore(wwid)
+    if known.wwid == wwid:
         return known
     was_unpaired = replica.wwid == replica.identity.volume_id and not is_restored_wwid(replica.wwid)
-    return IntactStore(replica.wwid, known.wwid if was_unpaired else "")
+    return IntactStore(wwid, known.wwid if was_unpaired else "")
 
 
 def is_damaged(volume: ServedVolume, mark: Mark) -> bool:

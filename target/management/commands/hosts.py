@@ -11,6 +11,7 @@ from contextlib import suppress
 from dataclasses import replace
 from ipaddress import ip_network
 
+from storage_model.disk_identity import MIGRATED_PREFIX
 from storage_model.errors import ErrorCode, UserError, suggest_name
 from storage_model.formats import Message
 from storage_model.nexus import is_full_name, normalise_name
@@ -107,7 +108,13 @@ async def inspect_site(context: Context, request: _HostRequest) -> _SiteFacts:
     known = (volume for volume in config.volumes if volume.lun in units)
     passive = {pair.volume for pair in config.pairs if not pair.is_active_active}
     volumes = tuple(
-        HostVolume(each.name, each.lun, units[each.lun].identity.linux_wwid, each.quorum and each.name in passive)
+        HostVolume(
+            each.name,
+            each.lun,
+            units[each.lun].identity.linux_wwid,
+            needs_shim=each.quorum and each.name in passive,
+            is_migrated=units[each.lun].identity.serial.startswith(MIGRATED_PREFIX),
+        )
         for each in known
     )
     paths = HostPaths(context.site, config.iqn, list_portals(context.array), volumes, request.name in logged_in)

@@ -17,6 +17,7 @@ from storage_model.options.address import Address, split_address
 from storage_model.options.token import JoinToken, renewal_hint
 from storage_model.protocol.hello_frames import AUTO_FAILOVER_VERSION
 from storage_model.volume import VolumeError
+from target.array.peer_release import check_supports_wwid
 from target.configuration.schema import parse_address
 from target.configuration.site_record import PeerRecord, Setup, Store
 from target.configuration.volumes import check_name
@@ -232,6 +233,10 @@ class JoinService:
 
 def _check_version(context: Context, request: JoinRequest) -> None:
     """Raise UserError if the joining site could not read the settings of a pair."""
+    for pair in context.reloader.config.pairs:
+        wwid = context.array.metadata.load_pair(pair.name).committed.wwid
+        check_supports_wwid(request.site, request.link_protocol, pair.volume, wwid)
+
     groups = [pair.group for pair in context.reloader.config.pairs if pair.settings.has_auto_failover]
     if groups and request.link_protocol < AUTO_FAILOVER_VERSION:
         raise UserError(

@@ -55,6 +55,8 @@ class HostVolume(Message, frozen=True):
     wwid: str
     needs_shim: bool = False
     """True for an active/passive quorum disk."""
+    is_migrated: bool = False
+    """True if the volume has its identity from another target, and so needs its own section in multipath.conf."""
 
 
 class HostPaths(Message, frozen=True):

@@ -36,6 +36,8 @@ class VolumeAddRequest(Request, frozen=True):
     write_protected: bool = False
     wwid: str | None = None
     """The WWID that the data in ``file`` had at another target, as ``multipath -ll`` shows it."""
+    identity: str | None = None
+    """In place of ``wwid``, the disk's whole identity, as the CLI encodes it from the file of ``--identity``."""
     image: str | None = None
     """A raw, qcow2 or VMDK file, whose data is copied to the new volume."""
 

@@ -9,6 +9,7 @@ from functools import cached_property
 from typing import Any, Protocol
 from weakref import WeakValueDictionary
 
+from storage_model.disk_identity import MIGRATED_REVISION, DiskIdentity
 from storage_model.nexus import ITNexus
 from storage_model.pair.request import PairRequest
 from storage_model.protocol.forward_frames import ForwardedCommand, ForwardedOutcome
@@ -18,7 +19,7 @@ from storage_model.reservations.request import PrOutRequest
 from storage_model.reservations.unit import Reservation
 from storage_model.standards.scsi_cdb import OperationCode
 from storage_model.standards.scsi_mode import CACHING_WCE, CONTROL_D_SENSE, CONTROL_SWP, ModePage
-from storage_model.standards.scsi_pages import LBPME_LBPRZ, Designator, DesignatorType, unit_designators
+from storage_model.standards.scsi_pages import LBPME_LBPRZ, Designator, DesignatorType, VpdPage, unit_designators
 from storage_model.standards.scsi_sense import AscAscq
 from storage_model.standards.scsi_target_port_groups import AccessState, TargetPortGroup
 from storage_model.standards.scsi_task import ScsiStatus
@@ -314,10 +315,6 @@ class PairCoordinator(UnitCoordinator, Protocol):
         ...
 
 
-IMPORTED_WWID_PREFIX = "naa."
-"""The start of a serial number whose remainder is the NAA designator of a disk from another target, in hexadecimal."""
-
-
 @dataclass(frozen=True)
 class UnitIdentity:
     """The INQUIRY identity of a logical unit. Both replicas of a pair share it, so that a host sees one volume.
@@ -333,18 +330,25 @@ class UnitIdentity:
     revision: str = "0001"
     designators: tuple[Designator, ...] = ()
 
+    @cached_property
+    def migrated(self) -> DiskIdentity | None:
+        """The identity from another target that ``serial`` encodes, if any."""
+        return None if self.designators else DiskIdentity.decode(self.serial)
+
     def unit_designators(self) -> tuple[Designator, ...]:
-        if not self.designators and self.serial.startswith(IMPORTED_WWID_PREFIX):
-            return (Designator(DesignatorType.NAA, bytes.fromhex(self.serial.removeprefix(IMPORTED_WWID_PREFIX))),)
+        if self.migrated:
+            return self.migrated.designators
         return self.designators or unit_designators(f"VIRTUAL DISK {self.serial}")
 
     def present_inquiry(self, own: bytes) -> bytes:
         """Return the standard INQUIRY data for hosts, given pairvol's ``own``. A device profile overrides this."""
+        if self.migrated and self.migrated.model:
+            return own[:8] + self.migrated.model + MIGRATED_REVISION.encode() + own[36:]
         return own
 
     def present_vpd(self, page_code: int, own: bytes | None) -> bytes | None:
         """Like :meth:`present_inquiry`, for the body of a VPD page. None means that the page does not exist."""
-        return own
+        return self.migrated.serial if self.migrated and page_code == VpdPage.UNIT_SERIAL_NUMBER else own
 
     @cached_property
     def attachment_wwid(self) -> str:
@@ -352,11 +356,15 @@ class UnitIdentity:
 
         Hosts identify the disk by that designator. Any others are ignored, so that adding one does not change the WWID.
         """
+        if self.migrated:  # its designators have any order, and it may have none
+            return self.linux_wwid.removeprefix("3")
         return self.unit_designators()[0].value.hex()
 
     @cached_property
     def linux_wwid(self) -> str:
-        """The WWID as ``multipath -ll`` and /dev/disk/by-id show it: "3", then the NAA designator."""
+        """The WWID as ``multipath -ll`` and /dev/disk/by-id show it: normally "3", then the NAA designator."""
+        if self.migrated:
+            return self.migrated.linux_wwid
         found = (each for each in self.unit_designators() if each.designator_type == DesignatorType.NAA)
         return next((f"3{each.value.hex()}" for each in found), "")
 

@@ -18,7 +18,7 @@ from scripts.harness.configuration import PairSpec
 from scripts.harness.sites import SiteArray, TwoSites
 from storage_model.errors import UserError
 from storage_model.options.secret import Secret
-from target.cli.commands.host import MULTIPATH_CONF
+from target.cli.commands.host import format_multipath_conf
 from target.harness.processes import ROOT
 from target.harness.waiting import wait_until
 from target.model.api import JsonObject
@@ -131,7 +131,7 @@ async def test_set_changes_a_host_at_both_sites_but_creates_none(sites: Sites) -
 async def test_set_prints_only_the_commands_for_its_change_and_is_logged_as_itself(sites: Sites) -> None:
     async def list_commands(*options: str) -> list[str]:
         status, output, error = await local_cli(sites.a.state, "host", "set", NODE, *options)
-        assert status == 0 and MULTIPATH_CONF not in output, error
+        assert status == 0 and format_multipath_conf() not in output, error
         assert ("Existing sessions stay logged in" in output) is ("--new-secret" in options)
         return [re.sub(r" -m node -T \S+", "", line) for line in re.findall(r"(?m)^(?:iscsiadm|multipath).*", output)]
 
@@ -218,7 +218,7 @@ async def test_hosts_change_at_each_site_alone_and_are_merged_when_it_returns(si
 @pytest.mark.slow
 async def test_printed_account_works_at_every_printed_portal(sites: Sites, require_tool: Any) -> None:
     added = await local_cli(sites.a.state, "host", "add", NODE, "--volume", "db", "log", "--mutual")
-    assert added.status == 0 and MULTIPATH_CONF in added.output
+    assert added.status == 0 and format_multipath_conf() in added.output
     wwids = [volume["wwid"] for volume in (await manage(sites.a.state, "volume list"))["volumes"]]
     assert set(wwids) <= set(re.findall(r"^multipath -a (\S+)$", added.output, re.MULTILINE))
     settings = dict(re.findall(r"-n node.session.auth.(\S+) -v (\S+)", added.output))
@@ -237,4 +237,4 @@ async def test_printed_account_works_at_every_printed_portal(sites: Sites, requi
 
 
 def test_printed_multipath_configuration_is_the_documented_one() -> None:
-    assert MULTIPATH_CONF in (ROOT / "target/docs/multipath.md").read_text()
+    assert format_multipath_conf() in (ROOT / "target/docs/multipath.md").read_text()

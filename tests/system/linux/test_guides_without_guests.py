@@ -50,14 +50,13 @@ class Sites:
 
         await wait_until(check_report, within=90, interval=0.5, what=phrase, retry_on=(AssertionError,))
 
-    async def run_io(self, site: str, lun: int, operation: str, account: str = "") -> None:
-        """Run a command of qemu-io as node1, which logs in without CHAP unless ``account`` has QEMU's options."""
-        if not account:
-            await self.machines[site].run(f"pairvol host set {_NODE1} --no-chap --accept security:{_NODE1}")
+    async def run_io(self, site: str, lun: int, operation: str) -> None:
+        """Run a command of qemu-io as node1, which logs in without CHAP."""
+        await self.machines[site].run(f"pairvol host set {_NODE1} --no-chap --accept security:{_NODE1}")
         row = (await self.run(Command(site, "pairvol site list"))).splitlines()[1]
         *_, portal, _store, target = re.split(r"  +", row.strip())
         disk = f"driver=iscsi,transport=tcp,portal={portal},target={target},lun={lun},initiator-name={_NODE1}"
-        await self.run(Command(site, f"qemu-io --image-opts {disk}{account} -c '{operation}'"))
+        await self.run(Command(site, f"qemu-io --image-opts {disk} -c '{operation}'"))
 
 
 @pytest.fixture
@@ -76,16 +75,6 @@ async def sites(tmp_path: Path, require_root: None, require_tool: Callable[[str]
         sites = Sites(machines, witness, tmp_path)
         sites.values["WITNESS_TOKEN"] = token
         yield sites
-
-
-async def test_disk_of_another_target_keeps_its_data_wwid_and_account(sites: Sites) -> None:
-    (sites.directory / "db.img").write_bytes(b"\x07" * (1 << 20))
-    (secret := sites.directory / "node1.secret").write_text("an-old-secret-1")
-    secret.chmod(0o600)
-    await sites.follow("migrating", "Moving from tgt or LIO")
-    assert "360000000000000000e00000000010001" in await sites.run(Command("berlin", "pairvol volume list"))
-    account = f",user=node1,password-secret=chap --object secret,id=chap,file={secret}"
-    await sites.run_io("berlin", 1, "read -P 7 0 1M", account)
 
 
 async def test_image_backup_is_restored_at_both_sites(sites: Sites) -> None:

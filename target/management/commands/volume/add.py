@@ -1,7 +1,6 @@
 """The command ``volume add``, which creates a local volume, or enters a replicated one into the catalog. [IO]"""
 
 import os
-import re
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -9,6 +8,7 @@ from pathlib import Path
 
 from msgspec.structs import asdict
 
+from storage_model.disk_identity import DiskIdentity, parse_wwid
 from storage_model.errors import UserError
 from storage_model.formats import Message
 from storage_model.options.sizes import format_bytes, format_exact_size
@@ -33,6 +33,7 @@ from target.management.commands.volume.facts import (
     VolumeRequest,
     VolumeSurvey,
     check_is_managed,
+    check_peer_supports,
     describe_lost_registration,
     inspect_sites,
     list_dead_hosts,
@@ -63,7 +64,6 @@ from target.pair_control.progress import measure_progress
 from target.replication.data_path.status_report import build_pair_status
 from target.replication.replica.replica import Replica
 from target.replication.resync.data_scan import Content
-from target.scsi.unit.logical_unit import IMPORTED_WWID_PREFIX
 
 WITNESS_SECONDS = 5.0  # how long a new pair waits for a witness that an array cannot use
 SETTLE_SECONDS = 30.0  # how long a new pair waits for an automatic resync, or for its arbiter
@@ -72,7 +72,6 @@ _STORE_KEYS = ("file", "nbd", "rbd", "ceph_conf", "ceph_user")
 _VOLUME_KEYS = (*_STORE_KEYS, "block", "physical", "write_protected", "quorum")
 """The fields of the request that are also keys of ``[[volumes]]``, whose parser validates them."""
 _OPTION_NAMES = {key: f"--{key.replace('_', '-')}" for key in _VOLUME_KEYS}
-_LINUX_WWID = re.compile(r"3(6[0-9a-f]{31}|[235][0-9a-f]{15})")  # "3", then an NAA designator (SPC-4 7.8.6.6)
 
 
 class _StoreRequest(Request, frozen=True):
@@ -107,7 +106,7 @@ class Addition:
     entry: VolumeEntry
     plan: Plan
     own_store: Store | None
-    wwid: str | None
+    identity: DiskIdentity | None
     dead_hosts: tuple[str, ...]
     """The hosts whose registrations the local volumes lose, because a pair cannot inherit them."""
 
@@ -185,12 +184,9 @@ def parse_settings(context: Context, request: VolumeAddRequest, wanted: VolumeCo
         ),
         (lun is not None and not 0 <= lun <= MAX_LUN, f"--lun {lun} must be 0 to {MAX_LUN}"),
         (
-            request.wwid is not None and request.file is None,
-            "--wwid requires --file, which has the disk's data; add it, such as --file /srv/disk.img",
-        ),
-        (
-            request.wwid is not None and not _LINUX_WWID.fullmatch(request.wwid),
-            "--wwid must be 3 and then the 32 or 16 hexadecimal digits of an NAA identifier, as multipath -ll shows it",
+            _parse_identity(request) is not None and request.file is None,
+            f"{_name_identity(request)} requires --file, which has the disk's data; add it, such as"
+            " --file /srv/disk.img",
         ),
     ):
         if is_invalid:
@@ -208,6 +204,23 @@ def parse_settings(context: Context, request: VolumeAddRequest, wanted: VolumeCo
     settings = VolumeSettings(*geometry, wanted.thin, wanted.quorum, mode, group)
     settings = replace(settings, fence=choose_fence(context, request.name, settings, request.fence))
     return replace(settings, reads=choose_reads(settings, request.reads))
+
+
+def _parse_identity(request: VolumeAddRequest) -> DiskIdentity | None:
+    """Return the identity from ``--identity`` or ``--wwid``, if any. Raises UserError."""
+    if request.identity is None:
+        return None if request.wwid is None else parse_wwid(request.wwid)
+    if request.wwid is not None:
+        raise UserError("--identity already has the WWID", fix="omit --wwid")
+
+    identity = DiskIdentity.decode(request.identity)
+    if identity is None or not identity.is_usable:
+        raise UserError("--identity: the disk's identifiers are missing or too long", fix="use --wwid instead")
+    return identity
+
+
+def _name_identity(request: VolumeAddRequest) -> str:
+    return "--wwid" if request.identity is None else "--identity"
 
 
 def _choose_group(context: Context, request: VolumeAddRequest) -> str:
@@ -242,6 +255,10 @@ def _check_same_options(context: Context, request: VolumeAddRequest) -> None:
     """Raise UserError if this site has the volume, but without one of the options that its peer does not compare."""
     if (config := open_volume(context, request.name).config) is None:
         return
+    if config.pending is None and request.identity not in (None, context.array.units[config.lun].identity.serial):
+        problem = f"volume {request.name} exists at {context.site} with another identity"
+        raise UserError(problem, fix="repeat the original options, or choose another name")
+
     for key in ("nbd", "rbd", "ceph_conf", "ceph_user", "write_protected"):
         if (value := getattr(request, key)) and getattr(config, key) != value:
             argument = _OPTION_NAMES[key] if value is True else f"{_OPTION_NAMES[key]} {value}"
@@ -263,7 +280,8 @@ def _check_existing(site: InspectedSite, request: VolumeAddRequest, settings: Vo
         raise UserError(f"{where}, and is being restored", fix="see pairvol job list")
     found = asdict(summarize_volume(name, volume)) | {"file": volume.location}
     wanted = asdict(summarize_volume(name, replace(volume, settings=settings))) | {"file": file}
-    wanted["wwid"] = request.wwid if volume.has_pair or (file and volume.pending is None) else None
+    identity = _parse_identity(request) if volume.has_pair or (file and volume.pending is None) else None
+    wanted["wwid"] = identity and identity.linux_wwid
     wanted["reads"] = request.reads
     wanted["lun"] = request.lun if volume.has_pair or settings.mode is Mode.LOCAL else None
     is_replicated_now = not volume.has_pair and settings.mode is not Mode.LOCAL
@@ -281,8 +299,11 @@ def _check_existing(site: InspectedSite, request: VolumeAddRequest, settings: Vo
 
 
 def _check_wwid_unused(site: InspectedSite, request: VolumeAddRequest) -> None:
-    if (owner := site.facts.volumes_by_wwid.get(request.wwid or "", request.name)) != request.name:
-        raise UserError(f"--wwid {request.wwid} belongs to volume {owner} at {site.facts.name}", fix="omit the option")
+    if (identity := _parse_identity(request)) is None:
+        return
+    if (owner := site.facts.volumes_by_wwid.get(identity.linux_wwid, request.name)) != request.name:
+        problem = f"{_name_identity(request)} {identity.linux_wwid} belongs to volume {owner} at {site.facts.name}"
+        raise UserError(problem, fix="omit the option")
 
 
 def _check_has_no_twin(sites: Sequence[InspectedSite], source: InspectedSite, name: str) -> None:
@@ -293,11 +314,16 @@ def _check_has_no_twin(sites: Sequence[InspectedSite], source: InspectedSite, na
             raise UserError(f"volume {twin} at {site.facts.name} has the WWID of {name}", fix="see pairvol health")
 
 
-async def _import_wwid(context: Context, name: str, wwid: str | None) -> None:
-    """Give a volume that is still pending and unpaired the WWID of ``--wwid``, if any."""
+async def _import_identity(context: Context, name: str, identity: DiskIdentity | None) -> None:
+    """Give a volume that is still pending and unpaired the ``identity`` of a migrated disk, if any."""
     served = context.array.volumes.get(name)
-    if wwid is not None and served is not None and served.unit.identity.linux_wwid != wwid:
-        await served.set_wwid(IMPORTED_WWID_PREFIX + wwid.removeprefix("3"))
+    if identity is None or served is None or served.wwid == identity.encode():
+        return
+
+    # A repeated command with only --wwid must not take the other names from a volume that is in service.
+    is_new = open_volume(context, name).require().pending is not None and served.pair is None
+    if is_new or served.unit.identity.linux_wwid != identity.linux_wwid:
+        await served.set_wwid(identity.encode())
 
 
 @step("volume.choose-store", is_read_only=True)
@@ -380,6 +406,7 @@ async def _add_local(
 ) -> VolumeResult:
     """Add a volume at this site only. Its LUN is free at a connected peer too, so that it can be replicated later."""
     volume = open_volume(context, request.name)
+    identity = _parse_identity(request)
     async with context.this_site():
         (here,) = await inspect_sites([context], volume.name)
         others = []
@@ -408,10 +435,10 @@ async def _add_local(
             await context.present(_plan_store(here, new, settings) + space + exposure + membership)
             with context.job.protected():
                 await volume.create(
-                    settings, store, is_hidden=request.wwid is not None, is_read_only=request.write_protected
+                    settings, store, is_hidden=identity is not None, is_read_only=request.write_protected
                 )
         with context.job.protected():
-            await _import_wwid(context, volume.name, request.wwid)
+            await _import_identity(context, volume.name, identity)
             await volume.set_pending(None)
         return describe_result(volume.name, [here], await inspect_sites([context], volume.name))
 
@@ -477,8 +504,10 @@ async def plan_addition(
             with_data.append(site)
         elif content is Content.UNKNOWN:
             unchecked.append(site)
-    wwid = None if request is None else request.wwid
-    if wwid is not None and sites[0] not in with_data:  # the source gives the pair its WWID
+    identity = None if request is None else _parse_identity(request)
+    if identity is not None:
+        check_peer_supports(context, name, identity.encode())
+    if identity is not None and sites[0] not in with_data:  # the source gives the pair its WWID
         with_data.append(sites[0])
     source = _choose_source(context, sites, with_data, name, settings)
     _check_has_no_twin(sites, source, name)
@@ -501,7 +530,7 @@ async def plan_addition(
     plan += Plan((action,), list_read_losses(name, settings))
     if name not in change.catalog.volumes:
         plan += plan_inherited_hosts(change, name, sites, source)
-    return Addition(entry, plan, own_store, wwid, dead_hosts)
+    return Addition(entry, plan, own_store, identity, dead_hosts)
 
 
 def _is_paired(change: CatalogChange, name: str, replicas: Sequence[tuple[InspectedSite, VolumeSurvey]]) -> bool:
@@ -637,7 +666,7 @@ async def replicate(change: CatalogChange, name: str, addition: Addition) -> Non
     with change.context.job.protected():
         if addition.own_store is not None:  # paths stay out of the catalog, so the reconciler adopts this store
             await volume.create(entry.settings, addition.own_store, is_hidden=True)
-        await _import_wwid(change.context, name, addition.wwid)
+        await _import_identity(change.context, name, addition.identity)
     local_group = "" if volume.config is None else volume.config.group or ""
     is_own_file_new = volume.config is not None and volume.config.pending is Pending.CREATE
     try:

@@ -11,6 +11,7 @@ from storage_model.options.sizes import format_exact_size
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.replica_state import DataState
 from storage_model.pair.states import PairRole
+from target.array.peer_release import check_supports_wwid
 from target.array.portals import list_portals
 from target.configuration.pairs import describe_member, name_fence
 from target.configuration.volumes import Pending, check_name
@@ -184,10 +185,17 @@ async def inspect_site(context: Context, request: VolumeRequest) -> SiteSurvey:
     )
 
 
+def check_peer_supports(context: Context, name: str, wwid: str) -> None:
+    """Raise UserError if the peer's version cannot have a replica of the volume ``name``, with its stored ``wwid``."""
+    if (peer := context.array.peer) is not None and (release := peer.release.latest) is not None:
+        check_supports_wwid(peer.sites.peer, release.newest_protocol, name, wwid)
+
+
 @step("volume.probe", is_read_only=True)
 async def probe_data(context: Context, request: VolumeRequest) -> Content:
     """Search the online volume for data, by the same test as ``pairvol cci paircreate``."""
     volume = context.array.volumes[request.name]
+    check_peer_supports(context, request.name, volume.wwid)  # here, because the command may run at the older site
     await volume.check_responds()
     return await scan_content(volume.filter)
 
