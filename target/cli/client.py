@@ -36,9 +36,7 @@ from target.model.management.command import (
 )
 from target.model.management.plan import Consent, Plan
 from target.pair_control.exit_codes import OK
-from target.runtime.output.blocks import (
-    Output,
-)
+from target.runtime.output.blocks import Output
 from target.runtime.output.streams import render
 from target.runtime.prompt import can_ask, confirm_plan
 

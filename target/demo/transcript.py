@@ -4,14 +4,7 @@ import asyncio
 import time
 
 from storage_model.errors import PairvolError
-from target.runtime.output.blocks import (
-    BAD,
-    GOOD,
-    TITLE,
-    Block,
-    Paragraph,
-    Styled,
-)
+from target.runtime.output.blocks import BAD, GOOD, TITLE, Block, Paragraph, Styled
 from target.runtime.output.streams import render
 
 _SUBJECT_WIDTH = 13

@@ -38,15 +38,7 @@ from target.model.management.backup import (
     VaultResult,
 )
 from target.pair_control.exit_codes import NOT_REACHED, OK, USER_ERROR
-from target.runtime.output.blocks import (
-    BAD,
-    GOOD,
-    WARNING,
-    Block,
-    Paragraph,
-    Styled,
-    Table,
-)
+from target.runtime.output.blocks import BAD, GOOD, WARNING, Block, Paragraph, Styled, Table
 from target.volumes.block_device import find_stable_path
 
 _MAX_UNIX_TIME = 2.0**37

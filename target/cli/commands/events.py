@@ -14,13 +14,7 @@ from target.cli.client import array_command, print_result
 from target.cli.connection import SiteRule
 from target.model.backup.periods import parse_interval
 from target.model.management.events import EVENTS, EventsRequest, EventsResult
-from target.runtime.output.blocks import (
-    BAD,
-    WARNING,
-    Block,
-    Paragraph,
-    Styled,
-)
+from target.runtime.output.blocks import BAD, WARNING, Block, Paragraph, Styled
 
 _FOLLOW_SECONDS = 1.0
 _LEVEL_STYLES = {"warning": WARNING, "error": BAD}

@@ -29,15 +29,7 @@ from target.model.management.hosts import (
     ListedHost,
     Portal,
 )
-from target.runtime.output.blocks import (
-    GOOD,
-    WARNING,
-    Cell,
-    Output,
-    Paragraph,
-    Styled,
-    Table,
-)
+from target.runtime.output.blocks import GOOD, WARNING, Cell, Output, Paragraph, Styled, Table
 
 _PATH_SETTINGS = """\
     path_grouping_policy group_by_prio

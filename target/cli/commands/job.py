@@ -7,10 +7,7 @@ from target.cli.client import array_command
 from target.cli.connection import SiteRule
 from target.cli.progress_view import format_progress
 from target.model.management.job import JOB_CANCEL, JOB_LIST, CancelResult, JobInfo, JobList
-from target.runtime.output.blocks import (
-    Output,
-    Table,
-)
+from target.runtime.output.blocks import Output, Table
 
 _CANCEL_EPILOG = """\
 The job's changes so far stay, as after a crash, and repeating its command completes them. A copy that it has started

@@ -14,9 +14,7 @@ from target.cli.paths.needs import Need
 from target.cli.paths.permissions import PathUse, ServiceAccount
 from target.cli.systemd import ARRAY_SERVICE
 from target.model.management.command import IS_CHANGED
-from target.runtime.output.blocks import (
-    Table,
-)
+from target.runtime.output.blocks import Table
 from target.runtime.output.streams import render
 from target.volumes.block_device import find_stable_path
 

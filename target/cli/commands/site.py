@@ -50,15 +50,7 @@ from target.model.management.site import (
     SiteRemoveResult,
     SiteReplaceResult,
 )
-from target.runtime.output.blocks import (
-    BAD,
-    GOOD,
-    Block,
-    Cell,
-    Output,
-    Styled,
-    Table,
-)
+from target.runtime.output.blocks import BAD, GOOD, Block, Cell, Output, Styled, Table
 
 _EPILOG = """\
 Run this on the machine of the site that survives. Nothing changes until the token is used. Then the lost machine is

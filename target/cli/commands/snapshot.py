@@ -29,15 +29,7 @@ from target.model.management.snapshot import (
     SnapshotList,
     SnapshotResult,
 )
-from target.runtime.output.blocks import (
-    BAD,
-    GOOD,
-    WARNING,
-    Block,
-    Paragraph,
-    Styled,
-    Table,
-)
+from target.runtime.output.blocks import BAD, GOOD, WARNING, Block, Paragraph, Styled, Table
 
 NAME_HELP = "name of a volume or a group"
 _CREATE_EPILOG = """\

@@ -21,10 +21,7 @@ from target.model.health.report import Health
 from target.model.management.status import HEALTH, STATUS, HealthRequest, Status, StatusRequest
 from target.pair_control.exit_codes import OK, UNREACHABLE
 from target.pair_control.status import report_health, report_status
-from target.runtime.output.blocks import (
-    Block,
-    Paragraph,
-)
+from target.runtime.output.blocks import Block, Paragraph
 from target.runtime.output.streams import LiveOutput, render
 
 if TYPE_CHECKING:

@@ -42,10 +42,7 @@ from target.model.management.volumes import (
 )
 from target.pair_control.commands import activate
 from target.pair_control.exit_codes import NOT_REACHED, OK
-from target.runtime.output.blocks import (
-    Output,
-    Table,
-)
+from target.runtime.output.blocks import Output, Table
 from target.volumes.block_device import find_stable_path
 
 _MODES = "--active-active, --active-passive or --local"

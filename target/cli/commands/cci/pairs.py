@@ -52,9 +52,7 @@ from target.pair_control.steps import (
     follow_progress,
     plan_changes,
 )
-from target.runtime.output.blocks import (
-    format_plain,
-)
+from target.runtime.output.blocks import format_plain
 
 _CHANGE_EPILOG = """\
 exit status:
