@@ -267,7 +267,7 @@ def decode_claim(parameter_list: Buffer) -> ITNexus:
         name = fields.name.decode()
     except UnicodeDecodeError:
         raise _bad_parameter(_CLAIM_HEADER_LENGTH) from None
-    if not is_valid_name_length(name):
+    if not is_valid_name_length(name) or not name.isprintable():
         raise _bad_parameter(_CLAIM_HEADER_LENGTH)
     return ITNexus(name, bytes(fields.isid), fields.target_port)
 

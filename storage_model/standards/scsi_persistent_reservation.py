@@ -24,7 +24,7 @@ _PROTOCOL_ISCSI = 0x5
 _DEVICE_NAME = 0
 _INITIATOR_PORT = 1
 _SEPARATOR = ",i,0x"
-_ISCSI_NAME = re.compile(r"(?:iqn|eui|naa)\.[^\x00-\x20,\x7f]+")
+_ISCSI_NAME = re.compile(r"(?:iqn|eui|naa)\.[^ ,]+")
 _ISID = re.compile(r"[0-9A-Fa-f]{1,12}")
 
 BASIC_PARAMETER_LIST = c.Struct(
@@ -164,7 +164,7 @@ def _decode_transport_id(data: bytes, offset: int) -> TransportId:
         if not separator or not _ISID.fullmatch(digits):
             raise _invalid_parameter(offset + _HEADER_LENGTH)
         isid = int(digits, 16).to_bytes(6, "big")
-    if not is_valid_name_length(text) or not _ISCSI_NAME.fullmatch(text):
+    if not is_valid_name_length(text) or not text.isprintable() or not _ISCSI_NAME.fullmatch(text):
         raise _invalid_parameter(offset + _HEADER_LENGTH)
     return TransportId(text, isid)
 

@@ -128,6 +128,7 @@ async def test_list_of_zeros_of_any_length_ends_with_a_status(action):
         (PORT.replace(b"iqn.", b"xqn."), "not an iSCSI name"),
         (PORT.replace(b"host", b"ho\xffs"), "not UTF-8"),
         (PORT.replace(b"host", b"ho\ns"), "a line feed in the name"),
+        (PORT.replace(b"host", "ho\x9b".encode()), "a C1 control character in the name"),
         (TransportId("iqn." + "x" * 220, bytes(6)).encode(), "a name of 224 bytes"),
         (TransportId("iqn." + "\ufdfa" * 7, bytes(6)).encode(), "a name of 235 bytes when it is normalised"),
     ],

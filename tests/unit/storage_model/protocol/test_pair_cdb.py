@@ -229,6 +229,8 @@ def test_truncated_claim_is_rejected(length: int) -> None:
         ({10: b"\x00\xe0"}, 10),  # a name of 224 bytes (RFC 7143 §4.2.7.1: at most 223)
         ({10: b"\xff\xff"}, 10),
         ({12: b"\xff\xfe"}, 12),  # not UTF-8
+        ({20: b"\x1b"}, 12),  # status would send the owner's name to a terminal
+        ({20: b"\n"}, 12),
     ],
 )
 def test_invalid_claim_field_sets_the_field_pointer(change: dict[int, bytes], pointer: int) -> None:
