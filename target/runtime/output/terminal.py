@@ -6,6 +6,7 @@ chooses the widths: long cells wrap between words, and the columns that still do
 
 import os
 import re
+import shutil
 import textwrap
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -29,7 +30,9 @@ _MIN_BAR_WIDTH = 10
 _MAX_BAR_WIDTH = 40
 _FIGURES_WIDTH = len("99%, 100.0 MiB of 100.0 MiB, 100.0 MiB/s, about 100 min")
 """The space beside a bar. It is constant, so that the bar keeps its length while the figures change."""
-_PHRASE = re.compile(r"(?<![^ (])(pairvol|iscsiadm|systemctl) .*?(?=[,;] |\)|$)|\d ([KMGT]iB|B|s|min|h)\b")
+_COMMAND_END = r"[,;] | \(|\)| (and|at|has|here|if|is|or|there|to|was|with)[ ,;]|$"
+"""The punctuation or the word with which a sentence continues after a command."""
+_PHRASE = re.compile(rf"(?<![^ (])(pairvol|iscsiadm|systemctl) \D.*?(?={_COMMAND_END})|\d ([KMGT]iB|B|s|min|h)\b")
 """Words that stay on one line: a command that a sentence mentions, or a number and its unit."""
 _NO_BREAK_SPACE = "\xa0"
 
@@ -43,6 +46,8 @@ class Terminal:
         self._console = Console(
             file=stream, force_terminal=True, no_color=is_plain, color_system=None if is_plain else "auto"
         )
+        if self._console.is_dumb_terminal:  # rich would assume 80 columns
+            self._console.size = shutil.get_terminal_size()
 
     def render(self, blocks: Iterable[Block]) -> str:
         """Return the text with its escape codes. A command that is wider than the terminal stays one line."""

@@ -71,6 +71,19 @@ def test_command_is_never_wrapped(block: Block) -> None:
     assert any(COMMAND in line for line in draw([block], 80, has_colour=True))
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        "hidden from hosts: pairvol volume add has not finished since 2027-01-01 12:00:00",
+        "run pairvol volume list (it shows the size and the state of each volume)",
+        "if pairvol site list --credentials at paris shows this fingerprint",
+        "pairvol 0.2.0 cannot read the state directory after the upgrade of its format",
+    ],
+)
+def test_sentence_that_mentions_a_command_is_wrapped(text: str) -> None:
+    assert max(map(len, draw([Paragraph("  shop      ", text)], 50))) <= 50
+
+
 def test_redrawn_output_shows_no_part_of_a_long_command(terminal: FakeTerminal) -> None:
     LiveOutput(terminal).show([Advice("If paris is off", COMMAND)])
     assert "takeover" not in terminal.getvalue() and "pairvol health" in terminal.getvalue()
@@ -110,6 +123,14 @@ def test_dumb_terminal_gets_no_escape_codes(terminal: FakeTerminal, monkeypatch:
     monkeypatch.setenv("TERM", "dumb")
     LiveOutput(terminal).show(["one"])
     assert terminal.getvalue() == "one\n"
+
+
+def test_table_fits_a_dumb_terminal(terminal: FakeTerminal, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TERM", "dumb")
+    monkeypatch.setenv("COLUMNS", "50")
+    monkeypatch.delenv("LINES")
+    monkeypatch.setattr(sys, "stdout", terminal)
+    assert render([TABLE]).splitlines() == draw([TABLE], 50)
 
 
 async def test_terminal_erases_progress_but_no_note(terminal: FakeTerminal, monkeypatch: pytest.MonkeyPatch) -> None:
