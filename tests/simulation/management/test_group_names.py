@@ -4,15 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.simulation.management.steps import (
-    GOOD_DATA,
-    Scenario,
-    back_up,
-    expect_refusal,
-    fill,
-    has_data,
-    query,
-)
+from tests.simulation.management.steps import GOOD_DATA, Scenario, back_up, expect_refusal, fill, has_data, kill, query
 from tests.simulation.management.world import VAULT, World
 
 _HOST = "iqn.2026-11.org.example:shop"
@@ -86,6 +78,23 @@ async def replicated_group_changes_its_mode(world: World) -> None:
     assert await _list_modes(world) == ["active/active"] * 2
 
 
+async def group_with_a_quorum_disk_stops_replicating(world: World) -> None:
+    await world.must("volume add vote 1M --quorum --group shop")
+    await _add_group(world, "--active-passive")
+    await fill(world, "stock", GOOD_DATA)
+    await expect_refusal(world, "volume set shop --local --force", "is not the primary replica", "paris")
+    await world.must("volume set shop --local --force")
+    assert await _list_modes(world) == ["local"] * 3 and await has_data(world, "stock", GOOD_DATA)
+
+
+async def group_stops_replicating_to_a_lost_site(world: World) -> None:
+    await _add_group(world, "--active-active")
+    await fill(world, "stock", GOOD_DATA)
+    await kill(world, "paris")
+    await world.must("volume set shop --local --force")
+    assert await _list_modes(world) == ["local"] * 2 and await has_data(world, "stock", GOOD_DATA)
+
+
 async def volume_with_the_name_of_its_group_is_changed_alone(world: World) -> None:
     await _add_group(world, "--local", "orders")
     assert [len(await _list_modes(world, name)) for name in ("orders", "orders --single")] == [2, 1]
@@ -111,6 +120,8 @@ async def promoted_group_is_flattened(world: World) -> None:
         host_gets_and_loses_a_group,
         group_changes_its_mode_only_with_all_confirmations,
         replicated_group_changes_its_mode,
+        group_with_a_quorum_disk_stops_replicating,
+        group_stops_replicating_to_a_lost_site,
         volume_with_the_name_of_its_group_is_changed_alone,
         promoted_group_is_flattened,
     ],
