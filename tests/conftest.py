@@ -19,7 +19,7 @@ from types import ModuleType
 import hypothesis
 import pytest
 
-from target.harness import processes
+from target.testing.harness import processes
 from tests.support.campaigns import SAMPLE_PERCENT
 from tests.support.fork_server import ForkServer
 from tests.support.loop_device import AttachLoop, loop_devices

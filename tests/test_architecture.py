@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from target.harness.processes import ROOT
+from target.testing.harness.processes import ROOT
 from tests.support import architecture_rules as rules
 from tests.support.architecture_rules import Rule, SourceFile, Violation
 from tests.support.blocking_calls import find_unguarded_calls

@@ -24,7 +24,7 @@ from scripts.benchmark.rows import CHECK_ROWS, GIB, MAIN_ROWS, OTHER_ROWS, Row, 
 from scripts.benchmark.servers import Result, Servers
 from scripts.harness.witness import installed_etcd
 from storage_model.errors import PairvolError, UserError
-from target.harness.processes import ROOT, ProcessFailed
+from target.testing.harness.processes import ROOT, ProcessFailed
 
 _T = TypeVar("_T")
 

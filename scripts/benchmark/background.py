@@ -20,7 +20,7 @@ from scripts.benchmark.scale import Figure, Figures, Setup
 from scripts.benchmark.timeline import Phase, Timeline
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 
 _VOLUME_BYTES = 256 * MIB
 _NEIGHBOUR_BYTES = 128 * MIB

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Self, TypeVar
 
 from storage_model.errors import UserError
-from target.harness.arrays import Program
+from target.testing.harness.arrays import Program
 
 _ProgramT = TypeVar("_ProgramT", bound=Program)
 

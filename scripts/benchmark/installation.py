@@ -15,8 +15,8 @@ from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from storage_model.options.token import VaultToken
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import HostService, PairStatus
-from target.harness.processes import ProcessFailed, running
-from target.harness.waiting import wait_until
+from target.testing.harness.processes import ProcessFailed, running
+from target.testing.harness.waiting import wait_until
 
 HOST = f"{INITIATOR}-0"  # the first session of the load generator
 _POLL_SECONDS = 0.05

@@ -19,8 +19,8 @@ from scripts.harness.sites import OPERATOR, STATUS_SECONDS, SiteArray, TwoSites
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
-from target.harness.processes import running
-from target.harness.waiting import wait_until
+from target.testing.harness.processes import running
+from target.testing.harness.waiting import wait_until
 
 _LUN = 0
 _COPY_SECONDS = 600.0

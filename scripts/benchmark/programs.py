@@ -14,8 +14,8 @@ from typing import NamedTuple, TypeVar
 from scripts.benchmark.command_traces import Command, format_trace
 from scripts.benchmark.rows import MIB, ROUND_TRIP_SECONDS, Load
 from storage_model.errors import UserError
-from target.harness.processes import READY_SECONDS, ChildProcess, ProcessFailed, free_port, run_to_end
-from target.harness.waiting import wait_until
+from target.testing.harness.processes import READY_SECONDS, ChildProcess, ProcessFailed, free_port, run_to_end
+from target.testing.harness.waiting import wait_until
 
 INITIATOR = "iqn.2026-11.org.example:benchmark"
 _TGT_TARGET = "iqn.2026-11.org.example:tgt"

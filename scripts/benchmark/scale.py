@@ -24,8 +24,8 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import HostService, PairStatus, VerifyState
-from target.harness.processes import ChildProcess, ProcessFailed, run_to_end
-from target.harness.waiting import WaitTimeout
+from target.testing.harness.processes import ChildProcess, ProcessFailed, run_to_end
+from target.testing.harness.waiting import WaitTimeout
 
 MIN_SIZE = 0.002
 """The smallest size at which every experiment has something to measure."""

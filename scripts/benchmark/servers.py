@@ -11,8 +11,8 @@ from scripts.benchmark.programs import Programs, Sample, replicating_qemu, tgt
 from scripts.benchmark.rows import CACHED_BYTES, ROUND_TRIP_SECONDS, VOLUME_BYTES, Load, Row, Volume
 from scripts.benchmark.sites import Sites
 from scripts.harness.configuration import PairSpec
-from target.harness.arrays import ArrayProgram, Shim
-from target.harness.processes import running
+from target.testing.harness.arrays import ArrayProgram, Shim
+from target.testing.harness.processes import running
 
 
 class Result(NamedTuple):

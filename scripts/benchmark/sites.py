@@ -21,9 +21,9 @@ from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
-from target.harness.processes import free_port, running
-from target.harness.waiting import wait_until
 from target.replication.link.tls import generate_certificate
+from target.testing.harness.processes import free_port, running
+from target.testing.harness.waiting import wait_until
 
 TIMEOUT_SECONDS = 300.0
 _POLL_SECONDS = 0.05

@@ -18,8 +18,8 @@ from scripts.benchmark.scale import Figure, Figures, Setup
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.standards.scsi_task import ScsiStatus
 from target.demo.disk import DemoDisk, format_outcome
-from target.harness.arrays import Shim
-from target.harness.processes import ProcessFailed, running
+from target.testing.harness.arrays import Shim
+from target.testing.harness.processes import ProcessFailed, running
 
 _LARGE_VOLUME_BYTES = 4 * TIB
 _DISCARDED_BYTES = 256 * GIB

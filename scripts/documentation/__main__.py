@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 
 from scripts.documentation.navigation import Navigation, find_pages
 from scripts.documentation.sources import write_sources
-from target.harness.processes import ROOT
+from target.testing.harness.processes import ROOT
 
 SITE = ROOT / ".site"
 DEFAULT_PORT = 8000

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from itertools import groupby
 from typing import Any
 
-from target.model.api import JSON_TYPE
+from target.api.protocol import JSON_TYPE
 
 Schema = dict[str, Any]
 

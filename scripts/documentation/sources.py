@@ -10,8 +10,8 @@ from pathlib import Path
 
 from scripts.documentation.http_reference import render_http_reference
 from scripts.documentation.navigation import Navigation
-from target.harness.processes import ROOT
 from target.management.services.api.openapi import encode_openapi
+from target.testing.harness.processes import ROOT
 
 _RELATIVE_LINK = re.compile(r"\]\(([^):#\s]+)\)")
 _IMAGE_SUFFIXES = (".png", ".svg")

@@ -5,7 +5,7 @@ import shutil
 import sys
 from pathlib import Path
 
-from target.harness.processes import ChildProcess, free_port
+from target.testing.harness.processes import ChildProcess, free_port
 
 _MOSQUITTO_PATH = os.pathsep.join((os.environ.get("PATH", os.defpath), "/usr/local/sbin", "/usr/sbin"))
 

@@ -10,14 +10,14 @@ from typing import Self
 from scripts.harness.witness import WitnessProcess
 from storage_model.options.address import Address
 from storage_model.options.token import JoinToken
+from target.api.commands.witness import WitnessSettings
+from target.api.protocol import JsonObject
 from target.faults.proxy import LinkProxy
-from target.harness.arrays import NamedTarget
-from target.harness.processes import ProcessResult, free_port, run_to_end
-from target.harness.site import SiteProcess
-from target.harness.waiting import wait_until
 from target.management.setup import commands
-from target.model.api import JsonObject
-from target.model.management.witness import WitnessSettings
+from target.testing.harness.arrays import NamedTarget
+from target.testing.harness.processes import ProcessResult, free_port, run_to_end
+from target.testing.harness.site import SiteProcess
+from target.testing.harness.waiting import wait_until
 
 TIMEOUT_SECONDS = 120.0
 

@@ -10,9 +10,9 @@ from initiator_shim.pair_client import report_pair_status
 from scripts.harness.configuration import PairSpec, section
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from target.faults.proxy import LinkProxy
-from target.harness.arrays import ArrayProgram, NamedTarget
-from target.harness.processes import ROOT, free_port
-from target.harness.waiting import wait_until
+from target.testing.harness.arrays import ArrayProgram, NamedTarget
+from target.testing.harness.processes import ROOT, free_port
+from target.testing.harness.waiting import wait_until
 
 SERIALS = {"a": "30095", "b": "30096"}
 """Array serial numbers by site. The array with the lower one, A, opens the replication link."""

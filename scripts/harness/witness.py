@@ -10,13 +10,13 @@ from typing import Self
 from storage_model.options.secret import Secret
 from storage_model.process.locations import SECRETS_DIRECTORY, WITNESS_IDENTITY_FILE
 from target.faults.proxy import LinkProxy
-from target.harness.processes import ChildProcess, free_port
-from target.harness.waiting import wait_until
 from target.management.setup.witness_service import WitnessDirectory
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials
 from target.replication.witness.server import USER
 from target.replication.witness.store import StoreUnreachable, WitnessEndpoint
+from target.testing.harness.processes import ChildProcess, free_port
+from target.testing.harness.waiting import wait_until
 
 _DATA_DIRECTORY = "witness"
 """The subdirectory in which either kind of witness persists its keys."""

@@ -12,8 +12,8 @@ from pathlib import Path
 
 from scripts.libiscsi_suite.kinds import DESTRUCTIVE, SANITIZE, Kind, Run, runs_of
 from scripts.libiscsi_suite.suite_output import Outcome, Result, merge_results, parse_list, parse_output
-from target.harness.arrays import ArrayProgram
-from target.harness.processes import ProcessFailed, die_with_parent
+from target.testing.harness.arrays import ArrayProgram
+from target.testing.harness.processes import ProcessFailed, die_with_parent
 
 TEST_TIMEOUT_SECONDS = 120.0
 """Default limit for one test. The slowest, in Sanitize, sleep for about half a minute."""

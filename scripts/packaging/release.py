@@ -15,7 +15,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from storage_model.process.version import COMMIT_FILE, RELEASE, RELEASE_MARK
-from target.harness.processes import ROOT
+from target.testing.harness.processes import ROOT
 
 PACKAGE_VARIABLE = "PAIRVOL_TEST_PACKAGE"
 """The environment variable that names the file which ``_PACKAGE_TESTS`` installs."""

@@ -1,4 +1,4 @@
-"""The client of the HTTP API in ``target.model.api``. Each command has its own connection. [IO]"""
+"""The client of the HTTP API in ``target.api.protocol``. Each command has its own connection. [IO]"""
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
@@ -12,7 +12,9 @@ from storage_model.errors import ErrorCode, UserError
 from storage_model.formats import encode_json, from_json_value
 from storage_model.options.address import Address
 from storage_model.process.locations import ADMIN_SOCKET, short_socket_path
-from target.model.api import (
+from target.api.command import CommandSpec, RequestT, ResultT
+from target.api.progress import Progress
+from target.api.protocol import (
     JSON_TYPE,
     KEEPALIVE_SECONDS,
     MAX_REPLY_BYTES,
@@ -23,8 +25,6 @@ from target.model.api import (
     StreamLine,
     command_path,
 )
-from target.model.management.command import CommandSpec, RequestT, ResultT
-from target.model.management.progress import Progress
 from target.network.dialer import WrongServer, describe_network_error, dial
 from target.network.http import HttpClientStream
 

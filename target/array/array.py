@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING
 
 from storage_model.nexus import ITNexus
 from storage_model.process.locations import ISCSI_SOCKET
+from target.api.array_report import ArrayReport
+from target.api.protocol import JsonObject
 from target.array.health import HealthMonitor
 from target.array.portals import list_portals_for_peer
 from target.array.quorum_hosts import list_quorum_hosts
@@ -32,8 +34,6 @@ from target.faults.injector import FaultInjector
 from target.iscsi.access import AccessControl
 from target.iscsi.events import TargetDescription
 from target.iscsi.portal import IscsiPortal
-from target.model.api import JsonObject
-from target.model.array_report import ArrayReport
 from target.model.health.report import Health
 from target.network.listening_sockets import ListeningSockets, probe_addresses
 from target.replication.data_path.status_report import build_pair_status

@@ -18,8 +18,8 @@ from target.configuration.config import ArrayConfig
 from target.configuration.portals import all_portal_groups
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
-from target.model.store_verdict import StoreVerdict
 from target.snapshots.interfaces import SideFileStore
+from target.state.store_verdict import StoreVerdict
 from target.volumes.block_device import is_block_device
 from target.volumes.content_samples import ContentRecord
 from target.volumes.encrypted_volume import EncryptableVolume, EncryptedVolume, KeyFile, MemoryKey, check_has_no_key

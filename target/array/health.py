@@ -31,6 +31,7 @@ from storage_model.protocol.hello_frames import VERSIONS
 from storage_model.protocol.pair_status import HostService, PairStatus
 from storage_model.release import Release
 from storage_model.snapshot import SnapshotKind, SnapshotRecord, describe_lost_regions
+from target.api.commands.backup import ScheduleKind
 from target.array.health_events import HealthEvents
 from target.array.health_pace import HealthPace, compute_slowdown
 from target.array.offline_volumes import OfflineCause
@@ -62,7 +63,6 @@ from target.model.health.facts import (
     name_volume,
 )
 from target.model.health.report import Health, Kind
-from target.model.management.backup import ScheduleKind
 from target.network.certificates import list_expiry_dates
 from target.replication.data_path.status_report import build_pair_status, describe_restart_fence, get_host_service
 from target.runtime.background_tasks import BackgroundTasks

@@ -18,11 +18,11 @@ from storage_model.volume import Buffer, NotReady
 from target.array.emulation import make_features, make_identity
 from target.array.storage import Storage
 from target.array.store_identity import StoreRefused
+from target.catalog.groups import Member
 from target.configuration.config import ArrayConfig
 from target.configuration.pair_parameters import PairParameters, StoredPair
 from target.configuration.volumes import VolumeConfig
 from target.model.health.facts import CauseKind
-from target.model.management.groups import Member
 from target.scsi.unit.logical_unit import LogicalUnit, Offline, UnitIdentity
 from target.snapshots.file_store import SnapshotsUnavailable
 from target.state.metadata_store import MetadataStore

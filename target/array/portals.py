@@ -4,9 +4,9 @@ import socket
 from typing import Protocol
 
 from storage_model.options.address import Address, is_wildcard_address, peer_address, split_address
+from target.api.commands.hosts import Portal
 from target.configuration.config import ArrayConfig
 from target.iscsi.portal import IscsiPortal
-from target.model.management.hosts import Portal
 
 
 class _Array(Protocol):

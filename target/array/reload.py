@@ -27,6 +27,7 @@ from target.array.backends import is_ceph_reachable
 from target.array.peer_release import check_supports_pairs
 from target.array.served_volume import ServedVolume
 from target.array.volumes import ServedVolumes
+from target.catalog.catalog import Catalog
 from target.configuration.config import ArrayConfig
 from target.configuration.credentials import Secrets, changed_secrets, load_secrets, load_witness
 from target.configuration.derivation import Sources, is_closed
@@ -47,13 +48,12 @@ from target.configuration.schema import Document
 from target.configuration.site_record import SiteRecord
 from target.configuration.volume_files import base_directory, keep_equivalent_paths
 from target.model.health.facts import CauseKind
-from target.model.management.catalog import Catalog
-from target.model.store_verdict import StoreVerdict
 from target.replication.link.tls import LinkTls
 from target.replication.witness.store import NoWitness, WitnessClient
 from target.runtime.background_tasks import gather_all
 from target.runtime.worker_threads import WorkerThreads
 from target.state.site_files import SiteFiles
+from target.state.store_verdict import StoreVerdict
 from target.volumes.file_opening import probe_file
 from target.volumes.store_access import access_store
 

@@ -43,6 +43,7 @@ from target.array.snapshots.services import SnapshotServices
 from target.array.storage import Storage
 from target.array.store_identity import StoreIdentity
 from target.array.store_stamps import StoreStamps
+from target.catalog.groups import Groups
 from target.configuration.config import ArrayConfig
 from target.configuration.login import LoginConfig
 from target.configuration.pair_parameters import check_sizes, check_state_directory, find_conflicts
@@ -50,7 +51,6 @@ from target.configuration.pairs import PairConfig
 from target.configuration.reload import check_new_size
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
-from target.model.management.groups import Groups
 from target.runtime.background_tasks import BackgroundTasks, gather_all
 from target.runtime.pacer import Pacer
 from target.scsi.device_server import DeviceServer

@@ -14,6 +14,7 @@ from storage_model.options.sizes import format_bytes
 from storage_model.pair.digests import ZEROS
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.volume import SpaceExhausted, VolumeError
+from target.api.command import ResultT
 from target.backup.files import VaultFiles
 from target.backup.packs import hash_regions
 from target.backup.receiver import Receiver
@@ -30,7 +31,6 @@ from target.model.backup.protocol import (
     ScanRequest,
     WriteRequest,
 )
-from target.model.management.command import ResultT
 
 log = logging.getLogger("pairvol.backup")
 

@@ -15,7 +15,7 @@ from typing import Protocol
 
 from storage_model.formats import Message, Unsigned
 from storage_model.pair.dirty_bitmap import DirtyBitmap
-from target.model.management.command import Request
+from target.api.command import Request
 from target.snapshots.change_tracker import ChangeTracker, TrackedPoint
 
 MAX_BITMAP_BYTES = 4 << 20

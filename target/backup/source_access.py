@@ -9,11 +9,11 @@ from typing import Any
 
 from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes
+from target.api.command import CommandSpec, RequestT, ResultT
+from target.api.commands.backup import FIRST_SOURCE
 from target.backup.archive import MAX_STORED_VOLUMES
 from target.backup.vault import MAX_BACKUPS, Vault
 from target.model.backup.protocol import BeginRequest, Inventory, RecoveryPoint, WriteRequest
-from target.model.management.backup import FIRST_SOURCE
-from target.model.management.command import CommandSpec, RequestT, ResultT
 
 
 class SourceAccess:

@@ -22,6 +22,7 @@ from functools import partial
 from storage_model.errors import ErrorCode, UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.snapshot import TRANSFER_NAME, SnapshotKind, SnapshotState
+from target.api.plan import LossKind, format_accept
 from target.backup.copier import Copier, select_all
 from target.backup.images import SalvagedImage, SalvagedSnapshotImage, VaultImage, VolumeImage
 from target.backup.peer_tracking import MAX_BITMAP_BYTES, FollowRequest, Inheritance, InheritRequest, PeerTrackers
@@ -45,7 +46,6 @@ from target.model.backup.protocol import (
     VerifyRequest,
     VolumeShape,
 )
-from target.model.management.plan import LossKind, format_accept
 from target.runtime.background_tasks import Offload, run_inline
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.change_tracker import ChangeTracker, FullComparison, TrackedPoint

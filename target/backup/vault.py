@@ -15,6 +15,7 @@ from typing import Any
 
 from storage_model.errors import UserError
 from storage_model.volume import SpaceExhausted, VolumeError
+from target.api.command import CommandSpec, RequestT, ResultT
 from target.backup.archive import MAX_STORED_VOLUMES, Archive
 from target.backup.files import VaultFiles
 from target.backup.incoming_transfers import IncomingTransfers
@@ -37,7 +38,6 @@ from target.model.backup.protocol import (
     ScanRequest,
     VerifyRequest,
 )
-from target.model.management.command import CommandSpec, RequestT, ResultT
 
 log = logging.getLogger("pairvol.backup")
 

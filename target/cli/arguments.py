@@ -10,7 +10,7 @@ from target.cli.command import Command
 from target.cli.help_format import HelpFormatter
 from target.cli.parser import OneLineParser
 from target.cli.table import CCI_NAMES, NOUNS, TASKS, WORDS, load_commands, summarize_word
-from target.pair_control.exit_codes import USER_ERROR
+from target.management.pair_control.exit_codes import USER_ERROR
 
 _EPILOG = """\
 examples:

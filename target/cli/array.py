@@ -25,7 +25,7 @@ from target.assembly.running_array import RunningArray, running_array
 from target.cli.command import print_error
 from target.configuration.config import ArrayConfig
 from target.configuration.schema import parse_address
-from target.pair_control.exit_codes import OK, USER_ERROR
+from target.management.pair_control.exit_codes import OK, USER_ERROR
 from target.runtime.background_tasks import RunningTasks
 from target.runtime.event_loop import new_event_loop
 from target.runtime.memory_tuning import reclaiming_memory, tune_gc, tune_malloc

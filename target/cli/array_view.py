@@ -1,7 +1,7 @@
 """Output of ``pairvol status -v``: the array, its volumes and its host sessions."""
 
 from storage_model.options.sizes import format_bytes
-from target.model.array_report import ArrayReport, UnitReport
+from target.api.array_report import ArrayReport, UnitReport
 from target.runtime.output.blocks import TITLE, WARNING, Block, Paragraph, Styled, Table
 
 _UNIT_COLUMNS = "LUN", "VOLUME", "SIZE", "READ", "WRITTEN", "RESERVED", "BACKING STORE"

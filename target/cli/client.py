@@ -12,6 +12,10 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from storage_model.errors import ErrorCode, UserError
 from storage_model.process.locations import SYSTEM_STATE_DIR
 from target.api.client import ApiClient, CannotConnect, decode_result
+from target.api.command import ACCEPT, COMMON_ARGUMENTS, DRY_RUN, IS_CHANGED, CommandSpec, RequestT, ResultT
+from target.api.plan import Consent, Plan
+from target.api.prompt import can_ask, confirm_plan
+from target.api.protocol import JsonObject
 from target.cli.arguments import UsageError
 from target.cli.command import AddArguments, Command, print_error
 from target.cli.confirmation import add_advice, add_confirmations, read_consent
@@ -24,21 +28,9 @@ from target.cli.connection import (
     select_endpoints,
 )
 from target.cli.progress_view import ProgressView
-from target.model.api import JsonObject
-from target.model.management.command import (
-    ACCEPT,
-    COMMON_ARGUMENTS,
-    DRY_RUN,
-    IS_CHANGED,
-    CommandSpec,
-    RequestT,
-    ResultT,
-)
-from target.model.management.plan import Consent, Plan
-from target.pair_control.exit_codes import OK
+from target.management.pair_control.exit_codes import OK
 from target.runtime.output.blocks import Output
 from target.runtime.output.streams import render
-from target.runtime.prompt import can_ask, confirm_plan
 
 if TYPE_CHECKING:
     from initiator_shim.initiator.transport import IscsiSession

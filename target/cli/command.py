@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import KW_ONLY, dataclass, field
 
-from target.pair_control.exit_codes import UNREACHABLE, USER_ERROR
+from target.management.pair_control.exit_codes import UNREACHABLE, USER_ERROR
 
 SURPLUS_WORD = ""
 """The key of ``replaced_options`` for a positional argument too many."""

@@ -2,7 +2,7 @@
 
 import argparse
 
-from target.model.management.plan import Consent
+from target.api.plan import Consent
 
 
 def add_confirmations(parser: argparse.ArgumentParser) -> None:

@@ -8,10 +8,10 @@ from contextlib import suppress
 
 from storage_model.errors import ErrorCode, PairvolError, UserError, fix_for_file
 from storage_model.volume import VolumeError
+from target.api.protocol import Failure
 from target.cli.arguments import UsageError, parse_arguments
 from target.cli.command import Command, print_error
-from target.model.api import Failure
-from target.pair_control.exit_codes import INTERRUPTED, UNREACHABLE, USER_ERROR
+from target.management.pair_control.exit_codes import INTERRUPTED, UNREACHABLE, USER_ERROR
 
 
 def main(arguments: list[str] | None = None) -> int:

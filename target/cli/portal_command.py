@@ -1,4 +1,4 @@
-"""A changing command of ``target.pair_control`` that runs in the client, for an array without an API. [IO]"""
+"""A command that changes pairs, and runs in the client, for an array without an API. [IO]"""
 
 import argparse
 from collections.abc import Awaitable, Callable
@@ -6,23 +6,23 @@ from contextlib import closing
 
 from initiator_shim.initiator.transport import IscsiSession
 from storage_model.formats import to_json_value
-from target.cli.client import Runner, print_plan, print_result
-from target.cli.confirmation import read_consent
-from target.cli.progress_view import ProgressView
-from target.cli.scsi_pairs import ScsiPairs
-from target.model.health.binding import check_advice
-from target.model.management.command import (
+from target.api.command import (
     COMMON_ARGUMENTS,
     IS_CHANGED,
     CommandSpec,
     RequestT,
     ResultT,
 )
-from target.model.management.plan import DryRunEnded, Plan
-from target.pair_control.access import PairAccess
-from target.pair_control.commands import Operator
-from target.pair_control.exit_codes import OK
-from target.runtime.prompt import confirm_plan
+from target.api.plan import DryRunEnded, Plan
+from target.api.prompt import confirm_plan
+from target.cli.client import Runner, print_plan, print_result
+from target.cli.confirmation import read_consent
+from target.cli.progress_view import ProgressView
+from target.cli.scsi_pairs import ScsiPairs
+from target.management.pair_control.access import PairAccess
+from target.management.pair_control.commands import Operator
+from target.management.pair_control.exit_codes import OK
+from target.model.health.binding import check_advice
 
 
 def run_with_cdbs(

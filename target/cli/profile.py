@@ -12,7 +12,7 @@ from storage_model.options.address import Address, split_address
 from storage_model.options.secret import SecretSource
 from storage_model.options.toml_errors import explain_toml_error
 from storage_model.process.secret_files import read_secret_file
-from target.model.api import DEFAULT_API_PORT
+from target.api.protocol import DEFAULT_API_PORT
 
 FROM_PROFILE = "the profile's arrays"
 """The default of --array if a profile applies."""

@@ -14,10 +14,10 @@ from initiator_shim.pair_client import (
 )
 from storage_model.protocol.pair_cdb import PairControlOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag, mark_shared_names
-from target.model.array_report import ArrayReport
-from target.model.management.pair import PairUsage
-from target.pair_control.access import Rejection
-from target.pair_control.display import PairUnit
+from target.api.array_report import ArrayReport
+from target.api.commands.pair import PairUsage
+from target.management.pair_control.access import Rejection
+from target.management.pair_control.display import PairUnit
 
 
 class ScsiPairs:

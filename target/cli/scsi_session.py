@@ -28,7 +28,10 @@ from storage_model.process.locations import (
 )
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.standards.iscsi_codes import LoginStatus
+from target.api.array_report import ArrayReport
 from target.api.client import ApiClient
+from target.api.command import CommandSpec, RequestT, ResultT
+from target.api.protocol import SESSION_HEADER
 from target.cli.connection import (
     SiteRule,
     explain_not_running,
@@ -37,9 +40,6 @@ from target.cli.connection import (
     is_portal,
     select_endpoints,
 )
-from target.model.api import SESSION_HEADER
-from target.model.array_report import ArrayReport
-from target.model.management.command import CommandSpec, RequestT, ResultT
 
 _API_FIX = (
     "on the array's machine, use -a STATE_DIR, which needs no account; elsewhere, use the profile that"

@@ -20,6 +20,8 @@ from storage_model.options.sizes import format_exact_size, parse_size
 from storage_model.options.toml_errors import explain_toml_error
 from storage_model.reservations.replicated import SECOND_ARRAY_PORT_OFFSET
 from storage_model.site_names import SiteNames
+from target.catalog.groups import Member
+from target.catalog.rules import MAX_ACCESS_RULES, MAX_VOLUMES
 from target.configuration.access import NO_AUTH, AccessConfig, ChapConfig, check_luns
 from target.configuration.api_listener import ApiListener
 from target.configuration.login import LoginConfig, LoginSection
@@ -48,8 +50,6 @@ from target.configuration.volumes import NAME, VolumeConfig
 from target.configuration.witness import WitnessConfig
 from target.model.backup.periods import format_interval, parse_interval
 from target.model.health.verification import DEFAULT_INTERVAL_SECONDS
-from target.model.management.groups import Member
-from target.model.management.rules import MAX_ACCESS_RULES, MAX_VOLUMES
 from target.runtime.pacer import CopyPriority
 
 _PREFIX = re.compile(r"\$(CREDENTIALS_DIRECTORY|\{CREDENTIALS_DIRECTORY\})/")

@@ -17,6 +17,9 @@ from storage_model.errors import UserError
 from storage_model.options.address import is_loopback
 from storage_model.options.secret import Secret
 from storage_model.pair.states import FenceLevel
+from target.api.commands.volumes import Fence
+from target.api.commands.witness import WitnessSettings
+from target.catalog.catalog import AUTO_FAILOVER, Account, Catalog, Mode, VolumeSettings
 from target.configuration.access import AccessConfig
 from target.configuration.config import ArrayConfig
 from target.configuration.pairs import PairConfig
@@ -27,9 +30,6 @@ from target.configuration.site_record import Setup, SiteRecord, VolumeRecord
 from target.configuration.volumes import MAX_LUN, VolumeConfig, check_name
 from target.configuration.witness import WitnessConfig, parse_endpoint
 from target.iscsi.access import NOBODY
-from target.model.management.catalog import AUTO_FAILOVER, Account, Catalog, Mode, VolumeSettings
-from target.model.management.volumes import Fence
-from target.model.management.witness import WitnessSettings
 from target.network.key_pair import KeyPair
 
 _SAME_VERSION = "use the same version of pairvol at both sites"

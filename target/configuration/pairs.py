@@ -10,6 +10,8 @@ from storage_model.errors import UserError
 from storage_model.pair.agreement import MAX_GROUP_PAIRS
 from storage_model.pair.record import PairSettings
 from storage_model.pair.states import FenceLevel
+from target.catalog.catalog import AUTO_FAILOVER, Mode
+from target.catalog.groups import Member
 from target.configuration.schema import (
     ALWAYS_SHOWN,
     COPY_RATE,
@@ -21,8 +23,6 @@ from target.configuration.schema import (
     one_of,
 )
 from target.configuration.volumes import NAME, VolumeConfig
-from target.model.management.catalog import AUTO_FAILOVER, Mode
-from target.model.management.groups import Member
 
 
 def _parse_fence(text: str, where: str) -> FenceLevel:

@@ -10,7 +10,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.demo.disk import DemoDisk, ReadFailed
 from target.demo.sites import TIMEOUT_SECONDS
 from target.demo.transcript import Transcript
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 
 _WRITE_INTERVAL_SECONDS = 0.02
 _READ_RETRY_SECONDS = 0.1

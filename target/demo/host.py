@@ -10,7 +10,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.demo.disk import DemoDisk
 from target.demo.heartbeat import HeartbeatNetwork, HostHeartbeat
 from target.demo.sites import DATA, QUORUM, TIMEOUT_SECONDS, DemoSite
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 
 RENEWAL_SECONDS = 0.25
 """The time between an owner's RESERVE commands. Clusters use up to 3 s, but several steps wait for a renewal."""

@@ -22,7 +22,7 @@ from target.demo.heartbeat import HeartbeatNetwork
 from target.demo.host import RENEWAL_SECONDS, Defence, Host
 from target.demo.options import Options
 from target.demo.sites import DATA, QUORUM, TIMEOUT_SECONDS, DemoSite, Sites, shorten_iqn
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 
 _RETRY_SECONDS = 1.0
 """The time between races. On an overloaded machine both RESERVE commands can miss the shim's deadline, and fail."""

@@ -20,7 +20,7 @@ from target.demo.options import Options
 from target.demo.quorum_disk import QuorumDiskScenario
 from target.demo.setup import DemoOperator
 from target.demo.transcript import CheckFailed, Transcript
-from target.pair_control.exit_codes import INTERRUPTED, OK
+from target.management.pair_control.exit_codes import INTERRUPTED, OK
 
 _FAILED = 1
 _WATCH_PAUSE_SECONDS = 3.0

@@ -6,15 +6,15 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
+from target.api.commands.hosts import HostAddResult
 from target.demo.options import SITE_NAMES, Options
 from target.demo.sites import DATA, QUORUM, TIMEOUT_SECONDS, DemoSite, Sites
 from target.demo.transcript import Transcript
-from target.harness.arrays import Program, Shim
-from target.harness.processes import ChildProcess, free_port
-from target.harness.site import SiteProcess
-from target.harness.waiting import wait_until
 from target.management.setup.witness_service import WitnessDirectory
-from target.model.management.hosts import HostAddResult
+from target.testing.harness.arrays import Program, Shim
+from target.testing.harness.processes import ChildProcess, free_port
+from target.testing.harness.site import SiteProcess
+from target.testing.harness.waiting import wait_until
 
 _LOOPBACK = "127.0.0.1"
 

@@ -12,13 +12,13 @@ from storage_model.options.secret import Secret
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_status import PairStatus
+from target.catalog.catalog import Account
 from target.demo.disk import DemoDisk
 from target.demo.transcript import Transcript
-from target.harness.arrays import NamedTarget, Shim
-from target.harness.site import SiteProcess
-from target.harness.waiting import wait_until
 from target.model.health.report import Kind
-from target.model.management.catalog import Account
+from target.testing.harness.arrays import NamedTarget, Shim
+from target.testing.harness.site import SiteProcess
+from target.testing.harness.waiting import wait_until
 
 TIMEOUT_SECONDS = 60.0
 """The limit for a login or a change of state, on a busy machine."""

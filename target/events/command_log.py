@@ -9,9 +9,9 @@ from storage_model.pair.states import Refusal
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, RateLimitedLog
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.site_names import SiteNames
+from target.api.commands.events import make_printable
+from target.api.protocol import JsonObject
 from target.iscsi.portal import IscsiPortal
-from target.model.api import JsonObject
-from target.model.management.events import make_printable
 from target.scsi.unit.logical_unit import LogicalUnit
 
 log = logging.getLogger("pairvol.management")

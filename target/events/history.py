@@ -28,7 +28,7 @@ from itertools import islice, takewhile
 from pathlib import Path
 
 from storage_model.process.version import VERSION
-from target.model.management.events import Event, make_printable
+from target.api.commands.events import Event, make_printable
 
 _WITHOUT_DIGITS = str.maketrans("", "", "0123456789")
 

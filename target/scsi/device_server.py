@@ -30,8 +30,8 @@ from storage_model.volume import (
     OutcomeUnknown,
     VolumeError,
 )
+from target.api.array_report import ArrayReport
 from target.faults.injector import FaultInjector
-from target.model.array_report import ArrayReport
 from target.runtime.completion import Completion
 from target.runtime.host_load import HostLoad
 from target.scsi.admission import Admission

@@ -28,8 +28,8 @@ from typing import NamedTuple
 
 from storage_model.errors import UserError
 from storage_model.volume import VolumeError
-from target.model.store_verdict import FileMatch
 from target.state.metadata_store import ClosedTracker, ClosedVolume, MetadataStore
+from target.state.store_verdict import FileMatch
 from target.volumes.companion_files import SIDE_DIRECTORY_SUFFIX
 from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, StoreUnresponsive, access_store
 from target.volumes.two_pass_copy import advance_mtimes

@@ -11,9 +11,9 @@ from typing import TypeVar
 from storage_model.errors import UserError, fix_for_file
 from storage_model.formats import Stored, decode_json, encode_json
 from storage_model.process.locations import SECRETS_DIRECTORY, SITE_RECORD_FILE
+from target.catalog.versions import CatalogVersion
 from target.configuration.lun_history import LunHistory
 from target.configuration.site_record import SiteRecord
-from target.model.management.catalog_version import CatalogVersion
 from target.state.reserve import fill_reserve, write_with_reserve
 from target.volumes.file_system import sync_parent_directory
 

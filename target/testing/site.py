@@ -13,12 +13,12 @@ from storage_model.options.address import Address, split_address
 from storage_model.options.token import ShimToken
 from storage_model.protocol.pair_status import PairStatus
 from target.api.client import ApiClient
+from target.api.command import CommandSpec, RequestT, ResultT
+from target.api.commands.hosts import HOST_ADD, HostAddRequest
 from target.array.fault_control.control import Testbed
 from target.array.fault_control.lookup import find_unit
 from target.array.peer import Peer
 from target.assembly.config_source import ConfigSource
-from target.model.management.command import CommandSpec, RequestT, ResultT
-from target.model.management.hosts import HOST_ADD, HostAddRequest
 from target.replication.control.control import PairControl
 from target.testing.array import IscsiArray, expand_host_name
 

@@ -19,13 +19,13 @@ from storage_model.options.token import JoinToken
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
+from target.api.commands.volumes import VOLUME_ADD, Fence, VolumeAddRequest
+from target.api.commands.witness import WitnessSettings
 from target.assembly.config_source import ConfigSource
+from target.catalog.catalog import Mode
 from target.configuration.access import AccessConfig
 from target.configuration.config import ArrayConfig
 from target.management.setup.commands import SiteOptions, init, join
-from target.model.management.catalog import Mode
-from target.model.management.volumes import VOLUME_ADD, Fence, VolumeAddRequest
-from target.model.management.witness import WitnessSettings
 from target.testing.network import Link, Witness, reserve_port
 from target.testing.site import Site
 

@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 
 from storage_model.errors import UserError
-from target.model.management.events import make_printable
+from target.api.commands.events import make_printable
 from target.volumes.image_tools import BLKID
 from target.volumes.store_access import access_store
 

@@ -20,7 +20,7 @@ from tempfile import NamedTemporaryFile, gettempdir
 from storage_model.errors import UserError
 from storage_model.formats import Message, decode_json
 from storage_model.process.locations import fix_for_path, is_confined
-from target.model.management.events import make_printable
+from target.api.commands.events import make_printable
 from target.volumes import qcow2_header
 from target.volumes.disk_content import SAMPLE_MIB, DiskContent, identify_content
 from target.volumes.file_opening import check_no_other_writer, file_size

@@ -11,7 +11,7 @@ from pathlib import Path
 from subprocess import DEVNULL, PIPE
 
 from storage_model.errors import UserError
-from target.model.management.events import make_printable
+from target.api.commands.events import make_printable
 
 _MAX_LINE_BYTES = 16384
 _SYSTEM_DIRECTORIES = ("/usr/sbin", "/sbin")  # have blkid, and are not on an ordinary user's PATH

@@ -10,7 +10,7 @@ from pathlib import Path
 from random import Random
 
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
-from target.harness.processes import running
+from target.testing.harness.processes import running
 from tests.chaos import runner
 from tests.chaos.pairs.journal import Journal
 from tests.matrix.hosts import GOOD, REGIONS, VOLUME_BYTES, Host

@@ -21,9 +21,9 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.protection import Protection
 from target.backup.copier import Copier
 from target.backup.transfer import download
-from target.harness.waiting import wait_until
 from target.management.backup.transport import VaultClient
 from target.model.backup.protocol import LIST, ListRequest, RecoveryPoint, VaultAccess
+from target.testing.harness.waiting import wait_until
 from tests.support.backups import SECONDS, SIZE_BYTES, Installation, find_volume, running_installation, using
 from tests.support.fake_disk import FakeDisk
 from tests.support.pair_of_arrays import write_cdb

@@ -4,8 +4,8 @@ from functools import partial
 from itertools import product
 
 from scripts.harness.managed_sites import ManagedSite
-from target.harness.waiting import WaitTimeout, wait_until
 from target.model.health.report import Level
+from target.testing.harness.waiting import WaitTimeout, wait_until
 from tests.drills.installation import GROUP, Copy, Point, Shop
 from tests.matrix.hosts import GOOD, Contents, Host
 from tests.matrix.installation import Kind, Property, Violation, Volume

@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 from scripts.harness.managed_sites import ManagedSite
 from target.backup import scrub
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.drills import procedures
 from tests.drills.checks import (
     attach_host,

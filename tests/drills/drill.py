@@ -11,8 +11,8 @@ from pathlib import Path
 from tempfile import mkdtemp
 from typing import NamedTuple
 
-from target.harness.processes import ProcessFailed
-from target.harness.waiting import WaitTimeout, wait_until
+from target.testing.harness.processes import ProcessFailed
+from target.testing.harness.waiting import WaitTimeout, wait_until
 from tests.drills import checks
 from tests.drills.advice_watcher import AdviceWatcher
 from tests.drills.disasters import DISASTERS, Disaster

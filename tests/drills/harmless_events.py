@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from target.harness.waiting import wait_until
 from target.network import certificates
 from target.runtime.machine_identity import machine_identity
+from target.testing.harness.waiting import wait_until
 from tests.drills.checks import check_no_silent_loss, wait_until_healthy
 from tests.drills.disasters import FAILOVER_SECONDS, ONE_SITE, TWO_SITES, Disaster
 from tests.drills.installation import COLD_REGION, GROUP, HOUR_SECONDS, Administrator, Outage, Point, Shop, Stop

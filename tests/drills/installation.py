@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
 from scripts.harness.managed_sites import ManagedSite
-from target.harness.waiting import WaitTimeout, wait_until
+from target.testing.harness.waiting import WaitTimeout, wait_until
 from tests.drills.stores import Store
 from tests.matrix.hosts import GOOD, VOLUME_BYTES, Contents, Host
 from tests.matrix.installation import INTERVAL_SECONDS, Installation, Kind, Volume

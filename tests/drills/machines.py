@@ -10,10 +10,10 @@ from typing import Self
 from unittest.mock import patch
 
 from scripts.harness.managed_sites import ManagedSite
-from target.harness.arrays import NamedTarget
-from target.harness.processes import ProcessResult, free_port
 from target.management.setup import commands
 from target.management.setup.site_directory import SiteDirectory
+from target.testing.harness.arrays import NamedTarget
+from target.testing.harness.processes import ProcessResult, free_port
 from tests.drills.installation import Administrator, Shop, Stop
 from tests.drills.stores import Store
 from tests.matrix.installation import PAIRED, Kind

@@ -103,7 +103,7 @@ MUTANTS = [
     ),
     Mutant(
         "samples-do-not-identify-a-device",
-        "target/model/store_verdict.py",
+        "target/state/store_verdict.py",
         "if samples is SampleMatch.EQUAL or",
         "if False or",
         "harmless-new-host-name/one-site/block-device/at-once",

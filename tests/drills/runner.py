@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory, mkdtemp
 from typing import TypeVar
 from unittest.mock import patch
 
-from target.harness import processes
+from target.testing.harness import processes
 from tests.drills.drill import Drill, Result, list_drills, run_with_processes, simulate
 from tests.drills.random_faults import simulate_seed
 from tests.drills.stores import Rbd

@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import pytest
 
-from target.harness.processes import ROOT, run_to_end
+from target.testing.harness.processes import ROOT, run_to_end
 from tests.drills.disasters import DISASTERS
 from tests.drills.drill import list_drills
 from tests.drills.harmless_events import HARMLESS_EVENTS

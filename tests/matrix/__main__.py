@@ -13,7 +13,7 @@ import traceback
 from collections import Counter
 from pathlib import Path
 
-from target.harness import processes
+from target.testing.harness import processes
 from tests.matrix.cell import Cell, list_cells, run_cell
 from tests.matrix.cli_threads import cli_in_threads
 from tests.matrix.installation import Property

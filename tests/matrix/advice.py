@@ -12,7 +12,7 @@ from typing import Any
 from scripts.harness.managed_sites import ManagedSite
 from target.cli.option_advice import read_syntax
 from target.cli.table import load_commands
-from target.harness.processes import ProcessResult
+from target.testing.harness.processes import ProcessResult
 from tests.matrix.installation import Installation, Property, Violation
 
 _TAKEOVER_SUCCESSES = (0, 1, 2, 4)

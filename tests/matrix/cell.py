@@ -10,9 +10,9 @@ from functools import partial
 from pathlib import Path
 
 from scripts.harness.managed_sites import ManagedSite
-from target.harness.processes import free_port
-from target.harness.waiting import WaitTimeout, wait_until
 from target.management.backup.scheduler import TICK_SECONDS
+from target.testing.harness.processes import free_port
+from target.testing.harness.waiting import WaitTimeout, wait_until
 from tests.matrix.advice import has_option, is_success, recover, run_confirmed
 from tests.matrix.checks import check_data, check_healthy_volume, check_logs, check_replicas, check_snapshots, reattach
 from tests.matrix.commands import INVOCATIONS, Invocation, Scope

@@ -12,7 +12,7 @@ from typing import Any, TextIO
 from unittest.mock import patch
 
 from target.cli.main import main
-from target.harness.processes import ProcessResult
+from target.testing.harness.processes import ProcessResult
 
 _threads = ThreadPoolExecutor(max_workers=256)
 _captured = threading.local()

@@ -9,7 +9,7 @@ from functools import partial
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.protocol.pair_status import StatusFlag
 from target.cli.table import load_commands
-from target.harness.processes import free_port
+from target.testing.harness.processes import free_port
 from tests.matrix.advice import run_confirmed
 from tests.matrix.hosts import FOREIGN, REGIONS, VOLUME_BYTES, encode_region
 from tests.matrix.installation import ACTIVE_ACTIVE, MANAGED, PAIRED, Installation, Kind, Snapshot

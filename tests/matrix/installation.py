@@ -21,8 +21,8 @@ from scripts.harness.configuration import section
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from scripts.harness.witness import WitnessProcess
 from target.faults.proxy import LinkProxy
-from target.harness.processes import ProcessFailed, ProcessResult, run_to_end, running
-from target.harness.waiting import wait_until
+from target.testing.harness.processes import ProcessFailed, ProcessResult, run_to_end, running
+from target.testing.harness.waiting import wait_until
 from tests.matrix import instruments
 from tests.matrix.cli_threads import run_cli
 from tests.matrix.hosts import GOOD, REGIONS, VOLUME_BYTES, ZEROS, Contents, Host

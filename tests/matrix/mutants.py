@@ -10,7 +10,7 @@ import tempfile
 from pathlib import Path
 from typing import NamedTuple
 
-from target.harness.processes import ROOT
+from target.testing.harness.processes import ROOT
 
 _PACKAGES = ("initiator_shim", "scripts", "storage_model", "target", "tests")
 
@@ -28,7 +28,7 @@ class Mutant(NamedTuple):
 MUTANTS = [
     Mutant(
         "mapping-stays-at-one-site",
-        "target/model/management/catalog.py",
+        "target/catalog/catalog.py",
         "each.site == site or each.volume in self.volumes",
         "each.site == site",
         "volume-pair/healthy/local/berlin",
@@ -56,7 +56,7 @@ MUTANTS = [
     ),
     Mutant(
         "loss-needs-no-confirmation",
-        "target/model/management/plan.py",
+        "target/api/plan.py",
         "if losses := self.list_unaccepted(consent):",
         "if False:",
         "host-unmap/host-logged-in/active_active/berlin",

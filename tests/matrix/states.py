@@ -13,8 +13,8 @@ from pathlib import Path
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.snapshot import TRANSFER_NAME, compute_reserve_bytes
 from target.faults.proxy import CutMode
-from target.harness.processes import ChildProcess, ProcessResult
-from target.harness.waiting import wait_until
+from target.testing.harness.processes import ChildProcess, ProcessResult
+from target.testing.harness.waiting import wait_until
 from tests.matrix.advice import run_confirmed, take_over
 from tests.matrix.disks import SMALL_DISK_BYTES, attach_device, fill_file_system, mount_small_disk, write_device
 from tests.matrix.hosts import FOREIGN, GOOD, REGION_BYTES, REGIONS, VOLUME_BYTES, Host, encode_region

@@ -6,7 +6,7 @@ import pytest
 
 from target.cli.client import ConnectedCommand
 from target.cli.table import load_commands
-from target.harness.processes import ROOT, run_to_end
+from target.testing.harness.processes import ROOT, run_to_end
 from tests.matrix.cell import list_cells
 from tests.matrix.commands import INVOCATIONS, READ_ONLY_COMMANDS
 from tests.matrix.mutants import MUTANTS, Mutant

@@ -8,7 +8,7 @@ from typing import Any
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.options.address import Address
 from storage_model.options.token import VaultToken
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.matrix.hosts import GOOD
 from tests.matrix.installation import INTERVAL_SECONDS, Installation, Property, Snapshot, Volume
 

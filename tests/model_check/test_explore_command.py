@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from target.harness.processes import ROOT
+from target.testing.harness.processes import ROOT
 
 COMMAND = [sys.executable, "-m", "tests.model_check"]
 

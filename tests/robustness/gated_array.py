@@ -14,13 +14,13 @@ from typing import Any
 
 from storage_model.standards.iscsi_pdu import NopInPdu, NopOutPdu, Pdu, ScsiCommandPdu, ScsiResponsePdu, lun_to_bytes
 from storage_model.volume import Buffer
-from target.harness.waiting import wait_until
 from target.iscsi.connection import Connection, Phase
 from target.iscsi.events import Limits, TargetDescription
 from target.iscsi.outstanding_commands import OutstandingCommand
 from target.iscsi.portal import IscsiPortal
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
+from target.testing.harness.waiting import wait_until
 from target.volumes.memory_volume import MemoryVolume
 from tests.support.raw_initiator import RawInitiator
 

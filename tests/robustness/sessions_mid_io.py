@@ -15,7 +15,7 @@ from storage_model.standards.iscsi_pdu import (
 )
 from storage_model.standards.iscsi_stream import encode_pdu
 from storage_model.standards.scsi_task import TaskFunction
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.robustness.gated_array import (
     BLOCK,
     LUN_0,

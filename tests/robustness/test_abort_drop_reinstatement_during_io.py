@@ -23,10 +23,10 @@ from storage_model.standards.iscsi_pdu import (
     sense_from_segment,
 )
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
-from target.harness.waiting import wait_until
 from target.iscsi import transport
 from target.iscsi.connection import Phase
 from target.iscsi.events import Limits
+from target.testing.harness.waiting import wait_until
 from tests.conformance.scsi.bench import ABORTING_FUNCTIONS
 from tests.robustness.gated_array import (
     LUN_0,

@@ -6,7 +6,7 @@ import resource
 from contextlib import AsyncExitStack
 from pathlib import Path
 
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.array_process import running_array
 from tests.support.shims import plain_array, shim
 

@@ -27,13 +27,13 @@ from storage_model.standards.iscsi_pdu import (
     TextResponsePdu,
 )
 from storage_model.standards.iscsi_text import format_text
-from target.harness.waiting import wait_until
 from target.iscsi.access import AccessControl, AccessRule
 from target.iscsi.chap import ChapAccount
 from target.iscsi.events import Limits
 from target.iscsi.portal import IscsiPortal
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
+from target.testing.harness.waiting import wait_until
 from target.volumes.memory_volume import MemoryVolume
 from tests.robustness.chap_array import CHAP, chap_array
 from tests.support.chap_login import SECRET, USER, control

@@ -13,7 +13,7 @@ import pytest_asyncio
 from initiator_shim.initiator.transport import IscsiSession
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.conformance.scsi.bench import make_bench
 from tests.support.array_process import ArrayProcess, running_array
 from tests.support.supported_commands import ANSWERED_WITHOUT_A_UNIT, SUPPORTED

@@ -17,7 +17,7 @@ from storage_model.standards.iscsi_pdu import (
     TaskManagementResponsePdu,
 )
 from storage_model.standards.scsi_task import TaskFunction
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.robustness.gated_array import (
     LUN_0,
     LUN_1,

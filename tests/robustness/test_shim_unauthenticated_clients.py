@@ -17,7 +17,7 @@ from storage_model.options.secret import Secret
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS
 from storage_model.standards.iscsi_pdu import LoginResponsePdu, TextRequestPdu, TextResponsePdu
 from storage_model.standards.iscsi_text import format_text
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.robustness.chap_array import chap_array, secret_file
 from tests.support.chap_login import SECRET, USER
 from tests.support.raw_initiator import RUDE, RawInitiator

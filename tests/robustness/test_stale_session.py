@@ -1,8 +1,8 @@
 """The stale session of a host that lost power must not lock that host out of its own reservation."""
 
 from storage_model.standards.iscsi_pdu import ScsiCommandPdu, ScsiResponsePdu
-from target.harness.waiting import wait_until
 from target.iscsi.events import Limits
+from target.testing.harness.waiting import wait_until
 from tests.robustness.gated_array import GatedArray, gated_array
 from tests.support.raw_initiator import RawInitiator
 

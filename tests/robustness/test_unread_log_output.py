@@ -13,8 +13,8 @@ import pytest
 
 from initiator_shim.initiator.transport import IscsiSession
 from storage_model.process.standard_streams import EXIT_FLUSH_TIMEOUT_SECONDS, NonBlockingStream
-from target.harness.processes import ROOT, die_with_parent, free_port
-from target.harness.waiting import wait_until
+from target.testing.harness.processes import ROOT, die_with_parent, free_port
+from target.testing.harness.waiting import wait_until
 from tests.support.shims import PLAIN_TARGET, plain_array
 
 PIPE_BYTES = 4096

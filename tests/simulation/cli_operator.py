@@ -10,11 +10,11 @@ from typing import Any
 from unittest.mock import patch
 
 from storage_model.errors import PairvolError
+from target.api.commands.pair import PAIR_RESYNC, PAIR_SPLIT
 from target.cli.arguments import parse_arguments
 from target.cli.portal_command import run_with_cdbs
 from target.cli.table import load_commands
-from target.model.management.pair import PAIR_RESYNC, PAIR_SPLIT
-from target.pair_control.commands import resync, split
+from target.management.pair_control.commands import resync, split
 from target.runtime.output import streams
 from target.runtime.output.streams import LiveOutput
 from tests.simulation.arrays import IQN, PORTAL, SimulatedArray

@@ -11,9 +11,9 @@ from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from target.cli.scsi_pairs import ScsiPairs
-from target.pair_control.access import Reporter
-from target.pair_control.operations import take_over
-from target.pair_control.takeover import TakeoverResult
+from target.management.pair_control.access import Reporter
+from target.management.pair_control.operations import take_over
+from target.management.pair_control.takeover import TakeoverResult
 from tests.simulation.arrays import LUNS, PORTAL, SERIALS
 from tests.simulation.clients import Client
 from tests.simulation.journal import Journal

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from target.harness.processes import ROOT
+from target.testing.harness.processes import ROOT
 from tests.simulation.__main__ import main
 
 COMMAND = [sys.executable, "-m", "tests.simulation"]

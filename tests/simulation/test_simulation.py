@@ -17,8 +17,8 @@ from storage_model.pair.record import PairEpoch, PairRecord
 from storage_model.pair.states import PairState, Side
 from storage_model.volume import MediumFailure
 from target.array.array import Array
-from target.harness.processes import ROOT
 from target.runtime.background_tasks import BackgroundTasks
+from target.testing.harness.processes import ROOT
 from tests.simulation.active_active import ActiveActiveCluster
 from tests.simulation.arrays import REGIONS
 from tests.simulation.catching_seeds import candidate_seeds

@@ -3,8 +3,8 @@
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.options.address import split_address
 from target.api.client import ApiClient
-from target.harness.processes import free_port
-from target.model.api import JsonObject
+from target.api.protocol import JsonObject
+from target.testing.harness.processes import free_port
 from tests.support.management import TIMEOUT_SECONDS
 
 

@@ -18,7 +18,7 @@ from graphlib import CycleError, TopologicalSorter
 
 PACKAGES = ("storage_model", "target", "initiator_shim")
 FIXTURES = ("target/testing/",)
-INITIATOR_USERS = (*FIXTURES, "target/cli/", "target/demo/", "target/harness/")
+INITIATOR_USERS = (*FIXTURES, "target/cli/", "target/demo/")
 MAX_FUNCTION_LINES = 70
 LONG_FILE_LINES = 1000
 

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 
-from target.harness.processes import run_to_end
+from target.testing.harness.processes import run_to_end
 
 ANY = ("--portal", "127.0.0.1:0")
 _TIMEOUT_SECONDS = 20

@@ -10,8 +10,8 @@ from pathlib import Path
 
 from initiator_shim.initiator.transport import DEFAULT_ISID, IscsiSession
 from storage_model.standards.scsi_pages import Association, decode_designators
-from target.harness.arrays import ArrayProgram
-from target.harness.waiting import wait_until
+from target.testing.harness.arrays import ArrayProgram
+from target.testing.harness.waiting import wait_until
 
 STOP_SECONDS = 6.0
 """Limit for an array's exit after a signal on a busy machine. An array that waited for a logout would take 10 s."""

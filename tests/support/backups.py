@@ -8,9 +8,9 @@ from pathlib import Path
 
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
-from target.harness.processes import running
-from target.harness.waiting import wait_until
-from target.model.api import JsonObject
+from target.api.protocol import JsonObject
+from target.testing.harness.processes import running
+from target.testing.harness.waiting import wait_until
 from tests.matrix.installation import run_tool
 from tests.support.pair_of_arrays import read_cdb, write_cdb
 

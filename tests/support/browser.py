@@ -13,8 +13,8 @@ from typing import Any
 
 import aiohttp
 
-from target.harness.processes import ChildProcess, free_port
-from target.harness.waiting import WaitTimeout, wait_until
+from target.testing.harness.processes import ChildProcess, free_port
+from target.testing.harness.waiting import WaitTimeout, wait_until
 
 DEADLINE_SECONDS = 90.0
 _AXE_VIOLATIONS = "axe.run().then(found => found.violations.map(each => [each.id, each.nodes.map(node => node.html)]))"

@@ -6,8 +6,8 @@ import re
 import signal
 import sys
 
-from target.harness import processes
-from target.harness.processes import ROOT
+from target.testing.harness import processes
+from target.testing.harness.processes import ROOT
 
 TOOL_SECONDS = 30.0
 SUITES = {  # number of tests in each suite

@@ -5,7 +5,7 @@ import struct
 from initiator_shim.initiator.command_executor import execute_with_ua_retry, parse_sense
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.pair_of_arrays import read_cdb, write_cdb
 
 GOOD = 0x00

@@ -4,7 +4,7 @@ from concurrent.futures import Future
 
 from pairvol.testing import Device, IscsiArray, Reply
 from storage_model.standards.scsi_cdb import FUA, OperationCode, PrOutAction, encode_block_cdb
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 
 TEST_UNIT_READY = "00 00 00 00 00 00"
 FLUSH = "35 00 00000000 00 0000 00"

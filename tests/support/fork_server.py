@@ -22,7 +22,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from target.harness.processes import ROOT, ProcessFailed, die_with_parent
+from target.testing.harness.processes import ROOT, ProcessFailed, die_with_parent
 
 _LOADED_ON_DEMAND = (
     "target.cli.check",
@@ -47,7 +47,7 @@ class ForkServer:
             self._server.wait()
 
     async def spawn(self, *command: str, **options: Any) -> asyncio.subprocess.Process:
-        """Replace ``target.harness.processes.spawn``. Any command but a module of this checkout is executed."""
+        """Replace ``target.testing.harness.processes.spawn``. Any command but a module of this checkout is executed."""
         if command[:2] != (sys.executable, "-m") or options["cwd"] != ROOT:
             return await asyncio.create_subprocess_exec(*command, **options)
         if self._server is None:

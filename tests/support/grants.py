@@ -2,7 +2,7 @@
 
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite
-from target.model.api import JsonObject
+from target.api.protocol import JsonObject
 
 _READ_FIRST_BLOCK = bytes((0x28, 0, 0, 0, 0, 0, 0, 0, 1, 0))
 

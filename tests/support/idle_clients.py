@@ -6,7 +6,7 @@ from contextlib import ExitStack, asynccontextmanager, closing
 from urllib.parse import urlsplit
 
 from storage_model.process.tcp import HTTP_CONNECTION_LIMITS
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 
 
 @asynccontextmanager

@@ -9,8 +9,10 @@ from storage_model.pair.record import MAX_PAIRED_BYTES
 from storage_model.process.tcp import HTTP_CONNECTION_LIMITS
 from storage_model.reservations.persistent import MAXIMUM_REGISTRATIONS
 from storage_model.snapshot import MAX_RETAINED_SNAPSHOTS, MAX_SNAPSHOTS
+from target.api.protocol import MAX_REQUEST_BYTES
 from target.backup.archive import MAX_STORED_VOLUMES
 from target.backup.vault import MAX_BACKUPS, MAX_POINTS
+from target.catalog.rules import MAX_ACCESS_RULES, MAX_SCHEDULES, MAX_TOKENS, MAX_VOLUMES
 from target.ceph.record import MAX_GATEWAYS
 from target.configuration.portals import MAX_PORTAL_GROUPS, MAX_PORTALS
 from target.configuration.volumes import MAX_LUN, MAX_NAME_LENGTH
@@ -20,10 +22,8 @@ from target.iscsi.events import Limits
 from target.management.backup.scheduler import MAX_TRANSFERS_PER_VAULT
 from target.management.commands.vault_policy import MAX_SOURCES
 from target.management.setup.site_directory import MAX_TOKENS as MAX_JOIN_TOKENS
-from target.model.api import MAX_REQUEST_BYTES
 from target.model.backup.policy import MAX_HOLDS
 from target.model.backup.protocol import MAX_VOLUME_BYTES
-from target.model.management.rules import MAX_ACCESS_RULES, MAX_SCHEDULES, MAX_TOKENS, MAX_VOLUMES
 from target.replication.resync.resync_queue import MAX_CONCURRENT_RESYNCS
 from target.replication.witness.key_file import MAX_DATABASE_BYTES, MAX_KEYS
 from target.scsi.unit import limits as block_limits

@@ -7,10 +7,10 @@ from pathlib import Path
 
 from storage_model.protocol.hello_frames import Hello
 from storage_model.protocol.link_frames import Frame, FrameType
-from target.harness.waiting import wait_until
 from target.replication.link.connection import LinkConnection
 from target.replication.link.tls import LinkTls
 from target.replication.link.transport import LinkTransport
+from target.testing.harness.waiting import wait_until
 from tests.support.link_certificates import Authority
 
 ENDS = "30095", "30096"

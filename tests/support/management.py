@@ -9,8 +9,8 @@ from scripts.harness.managed_sites import run_module
 from storage_model.process.locations import ISCSI_SOCKET
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from target.api.client import ApiClient
-from target.harness.processes import ProcessResult
-from target.model.api import JsonObject
+from target.api.protocol import JsonObject
+from target.testing.harness.processes import ProcessResult
 
 TIMEOUT_SECONDS = 60.0
 

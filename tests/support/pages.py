@@ -13,7 +13,7 @@ from functools import cached_property
 from pathlib import Path
 from textwrap import dedent
 
-from target.harness.processes import ROOT
+from target.testing.harness.processes import ROOT
 
 __all__ = ["ROOT", "Block", "Page", "is_printed", "masked", "page", "pages"]
 DIRECTORIES = ("target", "initiator_shim", "storage_model", "scripts", "tests")

@@ -17,8 +17,8 @@ from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut,
 from storage_model.protocol.pair_status import PairStatus
 from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
 from target.faults.proxy import CutMode
-from target.harness.processes import ROOT
-from target.harness.waiting import wait_until
+from target.testing.harness.processes import ROOT
+from target.testing.harness.waiting import wait_until
 from tests.support.management import manage, reattach
 
 BLOCK = 512

@@ -6,8 +6,8 @@ import sys
 from pathlib import Path
 
 from storage_model.volume import Buffer, Volume
-from target.harness.waiting import wait_until
 from target.snapshots import write_back
+from target.testing.harness.waiting import wait_until
 
 PAUSED = "the restore is paused"
 

@@ -12,7 +12,7 @@ from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSites
 from storage_model.options.secret import Secret
-from target.harness.arrays import Program, Shim
+from target.testing.harness.arrays import Program, Shim
 
 QUORUM_LUN = 0
 

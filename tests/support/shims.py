@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from initiator_shim.initiator.transport import IscsiSession
-from target.harness.arrays import ArrayProgram, Shim
+from target.testing.harness.arrays import ArrayProgram, Shim
 
 RESERVE_6 = b"\x16" + bytes(5)
 RELEASE_6 = b"\x17" + bytes(5)

@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 from target.array.peer import Peer
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 
 DELAYED = "the first contact is delayed"
 

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.witness import EtcdProcess, WitnessProcess
-from target.harness.waiting import wait_until
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials
 from target.replication.witness.store import StoreUnreachable, WitnessEndpoint
+from target.testing.harness.waiting import wait_until
 
 
 @pytest.fixture(name="witness", params=["built-in", pytest.param("etcd", marks=pytest.mark.system)])

@@ -17,11 +17,11 @@ import pytest
 from scripts.harness.managed_sites import ManagedSites
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole
-from target.harness.processes import ROOT, ChildProcess, run_to_end
-from target.harness.waiting import wait_until
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials
 from target.replication.witness.store import StoreUnreachable, WitnessEndpoint
+from target.testing.harness.processes import ROOT, ChildProcess, run_to_end
+from target.testing.harness.waiting import wait_until
 from tests.support.pages import page
 
 DEADLINE = 60.0

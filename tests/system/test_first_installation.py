@@ -7,9 +7,9 @@ from contextlib import AsyncExitStack
 from ipaddress import IPv4Address
 from pathlib import Path
 
-from target.harness.arrays import ArrayProgram
-from target.harness.processes import ChildProcess
-from target.harness.waiting import wait_until
+from target.testing.harness.arrays import ArrayProgram
+from target.testing.harness.processes import ChildProcess
+from target.testing.harness.waiting import wait_until
 from tests.support.link_certificates import Authority
 from tests.system.linux.network import Namespace
 

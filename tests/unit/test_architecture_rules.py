@@ -361,7 +361,7 @@ def test_unexpected_top_level_entry_is_reported() -> None:
         ("scripts/benchmark/servers.py", "from tests.support.shims import shim", False),
         ("tests/unit/test_a.py", "from tests.unit.test_b import helper", False),
         ("tests/unit/test_a.py", "from tests.unit import test_b", False),
-        ("tests/unit/test_a.py", "from target.harness.arrays import Array", True),
+        ("tests/unit/test_a.py", "from target.testing.harness.arrays import Array", True),
     ],
 )
 def test_shared_code_is_imported_only_from_support_and_harness(path: str, statement: str, is_allowed: bool) -> None:

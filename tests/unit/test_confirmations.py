@@ -3,13 +3,13 @@
 import pytest
 
 from storage_model.errors import NotConfirmed, UserError
-from target.model.management.plan import Consent, Loss, LossKind, Plan
+from target.api.plan import Consent, Loss, LossKind, Plan
 from tests.support.pages import ROOT, pages
 
 DEFINITIONS = ("target/cli/arguments.py", "target/cli/confirmation.py", "target/cli/commands/path.py")
 CCI_FILES = ("target/cli/commands/cci/", "target/docs/cci.md")
 """The CCI commands have an option of that name with meanings of its own."""
-CCI_HINT_COUNTS = {"target/pair_control/hints.py": 5, "target/pair_control/takeover.py": 1}
+CCI_HINT_COUNTS = {"target/management/pair_control/hints.py": 5, "target/management/pair_control/takeover.py": 1}
 
 
 def test_only_the_reference_mentions_force() -> None:

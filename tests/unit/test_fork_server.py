@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from target.harness import processes
-from target.harness.arrays import ArrayProgram
-from target.harness.processes import run_to_end
-from target.harness.waiting import wait_until
+from target.testing.harness import processes
+from target.testing.harness.arrays import ArrayProgram
+from target.testing.harness.processes import run_to_end
+from target.testing.harness.waiting import wait_until
 from tests.support.array_command import ANY
 from tests.support.fork_server import ForkServer
 

@@ -7,7 +7,7 @@ only addition that breaks a client is a required argument of an existing command
 import json
 from collections.abc import Iterator
 
-from target.model.api import HTTP_STATUSES, JSON_TYPE, STREAM_TYPE, JsonObject
+from target.api.protocol import HTTP_STATUSES, JSON_TYPE, STREAM_TYPE, JsonObject
 from tests.upgrade.fact import Fact
 
 _IGNORED_KEYWORDS = frozenset({"title", "description", "properties", "required", "items", "prefixItems", "enum"})

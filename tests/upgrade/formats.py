@@ -23,14 +23,14 @@ from msgspec import inspect
 
 from storage_model.formats import Message, Stored, _Required, encode_json
 from storage_model.protocol.hello_frames import VERSIONS
+from target.api.protocol import API_VERSION
 from target.ceph.record import FORMAT_VERSION
 from target.configuration.schema import Table
-from target.harness.processes import ROOT
 from target.management.services.api.openapi import encode_openapi
-from target.model.api import API_VERSION
 from target.model.backup import records
 from target.replication.witness import key_file
 from target.state.metadata_store import get_state_format
+from target.testing.harness.processes import ROOT
 from tests.upgrade.api_format import describe_api
 from tests.upgrade.fact import Fact
 

@@ -23,10 +23,10 @@ import msgspec
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from storage_model.process.version import COMMIT, COMMIT_FILE, VERSION
-from target.harness.processes import ROOT
 from target.management.setup import commands, vault_settings, witness_service
 from target.management.setup.witness_access import resolve_token
 from target.network import certificates
+from target.testing.harness.processes import ROOT
 from tests.matrix.hosts import GOOD, VOLUME_BYTES
 from tests.upgrade.formats import NUMBERS, describe_formats, find_changes
 from tests.upgrade.frozen import (

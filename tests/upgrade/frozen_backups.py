@@ -7,8 +7,8 @@ from pathlib import Path
 
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from target.harness.waiting import wait_until
 from target.management.setup import commands
+from target.testing.harness.waiting import wait_until
 from tests.support.backups import RARELY, using
 from tests.support.pair_of_arrays import write_cdb
 from tests.upgrade.frozen import WITNESS_PORT, installation_in

@@ -5,8 +5,8 @@ from collections.abc import Callable
 
 import pytest
 
+from target.api.protocol import JSON_TYPE, JsonObject
 from target.management.services.api.openapi import encode_openapi
-from target.model.api import JSON_TYPE, JsonObject
 from tests.upgrade.api_format import describe_api
 from tests.upgrade.formats import find_changes
 

@@ -23,7 +23,7 @@ STEPS = {
     "witness": "raise FORMAT_VERSION in target/replication/witness/key_file.py, and keep reading the previous files",
     "ceph": "raise FORMAT_VERSION in target/ceph/record.py, and keep reading the previous record",
     "vault": "raise FORMAT_VERSION in target/model/backup/records.py, and keep reading the previous files",
-    "api": "raise API_VERSION in target/model/api.py, and keep serving the previous paths",
+    "api": "raise API_VERSION in target/api/protocol.py, and keep serving the previous paths",
 }
 
 

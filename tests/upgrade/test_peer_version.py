@@ -13,10 +13,10 @@ from storage_model.errors import UserError
 from storage_model.process.locations import SITE_RECORD_FILE
 from storage_model.process.version import VERSION
 from storage_model.protocol.hello_frames import AUTO_FAILOVER_VERSION, DISK_IDENTITY_VERSION, VERSIONS
-from target.harness.processes import ProcessResult, run_to_end
-from target.harness.waiting import wait_until
 from target.model.health.report import Finding, Health, Kind, Level
 from target.replication.witness.key_file import FILE_NAME, KeyDatabase
+from target.testing.harness.processes import ProcessResult, run_to_end
+from target.testing.harness.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 

@@ -18,9 +18,9 @@ from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.process.version import VERSION
 from storage_model.protocol.hello_frames import AUTO_FAILOVER_VERSION, VERSIONS
-from target.harness.processes import ROOT
-from target.harness.waiting import wait_until
 from target.model.health.report import Level
+from target.testing.harness.processes import ROOT
+from target.testing.harness.waiting import wait_until
 from tests.matrix.hosts import CONFLICT, GOOD, REGION_BYTES, VOLUME_BYTES, Host
 from tests.support.backups import read_all
 from tests.upgrade.formats import NUMBERS, describe_formats, find_changes

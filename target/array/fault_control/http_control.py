@@ -22,6 +22,7 @@ from storage_model.options.secret import Secret, has_token
 from storage_model.options.sizes import parse_size
 from storage_model.process.tcp import limit_http_connections, listen
 from storage_model.volume import VolumeError
+from target.api.protocol import JsonObject
 from target.array.fault_control.control import Testbed
 from target.array.fault_control.lookup import find_unit
 from target.array.fault_control.volume_control import MAX_BLOCK_IO_BYTES
@@ -29,7 +30,6 @@ from target.checks.rules import parse_rules
 from target.configuration.device_profiles.files import SHIPPED
 from target.faults.history import RequestRecord
 from target.faults.injector import SetFault
-from target.model.api import JsonObject
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 _LUN = r"/luns/{lun:\d{1,5}}"

@@ -11,12 +11,12 @@ from target.array.array import Array
 from target.array.fault_control.lookup import find_unit
 from target.array.reload import Reloader
 from target.array.served_volume import ServedVolume
+from target.catalog.rules import MAX_VOLUMES
 from target.configuration.config import ArrayConfig, assign_default_files
 from target.configuration.lun_history import first_free
 from target.configuration.schema import check_unique
 from target.configuration.volume_files import load_volume_option
 from target.configuration.volumes import VolumeConfig
-from target.model.management.rules import MAX_VOLUMES
 from target.scsi.unit.logical_unit import LogicalUnit
 
 MAX_BLOCK_IO_BYTES = 64 << 20

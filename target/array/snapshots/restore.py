@@ -21,6 +21,7 @@ from storage_model.errors import UserError
 from storage_model.pair.restored_wwid import make_restored_wwid
 from storage_model.snapshot import SnapshotRecord
 from storage_model.volume import VolumeError
+from target.api.progress import Progress
 from target.array.snapshots.sources import (
     ListChanges,
     RestoreProgress,
@@ -31,7 +32,6 @@ from target.array.snapshots.sources import (
     list_unfinished,
 )
 from target.array.volumes import ServedVolumes
-from target.model.management.progress import Progress
 from target.volumes.volume_identity import generate_volume_id
 
 if TYPE_CHECKING:

@@ -8,13 +8,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 
 from storage_model.options.sizes import format_bytes
-from target.cli.client import array_command
-from target.cli.commands.snapshot import AT_HELP, KEEP_HELP, NAME_HELP, add_notes, format_restored_volumes
-from target.cli.connection import SiteRule
-from target.model.backup.periods import format_age, format_timing
-from target.model.backup.protocol import RecoveryPoint
-from target.model.health.schedule_findings import suggest_repair
-from target.model.management.backup import (
+from target.api.commands.backup import (
     BACKUP_ADD,
     BACKUP_DELETE,
     BACKUP_EXPECT,
@@ -37,7 +31,13 @@ from target.model.management.backup import (
     ScheduleResult,
     VaultResult,
 )
-from target.pair_control.exit_codes import NOT_REACHED, OK, USER_ERROR
+from target.cli.client import array_command
+from target.cli.commands.snapshot import AT_HELP, KEEP_HELP, NAME_HELP, add_notes, format_restored_volumes
+from target.cli.connection import SiteRule
+from target.management.pair_control.exit_codes import NOT_REACHED, OK, USER_ERROR
+from target.model.backup.periods import format_age, format_timing
+from target.model.backup.protocol import RecoveryPoint
+from target.model.health.schedule_findings import suggest_repair
 from target.runtime.output.blocks import BAD, GOOD, WARNING, Block, Paragraph, Styled, Table
 from target.volumes.block_device import find_stable_path
 

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import tomli_w
 
+from target.api.commands.configuration import CONFIG_SHOW, RELOAD, ReloadResult
+from target.api.protocol import JsonObject
 from target.cli.client import array_command
 from target.cli.command import SURPLUS_WORD, LocalCommand
 from target.cli.connection import SiteRule
-from target.model.api import JsonObject
-from target.model.management.configuration import CONFIG_SHOW, RELOAD, ReloadResult
-from target.pair_control.exit_codes import OK
+from target.management.pair_control.exit_codes import OK
 
 
 def _format_reload(result: ReloadResult) -> str:

@@ -9,15 +9,15 @@ from storage_model.errors import UserError
 from storage_model.faults.syntax import parse_fault
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
 from storage_model.standards.scsi_sense import AscAscq
+from target.api.array_report import UnitReport
+from target.api.command import IS_CHANGED
+from target.api.plan import Plan
 from target.cli.client import ScsiCommand, add_json, print_plan
 from target.cli.connection import SiteRule
 from target.cli.scsi_pairs import ScsiPairs
-from target.model.array_report import UnitReport
-from target.model.management.command import IS_CHANGED
-from target.model.management.plan import Plan
-from target.pair_control.exit_codes import OK
-from target.pair_control.hints import general_hint
-from target.pair_control.selection import find_volume
+from target.management.pair_control.exit_codes import OK
+from target.management.pair_control.hints import general_hint
+from target.management.pair_control.selection import find_volume
 
 _FAULT_EPILOG = """\
 FAULT is EFFECT[,OPTION...], such as fail,on=read,lba=100 or 'hang,on=TEST UNIT READY,times=1'.

@@ -10,11 +10,7 @@ from typing import Any
 from initiator_shim.chap_arguments import load_account
 from initiator_shim.config import DEFAULT_LISTEN
 from storage_model.errors import UserError
-from target.cli.client import Call, array_command, choosing_command
-from target.cli.command import SURPLUS_WORD
-from target.cli.connection import SiteRule
-from target.model.management.catalog import Account
-from target.model.management.hosts import (
+from target.api.commands.hosts import (
     HOST_ADD,
     HOST_LIST,
     HOST_REATTACH,
@@ -29,6 +25,10 @@ from target.model.management.hosts import (
     ListedHost,
     Portal,
 )
+from target.catalog.catalog import Account
+from target.cli.client import Call, array_command, choosing_command
+from target.cli.command import SURPLUS_WORD
+from target.cli.connection import SiteRule
 from target.runtime.output.blocks import GOOD, WARNING, Cell, Output, Paragraph, Styled, Table
 
 _PATH_SETTINGS = """\

@@ -3,10 +3,10 @@
 import argparse
 import time
 
+from target.api.commands.job import JOB_CANCEL, JOB_LIST, CancelResult, JobInfo, JobList
 from target.cli.client import array_command
 from target.cli.connection import SiteRule
 from target.cli.progress_view import format_progress
-from target.model.management.job import JOB_CANCEL, JOB_LIST, CancelResult, JobInfo, JobList
 from target.runtime.output.blocks import Output, Table
 
 _CANCEL_EPILOG = """\

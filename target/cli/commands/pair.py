@@ -5,12 +5,7 @@ from collections.abc import Sequence
 from typing import get_args
 
 from storage_model.options.sizes import format_bytes, parse_copy_rate
-from target.cli.client import add_name, array_command
-from target.cli.command import SURPLUS_WORD
-from target.cli.connection import SiteRule, parse_seconds
-from target.cli.selection import add_owner
-from target.model.health.report import VolumeHealth
-from target.model.management.pair import (
+from target.api.commands.pair import (
     PAIR_RESYNC,
     PAIR_SPLIT,
     PAIR_SWAP,
@@ -27,9 +22,14 @@ from target.model.management.pair import (
     VolumeVerify,
     WaitState,
 )
-from target.pair_control.commands import check_resync
-from target.pair_control.exit_codes import NOT_REACHED, OK
-from target.pair_control.steps import parse_owner
+from target.cli.client import add_name, array_command
+from target.cli.command import SURPLUS_WORD
+from target.cli.connection import SiteRule, parse_seconds
+from target.cli.selection import add_owner
+from target.management.pair_control.commands import check_resync
+from target.management.pair_control.exit_codes import NOT_REACHED, OK
+from target.management.pair_control.steps import parse_owner
+from target.model.health.report import VolumeHealth
 
 _SPLIT_EPILOG = """\
 The secondary replica keeps its data, so the split itself needs no confirmation. New writes have only one copy until you

@@ -7,13 +7,13 @@ import os
 from collections.abc import Awaitable, Callable
 
 from storage_model.errors import ErrorCode, UserError
+from target.api.command import IS_CHANGED
 from target.cli.command import LocalCommand
 from target.cli.paths.commands import print_problem
 from target.cli.paths.grants import Grants, Holder, Installation, open_grants
 from target.cli.paths.needs import Need
 from target.cli.paths.permissions import PathUse, ServiceAccount
 from target.cli.systemd import ARRAY_SERVICE
-from target.model.management.command import IS_CHANGED
 from target.runtime.output.blocks import Table
 from target.runtime.output.streams import render
 from target.volumes.block_device import find_stable_path

@@ -12,12 +12,12 @@ from pathlib import Path
 from storage_model.errors import UserError
 from storage_model.options.address import ISCSI_PORT
 from storage_model.process.locations import default_state_dir
+from target.api.commands.configuration import POOL_PREFIX
+from target.api.protocol import JsonObject
 from target.cli.command import LocalCommand
 from target.cli.confirmation import add_confirmations
 from target.cli.systemd import ARRAY_SERVICE
 from target.management.setup.options import DEFAULT_RETENTION, LINK_PORT, VAULT_PORT
-from target.model.api import JsonObject
-from target.model.management.configuration import POOL_PREFIX
 
 _EPILOG = """\
 example:

@@ -6,13 +6,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from storage_model.errors import UserError
-from target.cli.client import Call, array_command, choosing_command
-from target.cli.command import LocalCommand
-from target.cli.commands.setup import add_state_arguments, add_store_arguments, check_store_arguments, run_setup
-from target.cli.connection import SiteRule
-from target.model.api import DEFAULT_API_PORT
-from target.model.management.api_access import API_SET, ApiSetRequest, ApiSetResult
-from target.model.management.configuration import (
+from target.api.commands.api_access import API_SET, ApiSetRequest, ApiSetResult
+from target.api.commands.configuration import (
     PORTAL_SET,
     STORE_SET,
     WEB_SET,
@@ -23,15 +18,8 @@ from target.model.management.configuration import (
     WebSetRequest,
     WebSetResult,
 )
-from target.model.management.grants import (
-    GRANT_LIST,
-    GRANT_REVOKE,
-    GRANT_ROTATE,
-    Grant,
-    GrantListResult,
-    GrantRotateResult,
-)
-from target.model.management.link import (
+from target.api.commands.grants import GRANT_LIST, GRANT_REVOKE, GRANT_ROTATE, Grant, GrantListResult, GrantRotateResult
+from target.api.commands.link import (
     LINK_MOVE,
     LINK_RECONNECT,
     LINK_REKEY,
@@ -42,7 +30,7 @@ from target.model.management.link import (
     LinkRekeyResult,
     LinkTrustResult,
 )
-from target.model.management.site import (
+from target.api.commands.site import (
     SITE_LIST,
     SITE_REMOVE,
     SITE_REPLACE,
@@ -50,6 +38,11 @@ from target.model.management.site import (
     SiteRemoveResult,
     SiteReplaceResult,
 )
+from target.api.protocol import DEFAULT_API_PORT
+from target.cli.client import Call, array_command, choosing_command
+from target.cli.command import LocalCommand
+from target.cli.commands.setup import add_state_arguments, add_store_arguments, check_store_arguments, run_setup
+from target.cli.connection import SiteRule
 from target.runtime.output.blocks import BAD, GOOD, Block, Cell, Output, Styled, Table
 
 _EPILOG = """\

@@ -7,18 +7,10 @@ from typing import Any
 
 from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes
-from target.cli.client import Call, array_command, choosing_command
-from target.cli.connection import SiteRule
-from target.model.management.backup import SNAPSHOT_SCHEDULE, SNAPSHOT_SCHEDULES, ScheduleList, ScheduleResult
-from target.model.management.exports import (
-    SNAPSHOT_EXPORT,
-    SNAPSHOT_UNEXPORT,
-    ExportRequest,
-    ExportResult,
-    UnexportResult,
-)
-from target.model.management.hosts import list_wwid_steps
-from target.model.management.snapshot import (
+from target.api.commands.backup import SNAPSHOT_SCHEDULE, SNAPSHOT_SCHEDULES, ScheduleList, ScheduleResult
+from target.api.commands.exports import SNAPSHOT_EXPORT, SNAPSHOT_UNEXPORT, ExportRequest, ExportResult, UnexportResult
+from target.api.commands.hosts import list_wwid_steps
+from target.api.commands.snapshot import (
     ABSENT,
     SNAPSHOT_CREATE,
     SNAPSHOT_DELETE,
@@ -29,6 +21,8 @@ from target.model.management.snapshot import (
     SnapshotList,
     SnapshotResult,
 )
+from target.cli.client import Call, array_command, choosing_command
+from target.cli.connection import SiteRule
 from target.runtime.output.blocks import BAD, GOOD, WARNING, Block, Paragraph, Styled, Table
 
 NAME_HELP = "name of a volume or a group"

@@ -9,18 +9,18 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from storage_model.errors import UserError
+from target.api.array_report import ArrayReport
 from target.api.client import ApiClient
+from target.api.commands.status import HEALTH, STATUS, HealthRequest, Status, StatusRequest
 from target.cli.array_view import format_array_report
 from target.cli.client import ApiCommand, add_json, add_name, print_result
 from target.cli.connection import SiteRule, parse_seconds
 from target.cli.health_view import present_health, present_status
 from target.cli.progress_view import RateEstimator, present_progress
 from target.cli.scsi_pairs import ScsiPairs
-from target.model.array_report import ArrayReport
+from target.management.pair_control.exit_codes import OK, UNREACHABLE
+from target.management.pair_control.status import report_health, report_status
 from target.model.health.report import Health
-from target.model.management.status import HEALTH, STATUS, HealthRequest, Status, StatusRequest
-from target.pair_control.exit_codes import OK, UNREACHABLE
-from target.pair_control.status import report_health, report_status
 from target.runtime.output.blocks import Block, Paragraph
 from target.runtime.output.streams import LiveOutput, render
 

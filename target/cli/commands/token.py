@@ -3,9 +3,9 @@
 import argparse
 import json
 
+from target.api.commands.api_access import TOKEN_ADD, TOKEN_REMOVE, ApiSite, TokenAddResult, TokenRemoveResult
 from target.cli.client import array_command
 from target.cli.connection import SiteRule
-from target.model.management.api_access import TOKEN_ADD, TOKEN_REMOVE, ApiSite, TokenAddResult, TokenRemoveResult
 
 _ADD_EPILOG = """\
 example:

@@ -8,15 +8,8 @@ from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import ARMED
-from target.cli.client import Call, array_command, choosing_command
-from target.cli.command import SURPLUS_WORD
-from target.cli.commands.pair import VERIFY
-from target.cli.connection import SiteRule
-from target.cli.health_view import style_state
-from target.cli.portal_command import run_with_cdbs
-from target.model.management.catalog import AUTO_FAILOVER, Mode, describe_fence
-from target.model.management.pair import VOLUME_ACTIVATE, ActivateRequest, ActivateResult
-from target.model.management.stores import (
+from target.api.commands.pair import VOLUME_ACTIVATE, ActivateRequest, ActivateResult
+from target.api.commands.stores import (
     VOLUME_ACCEPT,
     VOLUME_MOVE,
     AcceptResult,
@@ -24,7 +17,7 @@ from target.model.management.stores import (
     VolumeMoveResult,
     is_url,
 )
-from target.model.management.volumes import (
+from target.api.commands.volumes import (
     VOLUME_ADD,
     VOLUME_FLATTEN,
     VOLUME_GROW,
@@ -40,8 +33,15 @@ from target.model.management.volumes import (
     VolumeResult,
     VolumeSetRequest,
 )
-from target.pair_control.commands import activate
-from target.pair_control.exit_codes import NOT_REACHED, OK
+from target.catalog.catalog import AUTO_FAILOVER, Mode, describe_fence
+from target.cli.client import Call, array_command, choosing_command
+from target.cli.command import SURPLUS_WORD
+from target.cli.commands.pair import VERIFY
+from target.cli.connection import SiteRule
+from target.cli.health_view import style_state
+from target.cli.portal_command import run_with_cdbs
+from target.management.pair_control.commands import activate
+from target.management.pair_control.exit_codes import NOT_REACHED, OK
 from target.runtime.output.blocks import Output, Table
 from target.volumes.block_device import find_stable_path
 

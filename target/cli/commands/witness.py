@@ -13,15 +13,15 @@ from storage_model.process.locations import default_witness_dir
 from storage_model.process.secret_files import read_secret_file
 from storage_model.process.service import configure_logging, is_service
 from storage_model.process.standard_streams import non_blocking_streams, print_checked
+from target.api.commands.witness import WITNESS_REMOVE, WITNESS_SET, WitnessResult, WitnessSettings
+from target.api.plan import Loss, LossKind, Plan
+from target.api.prompt import confirm_plan
 from target.cli.client import array_command
 from target.cli.command import LocalCommand
 from target.cli.commands.setup import parse_port
 from target.cli.confirmation import add_confirmations, read_consent
 from target.cli.systemd import WITNESS_SERVICE
 from target.management.setup.options import WITNESS_PORT
-from target.model.management.plan import Loss, LossKind, Plan
-from target.model.management.witness import WITNESS_REMOVE, WITNESS_SET, WitnessResult, WitnessSettings
-from target.runtime.prompt import confirm_plan
 
 _MAX_FILE_BYTES = 16 << 10
 _ETCD_OPTIONS = ("ca", "certificate", "private_key", "user", "password_file", "keep_credentials")

@@ -9,17 +9,17 @@ from functools import partial
 from pathlib import Path
 
 from storage_model.errors import UserError
+from target.api.command import DRY_RUN
+from target.api.commands.backup import BACKUP_PROMOTE, BACKUP_RESTORE
+from target.api.commands.configuration import POOL_PREFIX, RELOAD, STORE_SET
+from target.api.commands.stores import VOLUME_MOVE, is_url
+from target.api.commands.volumes import VOLUME_ADD, VOLUME_REMOVE
+from target.api.protocol import JsonObject
 from target.cli.command import print_error
 from target.cli.paths.grants import Installation, granted_for_command, granted_for_reload
 from target.cli.paths.needs import Need, list_ceph_needs
 from target.cli.paths.permissions import PathUse, ServiceAccount
 from target.cli.systemd import ARRAY_SERVICE
-from target.model.api import JsonObject
-from target.model.management.backup import BACKUP_PROMOTE, BACKUP_RESTORE
-from target.model.management.command import DRY_RUN
-from target.model.management.configuration import POOL_PREFIX, RELOAD, STORE_SET
-from target.model.management.stores import VOLUME_MOVE, is_url
-from target.model.management.volumes import VOLUME_ADD, VOLUME_REMOVE
 from target.volumes.block_device import find_stable_path
 
 

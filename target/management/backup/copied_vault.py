@@ -7,12 +7,12 @@ from typing import Self
 from storage_model.errors import UserError
 from storage_model.process.locations import VAULT_DIRECTORY
 from storage_model.volume import VolumeError
+from target.api.command import CommandSpec, RequestT, ResultT
 from target.backup.directory import VaultDirectory
 from target.backup.vault import Vault
 from target.management.setup.options import DEFAULT_RETENTION
 from target.model.backup.policy import Rules
 from target.model.backup.retention import parse_retention
-from target.model.management.command import CommandSpec, RequestT, ResultT
 
 
 class CopiedVault:

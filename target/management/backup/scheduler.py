@@ -30,6 +30,8 @@ from storage_model.pair.replica_state import DataState
 from storage_model.pair.states import PairRole
 from storage_model.snapshot import SnapshotKind, SnapshotState
 from storage_model.volume import VolumeError
+from target.api.commands.backup import NewerPoint, Promotion, ScheduleKind, ScheduleStatus
+from target.api.commands.snapshot import SnapshotInfo
 from target.array.array import Array
 from target.array.reload import Reloader
 from target.array.served_volume import ServedVolume, make_throttle
@@ -37,6 +39,15 @@ from target.array.snapshots.operations import check_consistent, take_snapshot
 from target.backup.copier import Copier
 from target.backup.peer_tracking import PeerTrackers
 from target.backup.transfer import Upload
+from target.catalog.catalog import (
+    BACKUP,
+    SCHEDULE,
+    BackupSchedule,
+    Mode,
+    SnapshotSchedule,
+    name_entry,
+)
+from target.catalog.rules import list_held
 from target.configuration.pairs import describe_member
 from target.management.backup.provenance import (
     Marks,
@@ -61,17 +72,6 @@ from target.model.backup.protocol import (
     VolumeShape,
     is_repairable,
 )
-from target.model.management.backup import NewerPoint, Promotion, ScheduleKind, ScheduleStatus
-from target.model.management.catalog import (
-    BACKUP,
-    SCHEDULE,
-    BackupSchedule,
-    Mode,
-    SnapshotSchedule,
-    name_entry,
-)
-from target.model.management.rules import list_held
-from target.model.management.snapshot import SnapshotInfo
 from target.replication.data_path.host_access import AccessCase, classify_access
 from target.runtime.background_tasks import RunningTasks
 from target.runtime.pacer import PacedJob

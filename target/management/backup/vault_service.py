@@ -12,6 +12,8 @@ from storage_model.errors import UserError
 from storage_model.options.token import VaultToken
 from storage_model.process.locations import SECRETS_DIRECTORY, VAULT_DIRECTORY
 from storage_model.volume import VolumeError
+from target.api.command import CommandSpec, RequestT, ResultT
+from target.api.commands.backup import NewerPoint, Promotion, ScheduleKind, ScheduleStatus
 from target.array.array import Array
 from target.array.reload import Reloader
 from target.backup.directory import VaultDirectory
@@ -22,8 +24,6 @@ from target.management.backup.transport import VaultServer
 from target.management.setup.vault_settings import CERTIFICATE_FILE, VaultSettings, save_settings
 from target.model.backup.protocol import VaultAccess, WriteRequest, is_repairable
 from target.model.health.facts import AbandonedRestore, DamagedBackup, VaultFacts
-from target.model.management.backup import NewerPoint, Promotion, ScheduleKind, ScheduleStatus
-from target.model.management.command import CommandSpec, RequestT, ResultT
 from target.network.key_pair import KeyPair
 from target.network.tls import create_context, read_pem
 from target.runtime.background_tasks import BackgroundTasks

@@ -12,16 +12,8 @@ from dataclasses import replace
 from storage_model.errors import UserError
 from storage_model.options.address import Address, is_wildcard_address, split_address
 from storage_model.options.token import API_TOKEN_PREFIX, redact_tokens
-from target.array.portals import list_portals
-from target.configuration.api_listener import ApiListener
-from target.configuration.volumes import check_name
-from target.management.commands.catalog_change import CatalogChange, Unfinished, changing_catalog
-from target.management.commands.configuration import check_is_this_site
-from target.management.commands.listener_probe import probe_listener
-from target.management.execution.context import Context, PeerUnavailable, handles, step
-from target.management.setup.greeting import format_fingerprint
-from target.model.api import DEFAULT_API_PORT
-from target.model.management.api_access import (
+from target.api.command import Request
+from target.api.commands.api_access import (
     API_SET,
     TOKEN_ADD,
     TOKEN_REMOVE,
@@ -33,10 +25,18 @@ from target.model.management.api_access import (
     TokenRemoveRequest,
     TokenRemoveResult,
 )
-from target.model.management.catalog import ApiToken
-from target.model.management.command import Request
-from target.model.management.plan import Plan
-from target.model.management.rules import check_change
+from target.api.plan import Plan
+from target.api.protocol import DEFAULT_API_PORT
+from target.array.portals import list_portals
+from target.catalog.catalog import ApiToken
+from target.catalog.rules import check_change
+from target.configuration.api_listener import ApiListener
+from target.configuration.volumes import check_name
+from target.management.commands.catalog_change import CatalogChange, Unfinished, changing_catalog
+from target.management.commands.configuration import check_is_this_site
+from target.management.commands.listener_probe import probe_listener
+from target.management.execution.context import Context, PeerUnavailable, handles, step
+from target.management.setup.greeting import format_fingerprint
 from target.network.certificates import format_pinned_key, generate_service_certificate
 
 _TOKEN_BYTES = 20

@@ -1,4 +1,4 @@
-"""The pairs of this array and of its peer, as the operations of ``target.pair_control`` reach them. [IO]
+"""The pairs of this array and of its peer, as the operations of ``target.management.pair_control`` reach them. [IO]
 
 Nothing here takes the command lock or waits for a connection, so a stuck command or a lost site delays no takeover.
 """
@@ -23,6 +23,9 @@ from storage_model.protocol.pair_cdb import (
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, mark_shared_names
 from storage_model.snapshot import UNLIMITED_BYTES
 from storage_model.standards.scsi_sense_codes import format_sense
+from target.api.array_report import ArrayReport
+from target.api.command import Request
+from target.api.commands.pair import PairUsage, ReplicaUsage, UsageRequest
 from target.array.quorum_hosts import list_quorum_hosts
 from target.configuration.portals import all_portal_groups
 from target.management.commands.status_document import UNRESTRICTED_NEXUS
@@ -34,11 +37,8 @@ from target.management.execution.context import (
     require_trusted_link,
     step,
 )
-from target.model.array_report import ArrayReport
-from target.model.management.command import Request
-from target.model.management.pair import PairUsage, ReplicaUsage, UsageRequest
-from target.pair_control.access import Rejection
-from target.pair_control.display import PairUnit
+from target.management.pair_control.access import Rejection
+from target.management.pair_control.display import PairUnit
 from target.scsi.commands.pair_control import build_unit_status, read_pair_names, request_change, require_pair
 from target.scsi.unit.logical_unit import LogicalUnit
 

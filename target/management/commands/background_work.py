@@ -7,9 +7,9 @@ import time
 from collections.abc import Callable, Hashable, Iterator
 from dataclasses import dataclass
 
+from target.api.progress import Progress
 from target.management.execution.context import Context
-from target.model.management.progress import Progress
-from target.pair_control.progress import is_copying, is_restoring, is_verifying, measure_progress
+from target.management.pair_control.progress import is_copying, is_restoring, is_verifying, measure_progress
 from target.replication.control.control import PairControl
 
 

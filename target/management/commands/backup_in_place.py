@@ -22,6 +22,11 @@ from storage_model.options.sizes import format_exact_size
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.snapshot import PointRestore, RestoreSize, SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import VolumeError
+from target.api.command import Request
+from target.api.commands.backup import BackupRestoreRequest, BackupRestoreResult
+from target.api.commands.snapshot import SnapshotInfo
+from target.api.plan import Loss, LossKind, Plan, SpaceNeed
+from target.api.progress import Progress
 from target.array.array import Array
 from target.array.snapshots.point_source import PointOrder, PointSource
 from target.array.snapshots.sources import SnapshotSource, UnfinishedPoint, list_unfinished
@@ -64,11 +69,6 @@ from target.management.execution.context import Context, intent
 from target.management.execution.space import list_store_needs
 from target.model.backup.protocol import LIST, ListRequest, RecoveryPoint, VaultAccess, VolumeShape
 from target.model.health.report import list_names
-from target.model.management.backup import BackupRestoreRequest, BackupRestoreResult
-from target.model.management.command import Request
-from target.model.management.plan import Loss, LossKind, Plan, SpaceNeed
-from target.model.management.progress import Progress
-from target.model.management.snapshot import SnapshotInfo
 from target.replication.resync.images import describe_inconsistency
 
 log = logging.getLogger("pairvol.management")

@@ -5,6 +5,13 @@ from dataclasses import replace
 from functools import partial
 
 from storage_model.errors import UserError
+from target.api.commands.backup import (
+    BACKUP_PROMOTE,
+    BACKUP_RESTORE,
+    BackupRestoreRequest,
+    BackupRestoreResult,
+    PromoteRequest,
+)
 from target.backup.vault import Vault
 from target.configuration.volumes import Pending, PointUse
 from target.management.commands.backup_in_place import abort_in_place, check_options, find_volume, restore_in_place
@@ -14,13 +21,6 @@ from target.management.commands.restored_volumes import add_new_volumes, adding_
 from target.management.commands.schedules import check_backup_name, connect, explain_no_backup, require_vault
 from target.management.execution.context import Context, handles
 from target.model.backup.protocol import RecoveryPoint, VaultAccess
-from target.model.management.backup import (
-    BACKUP_PROMOTE,
-    BACKUP_RESTORE,
-    BackupRestoreRequest,
-    BackupRestoreResult,
-    PromoteRequest,
-)
 
 
 @handles(BACKUP_RESTORE)

@@ -7,22 +7,8 @@ from pathlib import Path
 
 from storage_model.errors import UserError
 from storage_model.options.address import Address, is_wildcard_address, split_address
-from target.array.reload import check_reloadable
-from target.configuration.config import ArrayConfig, config_document
-from target.configuration.credentials import changed_secrets, load_secrets
-from target.configuration.portals import all_portal_groups
-from target.configuration.reload import describe_changes, volume_changes
-from target.configuration.schema import parse_address
-from target.configuration.site_record import DefaultStore, Setup
-from target.configuration.volume_files import keep_equivalent_paths
-from target.management.commands.hosts import list_sessions
-from target.management.commands.listener_probe import probe_listener
-from target.management.execution.context import Context, handles
-from target.management.setup.default_store import check_default_store, parse_default_store
-from target.management.setup.site_directory import SiteDirectory
-from target.model.api import JsonObject
-from target.model.management.command import Request
-from target.model.management.configuration import (
+from target.api.command import Request
+from target.api.commands.configuration import (
     CONFIG_SHOW,
     PORTAL_SET,
     RELOAD,
@@ -36,7 +22,21 @@ from target.model.management.configuration import (
     WebSetRequest,
     WebSetResult,
 )
-from target.model.management.plan import Loss, LossKind, Plan
+from target.api.plan import Loss, LossKind, Plan
+from target.api.protocol import JsonObject
+from target.array.reload import check_reloadable
+from target.configuration.config import ArrayConfig, config_document
+from target.configuration.credentials import changed_secrets, load_secrets
+from target.configuration.portals import all_portal_groups
+from target.configuration.reload import describe_changes, volume_changes
+from target.configuration.schema import parse_address
+from target.configuration.site_record import DefaultStore, Setup
+from target.configuration.volume_files import keep_equivalent_paths
+from target.management.commands.hosts import list_sessions
+from target.management.commands.listener_probe import probe_listener
+from target.management.execution.context import Context, handles
+from target.management.setup.default_store import check_default_store, parse_default_store
+from target.management.setup.site_directory import SiteDirectory
 from target.network.listening_sockets import Purpose
 from target.volumes.store_access import access_store
 

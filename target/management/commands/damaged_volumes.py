@@ -18,11 +18,16 @@ from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairVerb
 from storage_model.pair.timeouts import WITNESS_POLL_INTERVAL_SECONDS, WITNESS_POLLS_PER_GENERATION
 from storage_model.volume import MediumFailure
+from target.api.command import Request
+from target.api.commands.backup import BackupRestoreRequest
+from target.api.plan import Loss, LossKind, Plan
 from target.array.array import Array
 from target.array.offline_volumes import OfflineCause
 from target.array.peer import Peer
 from target.array.served_volume import ServedVolume
 from target.array.store_identity import StoreRefused
+from target.catalog.catalog import Mode
+from target.catalog.groups import Member
 from target.configuration.site_record import DefaultStore, Store
 from target.configuration.volumes import VolumeConfig
 from target.management.commands.volume.accept import list_snapshot_losses
@@ -40,15 +45,10 @@ from target.management.reconcile.site_volume import find_store
 from target.management.reconcile.stores import list_overwrite_losses
 from target.model.health.facts import CauseKind
 from target.model.health.report import list_names
-from target.model.management.backup import BackupRestoreRequest
-from target.model.management.catalog import Mode
-from target.model.management.command import Request
-from target.model.management.groups import Member
-from target.model.management.plan import Loss, LossKind, Plan
-from target.model.store_verdict import StoreVerdict
 from target.replication.control.store_change import locked_for_store_change
 from target.replication.resync.data_scan import Content
 from target.snapshots.file_store import SnapshotsUnavailable
+from target.state.store_verdict import StoreVerdict
 
 PEER_SILENCE_SECONDS = 1.5 * WITNESS_POLLS_PER_GENERATION * WITNESS_POLL_INTERVAL_SECONDS
 """The time within which a running peer increments its witness generation."""

@@ -13,6 +13,17 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.snapshot import SnapshotExport, SnapshotExported, SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import VolumeError
+from target.api.commands.exports import (
+    SNAPSHOT_EXPORT,
+    SNAPSHOT_UNEXPORT,
+    ExportedLun,
+    ExportRequest,
+    ExportResult,
+    UnexportResult,
+)
+from target.api.commands.hosts import expand_short_name
+from target.api.commands.snapshot import SnapshotRequest
+from target.api.plan import Loss, LossKind, Plan
 from target.array.portals import list_portals
 from target.array.snapshots.exports import make_export_identity
 from target.array.snapshots.operations import find_snapshot
@@ -21,17 +32,6 @@ from target.iscsi.access import ALLOW_ALL, NOBODY, AccessRule
 from target.management.commands.snapshots import execute_at_site, list_space_needs
 from target.management.commands.volume.facts import VolumeRequest, inspect_site
 from target.management.execution.context import Context, handles, step
-from target.model.management.exports import (
-    SNAPSHOT_EXPORT,
-    SNAPSHOT_UNEXPORT,
-    ExportedLun,
-    ExportRequest,
-    ExportResult,
-    UnexportResult,
-)
-from target.model.management.hosts import expand_short_name
-from target.model.management.plan import Loss, LossKind, Plan
-from target.model.management.snapshot import SnapshotRequest
 from target.scsi.unit.lun_mask import NO_RULES
 from target.volumes.volume_identity import generate_volume_id
 

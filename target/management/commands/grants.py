@@ -13,14 +13,9 @@ from pathlib import Path
 from storage_model.errors import ErrorCode, UserError
 from storage_model.options.secret import SecretSource
 from storage_model.process.locations import SECRETS_DIRECTORY
-from target.configuration.derivation import WEB_PASSWORD
-from target.iscsi.access import NOBODY
-from target.management.execution.context import Context, PeerUnavailable, handles, step
-from target.management.setup.greeting import format_fingerprint
-from target.management.setup.site_directory import SiteDirectory
-from target.model.management.backup import FIRST_SOURCE
-from target.model.management.command import Request
-from target.model.management.grants import (
+from target.api.command import Request
+from target.api.commands.backup import FIRST_SOURCE
+from target.api.commands.grants import (
     GRANT_LIST,
     GRANT_REVOKE,
     GRANT_ROTATE,
@@ -31,7 +26,12 @@ from target.model.management.grants import (
     GrantRevokeResult,
     GrantRotateResult,
 )
-from target.model.management.plan import Plan
+from target.api.plan import Plan
+from target.configuration.derivation import WEB_PASSWORD
+from target.iscsi.access import NOBODY
+from target.management.execution.context import Context, PeerUnavailable, handles, step
+from target.management.setup.greeting import format_fingerprint
+from target.management.setup.site_directory import SiteDirectory
 from target.network.certificates import is_self_signed, list_expiry_dates
 
 

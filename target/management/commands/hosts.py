@@ -19,19 +19,8 @@ from storage_model.options.address import peer_address, split_address
 from storage_model.options.secret import make_secret
 from storage_model.options.token import ShimToken
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name, name_shim
-from target.array.portals import list_portals
-from target.configuration.access import check_chap_user, parse_network
-from target.configuration.config import check_iqn
-from target.events.history import select_events
-from target.iscsi.access import NOBODY, AccessRule
-from target.iscsi.transport import PortalConnection
-from target.management.commands.catalog_change import CatalogChange, changing_catalog
-from target.management.execution.context import Context, PeerUnavailable, handles, step
-from target.management.reconcile.site_volume import SiteVolume
-from target.model.management.catalog import Account, Catalog, Host, VolumeMapping
-from target.model.management.command import Request
-from target.model.management.groups import Groups, Member
-from target.model.management.hosts import (
+from target.api.command import Request
+from target.api.commands.hosts import (
     HOST_ADD,
     HOST_LIST,
     HOST_REMOVE,
@@ -48,8 +37,19 @@ from target.model.management.hosts import (
     SiteHosts,
     expand_short_name,
 )
-from target.model.management.plan import Loss, LossKind, Plan
-from target.model.management.rules import SiteInventory, check_change
+from target.api.plan import Loss, LossKind, Plan
+from target.array.portals import list_portals
+from target.catalog.catalog import Account, Catalog, Host, VolumeMapping
+from target.catalog.groups import Groups, Member
+from target.catalog.rules import SiteInventory, check_change
+from target.configuration.access import check_chap_user, parse_network
+from target.configuration.config import check_iqn
+from target.events.history import select_events
+from target.iscsi.access import NOBODY, AccessRule
+from target.iscsi.transport import PortalConnection
+from target.management.commands.catalog_change import CatalogChange, changing_catalog
+from target.management.execution.context import Context, PeerUnavailable, handles, step
+from target.management.reconcile.site_volume import SiteVolume
 
 log = logging.getLogger("pairvol.management")
 

@@ -18,6 +18,20 @@ from storage_model.errors import UserError
 from storage_model.formats import Message
 from storage_model.options.address import Address, is_wildcard_address, split_address
 from storage_model.pair.states import FenceLevel, PairState
+from target.api.command import Request
+from target.api.commands.link import (
+    LINK_MOVE,
+    LINK_RECONNECT,
+    LINK_REKEY,
+    LINK_TRUST,
+    LinkMoveRequest,
+    LinkMoveResult,
+    LinkReconnectResult,
+    LinkRekeyResult,
+    LinkTrustRequest,
+    LinkTrustResult,
+)
+from target.api.plan import Plan
 from target.array.peer import Peer
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.site_record import Setup
@@ -34,20 +48,6 @@ from target.management.execution.context import (
 )
 from target.management.setup.greeting import fetch_greeting, format_fingerprint
 from target.management.setup.site_directory import check_is_local
-from target.model.management.command import Request
-from target.model.management.link import (
-    LINK_MOVE,
-    LINK_RECONNECT,
-    LINK_REKEY,
-    LINK_TRUST,
-    LinkMoveRequest,
-    LinkMoveResult,
-    LinkReconnectResult,
-    LinkRekeyResult,
-    LinkTrustRequest,
-    LinkTrustResult,
-)
-from target.model.management.plan import Plan
 from target.network.listening_sockets import Purpose
 from target.replication.control.first_contact import Hold
 from target.replication.link.tls import LinkTls, generate_certificate

@@ -5,13 +5,13 @@ from contextlib import suppress
 
 from storage_model.errors import UnknownName, UserError, suggest_name
 from storage_model.nexus import is_full_name
+from target.api.command import Request
+from target.api.commands.events import EVENTS, Cursor, Event, EventsRequest, EventsResult
+from target.api.protocol import MAX_REPLY_BYTES, JsonObject
+from target.catalog.groups import Groups
 from target.events.history import MAX_EVENTS, select_events
 from target.management.commands.status_document import report_array
 from target.management.execution.context import Context, handles, step
-from target.model.api import MAX_REPLY_BYTES, JsonObject
-from target.model.management.command import Request
-from target.model.management.events import EVENTS, Cursor, Event, EventsRequest, EventsResult
-from target.model.management.groups import Groups
 
 COPY_INTERVAL_SECONDS = 2.0
 """How often an array fetches its peer's new events. If a site is lost, the copy lacks the events of this period."""

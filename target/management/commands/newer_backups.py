@@ -4,13 +4,13 @@ import asyncio
 from contextlib import suppress
 
 from storage_model.errors import UserError
+from target.api.commands.backup import NewerPoint
+from target.api.plan import Loss, LossKind, Plan
 from target.backup.vault import Vault
 from target.management.backup.scheduler import BackupJob
 from target.management.execution.context import Context
 from target.model.backup.protocol import LIST, Inventory, ListRequest, RecoveryPoint, VaultAccess
 from target.model.health.report import list_names
-from target.model.management.backup import NewerPoint
-from target.model.management.plan import Loss, LossKind, Plan
 
 VAULT_TIMEOUT_SECONDS = 2.0
 """How long a vault may delay a takeover. After that, its last reply is used."""

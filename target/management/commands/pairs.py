@@ -1,4 +1,4 @@
-"""The handlers of the commands on pairs, ``health`` and ``status``. Their logic is in ``target.pair_control``. [IO]"""
+"""The handlers of the commands on pairs, ``health`` and ``status``. Their logic is in ``pair_control``. [IO]"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
@@ -6,12 +6,8 @@ from contextlib import suppress
 from functools import partial
 
 from storage_model.errors import UserError
-from target.management.commands.array_pairs import ArrayPairs, gather_usage
-from target.management.commands.newer_backups import present_with_backups
-from target.management.execution.context import Context, handles
-from target.model.array_report import ArrayReport
-from target.model.health.report import Health
-from target.model.management.pair import (
+from target.api.array_report import ArrayReport
+from target.api.commands.pair import (
     PAIR_RESYNC,
     PAIR_SPLIT,
     PAIR_SWAP,
@@ -36,11 +32,15 @@ from target.model.management.pair import (
     VerifyRequest,
     WaitRequest,
 )
-from target.model.management.plan import Plan
-from target.model.management.status import HEALTH, STATUS, HealthRequest, Status, StatusRequest
-from target.pair_control import commands, status
-from target.pair_control.commands import Operator
-from target.pair_control.selection import Selection, find_selected
+from target.api.commands.status import HEALTH, STATUS, HealthRequest, Status, StatusRequest
+from target.api.plan import Plan
+from target.management.commands.array_pairs import ArrayPairs, gather_usage
+from target.management.commands.newer_backups import present_with_backups
+from target.management.execution.context import Context, handles
+from target.management.pair_control import commands, status
+from target.management.pair_control.commands import Operator
+from target.management.pair_control.selection import Selection, find_selected
+from target.model.health.report import Health
 
 
 def _make_operator(context: Context, verb: str, present: Callable[[Plan], Awaitable[None]] | None = None) -> Operator:

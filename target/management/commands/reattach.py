@@ -8,17 +8,17 @@ from contextlib import AsyncExitStack, suppress
 
 from storage_model.errors import ErrorCode, UserError
 from storage_model.nexus import is_full_name, normalise_name
-from target.management.execution.context import Context, PeerUnavailable, Site, handles, is_link_trusted, step
-from target.model.health.report import list_names
-from target.model.management.command import Request
-from target.model.management.hosts import (
+from target.api.command import Request
+from target.api.commands.hosts import (
     HOST_REATTACH,
     HostReattachRequest,
     HostReattachResult,
     ReattachedDisk,
     expand_short_name,
 )
-from target.model.management.plan import Loss, LossKind, Plan
+from target.api.plan import Loss, LossKind, Plan
+from target.management.execution.context import Context, PeerUnavailable, Site, handles, is_link_trusted, step
+from target.model.health.report import list_names
 
 
 class _Order(Request, frozen=True):

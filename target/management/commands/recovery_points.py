@@ -8,6 +8,12 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from storage_model.errors import UserError
+from target.api.commands.backup import (
+    LATEST,
+    PromoteRequest,
+)
+from target.api.plan import Loss, LossKind, Plan
+from target.api.progress import Progress
 from target.backup.copier import Copier
 from target.backup.images import VolumeImage
 from target.backup.transfer import download, explain_damage, name_point, verify_point
@@ -26,12 +32,6 @@ from target.model.backup.protocol import (
     ReleaseRequest,
     VaultAccess,
 )
-from target.model.management.backup import (
-    LATEST,
-    PromoteRequest,
-)
-from target.model.management.plan import Loss, LossKind, Plan
-from target.model.management.progress import Progress
 from target.runtime.pacer import PacedJob
 
 _MAX_SUGGESTIONS = 3

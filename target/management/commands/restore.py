@@ -14,11 +14,17 @@ from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, is_shim_name
 from storage_model.snapshot import RestoreSize, describe_lost_regions, describe_suspicion
+from target.api.command import Request
+from target.api.commands.hosts import list_replacement_steps
+from target.api.commands.snapshot import SNAPSHOT_RESTORE, RestoreRequest, RestoreResult, SnapshotInfo
+from target.api.plan import Loss, LossKind, Plan, SpaceNeed
 from target.array.array import Array
 from target.array.served_volume import ServedVolume
 from target.array.snapshots.operations import find_snapshot, find_volumes
 from target.array.snapshots.pairs import SETTLE_SECONDS, RestoredPairs
 from target.array.snapshots.sources import RestoreSource, RestoreSubject, SnapshotSource
+from target.catalog.catalog import Catalog
+from target.catalog.groups import Groups
 from target.management.commands.newer_backups import list_backup_jobs
 from target.management.commands.other_site import advise_running_at
 from target.management.commands.snapshots import (
@@ -30,14 +36,8 @@ from target.management.commands.snapshots import (
     report_while,
 )
 from target.management.execution.context import Context, PeerUnavailable, Wait, handles, intent, is_link_trusted, step
+from target.management.pair_control.progress import GroupProgress
 from target.model.health.report import list_names
-from target.model.management.catalog import Catalog
-from target.model.management.command import Request
-from target.model.management.groups import Groups
-from target.model.management.hosts import list_replacement_steps
-from target.model.management.plan import Loss, LossKind, Plan, SpaceNeed
-from target.model.management.snapshot import SNAPSHOT_RESTORE, RestoreRequest, RestoreResult, SnapshotInfo
-from target.pair_control.progress import GroupProgress
 from target.replication.control.control import PairControl
 from target.replication.data_path.status_report import build_pair_status
 from target.replication.replica.replica import Replica

@@ -23,10 +23,16 @@ from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.restored_wwid import make_restored_wwid
 from storage_model.volume import SpaceExhausted, VolumeError
+from target.api.command import Request
+from target.api.commands.backup import BackupRestoreResult, PromoteRequest
+from target.api.commands.volumes import VolumeResult
+from target.api.plan import Loss, LossKind, Plan, SpaceNeed
 from target.array.served_volume import ServedVolume
 from target.backup.copier import measure_data
 from target.backup.images import VaultImage, VolumeImage
 from target.backup.transfer import name_point
+from target.catalog.catalog import AUTO_FAILOVER, Mode, VolumeSettings
+from target.catalog.groups import Member
 from target.configuration.derivation import check_volume
 from target.configuration.site_record import Store, VolumeRecord
 from target.configuration.volumes import Pending, PointUse, SourcePoint, check_name
@@ -55,12 +61,6 @@ from target.management.execution.context import Context, Wait, intent
 from target.management.execution.space import list_store_needs
 from target.management.reconcile.site_volume import SiteVolume, abandon_restored, create_volumes, show_restored
 from target.model.backup.protocol import LEASE, LIST, ListRequest, PointRequest, RecoveryPoint, VaultAccess, VolumeShape
-from target.model.management.backup import BackupRestoreResult, PromoteRequest
-from target.model.management.catalog import AUTO_FAILOVER, Mode, VolumeSettings
-from target.model.management.command import Request
-from target.model.management.groups import Member
-from target.model.management.plan import Loss, LossKind, Plan, SpaceNeed
-from target.model.management.volumes import VolumeResult
 from target.volumes.store_access import access_store
 from target.volumes.volume_identity import generate_volume_id
 

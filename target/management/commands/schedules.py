@@ -13,8 +13,41 @@ from storage_model.errors import ErrorCode, UserError
 from storage_model.options.sizes import parse_copy_rate
 from storage_model.options.token import VaultToken
 from storage_model.snapshot import MAX_RETAINED_SNAPSHOTS, SnapshotKind
+from target.api.command import Request
+from target.api.commands.backup import (
+    BACKUP_ADD,
+    BACKUP_LIST,
+    BACKUP_REMOVE,
+    BACKUP_RUN,
+    DEFAULT_INTERVAL,
+    SNAPSHOT_SCHEDULE,
+    SNAPSHOT_SCHEDULES,
+    BackupAddRequest,
+    BackupList,
+    BackupListRequest,
+    BackupRemoveRequest,
+    BackupRequest,
+    ListedPoint,
+    ScheduleKind,
+    ScheduleList,
+    ScheduleRequest,
+    ScheduleResult,
+)
+from target.api.commands.snapshot import SnapshotListRequest
+from target.api.plan import Loss, LossKind, Plan
+from target.api.progress import Progress
 from target.array.served_volume import ServedVolume
 from target.array.snapshots.operations import check_consistent, find_volumes
+from target.catalog.catalog import (
+    BACKUP,
+    SCHEDULE,
+    BackupSchedule,
+    Catalog,
+    Schedule,
+    SnapshotSchedule,
+    name_entry,
+)
+from target.catalog.rules import check_change, list_held
 from target.configuration.volumes import check_name
 from target.management.backup.copied_vault import CopiedVault
 from target.management.backup.scheduler import BackupJob, describe_source, find_served, list_members
@@ -36,39 +69,6 @@ from target.model.backup.periods import (
 from target.model.backup.protocol import LIST, ListRequest, RecoveryPoint, VaultAccess
 from target.model.backup.retention import parse_retention
 from target.model.health.report import list_names
-from target.model.management.backup import (
-    BACKUP_ADD,
-    BACKUP_LIST,
-    BACKUP_REMOVE,
-    BACKUP_RUN,
-    DEFAULT_INTERVAL,
-    SNAPSHOT_SCHEDULE,
-    SNAPSHOT_SCHEDULES,
-    BackupAddRequest,
-    BackupList,
-    BackupListRequest,
-    BackupRemoveRequest,
-    BackupRequest,
-    ListedPoint,
-    ScheduleKind,
-    ScheduleList,
-    ScheduleRequest,
-    ScheduleResult,
-)
-from target.model.management.catalog import (
-    BACKUP,
-    SCHEDULE,
-    BackupSchedule,
-    Catalog,
-    Schedule,
-    SnapshotSchedule,
-    name_entry,
-)
-from target.model.management.command import Request
-from target.model.management.plan import Loss, LossKind, Plan
-from target.model.management.progress import Progress
-from target.model.management.rules import check_change, list_held
-from target.model.management.snapshot import SnapshotListRequest
 
 _ScheduleT = TypeVar("_ScheduleT", bound=Schedule)
 

@@ -11,16 +11,8 @@ from storage_model.pair.record import PairRefused
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.pair.tiebreak import is_failover_ready
 from storage_model.pair.timeouts import REPLACEMENT_WAIT_SECONDS
-from target.array.peer import Peer
-from target.array.portals import list_portals
-from target.configuration.config import ArrayConfig
-from target.management.commands.link import is_this_site, require_setup, wait_until
-from target.management.execution.context import Context, handles, require_second_site, step
-from target.management.setup.site_directory import Joins, Outage, SiteDirectory
-from target.model.health.report import list_names
-from target.model.management.command import Request
-from target.model.management.plan import Loss, LossKind, Plan
-from target.model.management.site import (
+from target.api.command import Request
+from target.api.commands.site import (
     SITE_LIST,
     SITE_REMOVE,
     SITE_REPLACE,
@@ -30,6 +22,14 @@ from target.model.management.site import (
     SiteReplaceResult,
     SiteRequest,
 )
+from target.api.plan import Loss, LossKind, Plan
+from target.array.peer import Peer
+from target.array.portals import list_portals
+from target.configuration.config import ArrayConfig
+from target.management.commands.link import is_this_site, require_setup, wait_until
+from target.management.execution.context import Context, handles, require_second_site, step
+from target.management.setup.site_directory import Joins, Outage, SiteDirectory
+from target.model.health.report import list_names
 from target.replication.control.first_contact import Hold
 
 

@@ -16,6 +16,20 @@ from storage_model.snapshot import (
     describe_lost_regions,
     describe_suspicion,
 )
+from target.api.command import ResultT
+from target.api.commands.snapshot import (
+    ABSENT,
+    SNAPSHOT_CREATE,
+    SNAPSHOT_DELETE,
+    SNAPSHOT_LIST,
+    SnapshotInfo,
+    SnapshotList,
+    SnapshotListRequest,
+    SnapshotRequest,
+    SnapshotResult,
+)
+from target.api.plan import Loss, LossKind, Plan, SpaceNeed
+from target.api.progress import Progress
 from target.array.array import Array
 from target.array.snapshots.operations import (
     check_creation,
@@ -27,20 +41,6 @@ from target.array.snapshots.operations import (
 from target.array.snapshots.pairs import is_left_behind
 from target.configuration.volumes import check_name, check_snapshot_name
 from target.management.execution.context import PROGRESS_SECONDS, Context, PeerUnavailable, Site, Step, handles, step
-from target.model.management.command import ResultT
-from target.model.management.plan import Loss, LossKind, Plan, SpaceNeed
-from target.model.management.progress import Progress
-from target.model.management.snapshot import (
-    ABSENT,
-    SNAPSHOT_CREATE,
-    SNAPSHOT_DELETE,
-    SNAPSHOT_LIST,
-    SnapshotInfo,
-    SnapshotList,
-    SnapshotListRequest,
-    SnapshotRequest,
-    SnapshotResult,
-)
 
 MAX_LISTED_SNAPSHOTS = 4096
 """The limit for one site's list, so that both fit into a reply. All snapshots of a volume always fit."""

@@ -5,8 +5,8 @@ from typing import Any
 
 from storage_model.nexus import ITNexus
 from storage_model.protocol.pair_json import pair_as_json
+from target.api.array_report import ArrayReport
 from target.array.array import Array
-from target.model.array_report import ArrayReport
 
 UNRESTRICTED_NEXUS = ITNexus("", bytes(6))
 """A nexus that no access rule applies to, so that the report includes every logical unit."""

@@ -6,6 +6,16 @@ A deletion has no step, so the peer of a vault cannot request one.
 from contextlib import ExitStack
 
 from storage_model.errors import UserError
+from target.api.commands.backup import (
+    BACKUP_DELETE,
+    BACKUP_VERIFY,
+    BackupListRequest,
+    BackupVerifyResult,
+    DeleteRequest,
+    DeleteResult,
+)
+from target.api.plan import Loss, LossKind, Plan
+from target.api.progress import Progress
 from target.backup.copier import Copier
 from target.backup.transfer import verify_points
 from target.backup.vault import Vault
@@ -14,16 +24,6 @@ from target.management.commands.schedules import connect, explain_no_backup, req
 from target.management.commands.snapshots import report_while
 from target.management.execution.context import Context, handles
 from target.model.backup.protocol import LIST, ListRequest, RecoveryPoint, VaultAccess
-from target.model.management.backup import (
-    BACKUP_DELETE,
-    BACKUP_VERIFY,
-    BackupListRequest,
-    BackupVerifyResult,
-    DeleteRequest,
-    DeleteResult,
-)
-from target.model.management.plan import Loss, LossKind, Plan
-from target.model.management.progress import Progress
 
 
 @handles(BACKUP_VERIFY)

@@ -2,6 +2,7 @@
 
 from typing import Any, TypeVar
 
+from target.api.protocol import command_path
 from target.management.commands import (
     api_access,
     array_pairs,
@@ -31,7 +32,6 @@ from target.management.commands.volume import accept, add, facts, flatten, grow,
 from target.management.commands.volume import set as volume_set
 from target.management.execution import context
 from target.management.execution.context import CommandHandler, Intent, Operation, Step
-from target.model.api import command_path
 
 _OperationT = TypeVar("_OperationT", bound=Operation | Intent[Any])
 _MODULES = (

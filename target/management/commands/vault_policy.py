@@ -8,17 +8,7 @@ from dataclasses import replace
 
 from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes, parse_size
-from target.backup.vault import Vault
-from target.configuration.volumes import check_name
-from target.management.commands.recovery_points import choose_point, describe_point, select_point
-from target.management.commands.schedules import explain_no_backup, require_vault
-from target.management.execution.context import Context, handles
-from target.management.setup.vault_settings import Source, VaultSettings
-from target.model.backup.periods import format_interval, parse_interval
-from target.model.backup.policy import MAX_HOLDS, Rules
-from target.model.backup.protocol import RecoveryPoint
-from target.model.backup.retention import parse_retention
-from target.model.management.backup import (
+from target.api.commands.backup import (
     BACKUP_EXPECT,
     BACKUP_HOLD,
     BACKUP_RELEASE,
@@ -31,7 +21,17 @@ from target.model.management.backup import (
     VaultRequest,
     VaultResult,
 )
-from target.model.management.plan import Loss, LossKind, Plan
+from target.api.plan import Loss, LossKind, Plan
+from target.backup.vault import Vault
+from target.configuration.volumes import check_name
+from target.management.commands.recovery_points import choose_point, describe_point, select_point
+from target.management.commands.schedules import explain_no_backup, require_vault
+from target.management.execution.context import Context, handles
+from target.management.setup.vault_settings import Source, VaultSettings
+from target.model.backup.periods import format_interval, parse_interval
+from target.model.backup.policy import MAX_HOLDS, Rules
+from target.model.backup.protocol import RecoveryPoint
+from target.model.backup.retention import parse_retention
 
 MAX_SOURCES = 256
 

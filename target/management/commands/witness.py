@@ -11,6 +11,9 @@ from dataclasses import replace
 from storage_model.errors import UserError
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter
+from target.api.command import Request
+from target.api.commands.witness import WITNESS_REMOVE, WITNESS_SET, WitnessResult, WitnessSettings
+from target.api.plan import Loss, LossKind, Plan
 from target.configuration.credentials import load_witness
 from target.configuration.derivation import derive_witness
 from target.configuration.witness import parse_witness
@@ -18,9 +21,6 @@ from target.management.commands.catalog_change import changing_catalog
 from target.management.commands.link import require_link, wait_until
 from target.management.execution.context import Context, PeerUnavailable, Site, handles, require_trusted_link, step
 from target.management.reconcile.shared_catalog import WITNESS
-from target.model.management.command import Request
-from target.model.management.plan import Loss, LossKind, Plan
-from target.model.management.witness import WITNESS_REMOVE, WITNESS_SET, WitnessResult, WitnessSettings
 from target.replication.witness.store import StoreUnreachable
 
 PROTECTION_WAIT_SECONDS = 30.0

@@ -12,16 +12,7 @@ from typing import TYPE_CHECKING, Generic, Protocol, TypeAlias, get_type_hints
 
 from storage_model.errors import ErrorCode, UserError
 from storage_model.formats import Message, from_json_value, to_json_value
-from target.array.array import Array
-from target.array.reload import RecordChange, Reloader
-from target.configuration.site_record import SiteRecord
-from target.management.execution.jobs import LOCK_TIMEOUT_SECONDS, Job, Jobs
-from target.management.execution.space import SpaceLedger
-from target.management.reconcile.intents import Intents, RunningIntent, StoredIntent
-from target.management.reconcile.shared_catalog import SharedCatalog
-from target.model.api import JsonObject
-from target.model.health.binding import check_advice
-from target.model.management.command import (
+from target.api.command import (
     ACCEPT,
     ADVICE,
     DRY_RUN,
@@ -32,8 +23,17 @@ from target.model.management.command import (
     RequestT,
     ResultT,
 )
-from target.model.management.plan import Consent, DryRunEnded, Plan, SpaceNeed
-from target.model.management.progress import Progress
+from target.api.plan import Consent, DryRunEnded, Plan, SpaceNeed
+from target.api.progress import Progress
+from target.api.protocol import JsonObject
+from target.array.array import Array
+from target.array.reload import RecordChange, Reloader
+from target.configuration.site_record import SiteRecord
+from target.management.execution.jobs import LOCK_TIMEOUT_SECONDS, Job, Jobs
+from target.management.execution.space import SpaceLedger
+from target.management.reconcile.intents import Intents, RunningIntent, StoredIntent
+from target.management.reconcile.shared_catalog import SharedCatalog
+from target.model.health.binding import check_advice
 from target.replication.link.interface import LinkDown
 from target.replication.link.rpc import RpcConnection
 

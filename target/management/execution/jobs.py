@@ -8,8 +8,8 @@ from contextlib import AbstractContextManager, asynccontextmanager, contextmanag
 from dataclasses import dataclass, field
 
 from storage_model.errors import ErrorCode, UserError
-from target.model.management.job import JobInfo
-from target.model.management.progress import Progress
+from target.api.commands.job import JobInfo
+from target.api.progress import Progress
 
 LOCK_TIMEOUT_SECONDS = 60.0
 

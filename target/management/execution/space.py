@@ -9,8 +9,8 @@ from pathlib import Path
 
 from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes
+from target.api.plan import SpaceNeed
 from target.array.array import Array
-from target.model.management.plan import SpaceNeed
 from target.volumes.block_device import is_block_device
 from target.volumes.file_system import count_allocated_bytes
 from target.volumes.store_access import StoreUnresponsive, access_store

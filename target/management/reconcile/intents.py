@@ -19,8 +19,8 @@ from msgspec import field
 from storage_model.errors import UserError
 from storage_model.formats import Stored
 from storage_model.process.locations import SECRETS_DIRECTORY
+from target.api.protocol import JsonObject
 from target.array.reload import Reloader
-from target.model.api import JsonObject
 
 log = logging.getLogger("pairvol.management")
 

@@ -35,19 +35,19 @@ from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.standards.scsi_sense import SenseKey
 from storage_model.volume import VolumeError
+from target.api.plan import LossKind, format_accept
+from target.api.protocol import Failure
 from target.array.array import Array
 from target.array.reload import Reloader
+from target.catalog.catalog import Catalog, Creation, Reconfiguration, Removal, VolumeEntry
+from target.catalog.rules import format_make_local
+from target.catalog.versions import CatalogVersion, Change
 from target.configuration.derivation import derive_access_rules, derive_witness
 from target.configuration.volumes import Pending
 from target.management.reconcile.revocations import watch_witness
 from target.management.reconcile.shared_catalog import HOSTS, WITNESS, PassResult, SharedCatalog
 from target.management.reconcile.site_volume import SiteVolume
-from target.model.api import Failure
 from target.model.health.facts import CatalogProblem, name_volume
-from target.model.management.catalog import Catalog, Creation, Reconfiguration, Removal, VolumeEntry
-from target.model.management.catalog_version import CatalogVersion, Change
-from target.model.management.plan import LossKind, format_accept
-from target.model.management.rules import format_make_local
 from target.replication.control.control import PairControl
 from target.replication.link.interface import LinkDown
 from target.volumes.volume_identity import generate_volume_id

@@ -13,8 +13,8 @@ from itertools import count
 from storage_model.errors import UserError
 from storage_model.pair.timeouts import WITNESS_POLL_INTERVAL_SECONDS, WITNESS_POLLS_PER_GENERATION
 from target.array.array import Array
+from target.catalog.versions import Outline
 from target.management.reconcile.shared_catalog import SharedCatalog
-from target.model.management.catalog_version import Outline
 from target.replication.witness.signed_store import Record, SignedStore
 from target.replication.witness.store import StoreUnreachable
 

@@ -2,7 +2,7 @@
 
 The arrays exchange one kind of message, as a call and as its reply. It has the digest of the sender's version and the
 progress of its reconciler, and the whole version only if the receiver is known to have another. A version is durable
-before it is sent or applied. ``target.model.management.catalog_version`` has the rules for merging.
+before it is sent or applied. ``target.catalog.versions`` has the rules for merging.
 """
 
 import asyncio
@@ -17,11 +17,11 @@ from msgspec import field
 
 from storage_model.errors import UserError
 from storage_model.formats import Message
+from target.api.protocol import Failure, JsonObject
 from target.array.array import Array
+from target.catalog.catalog import Catalog
+from target.catalog.versions import CatalogVersion
 from target.configuration.derivation import check_catalog
-from target.model.api import Failure, JsonObject
-from target.model.management.catalog import Catalog
-from target.model.management.catalog_version import CatalogVersion
 from target.replication.link.interface import LinkDown
 from target.replication.link.rpc import RpcConnection
 from target.state.site_files import SiteFiles

@@ -21,6 +21,8 @@ from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.backends import BackingStore
 from target.array.reload import Preparation, Reloader, Undoing
+from target.catalog.catalog import Mode, VolumeSettings
+from target.catalog.versions import Change
 from target.ceph.rbd_volume import RbdVolume
 from target.configuration.config import ArrayConfig
 from target.configuration.lun_history import first_free
@@ -38,8 +40,6 @@ from target.management.reconcile.stores import (
     open_pool,
     store_exists,
 )
-from target.model.management.catalog import Mode, VolumeSettings
-from target.model.management.catalog_version import Change
 from target.replication.control.control import PairControl
 from target.volumes.companion_files import is_taken
 from target.volumes.content_samples import ContentRecord

@@ -12,11 +12,11 @@ from functools import partial
 from pathlib import Path
 
 from storage_model.errors import UserError
+from target.api.plan import Loss, LossKind
+from target.catalog.catalog import VolumeSettings
 from target.ceph.connection import ImageName
 from target.ceph.rbd_pool import RbdPool
 from target.configuration.site_record import DefaultStore, Store
-from target.model.management.catalog import VolumeSettings
-from target.model.management.plan import Loss, LossKind
 from target.replication.resync.data_scan import Content, scan_content
 from target.volumes.atomic_write_log import log_path
 from target.volumes.block_device import is_block_device

@@ -9,6 +9,11 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from storage_model.errors import ErrorCode, NotConfirmed, PairvolError, UnknownName, UserError
 from storage_model.volume import VolumeError
+from target.api.command import DRY_RUN
+from target.api.commands.events import make_printable
+from target.api.commands.snapshot import SnapshotInfo, SnapshotListRequest
+from target.api.progress import Progress
+from target.api.protocol import JsonObject
 from target.array.array import Array
 from target.array.reload import Reloader
 from target.events.command_log import describe_command
@@ -18,11 +23,6 @@ from target.management.execution.jobs import Job, Jobs
 from target.management.execution.space import SpaceLedger
 from target.management.reconcile.intents import Intents, StoredIntent
 from target.management.reconcile.shared_catalog import CATALOG, SharedCatalog
-from target.model.api import JsonObject
-from target.model.management.command import DRY_RUN
-from target.model.management.events import make_printable
-from target.model.management.progress import Progress
-from target.model.management.snapshot import SnapshotInfo, SnapshotListRequest
 from target.replication.link.rpc import MAX_RUNNING_CALLS, RpcConnection
 from target.runtime.background_tasks import RunningTasks
 

@@ -17,6 +17,7 @@ from storage_model.options.address import Address, split_address
 from storage_model.options.token import JoinToken, renewal_hint
 from storage_model.protocol.hello_frames import AUTO_FAILOVER_VERSION
 from storage_model.volume import VolumeError
+from target.api.protocol import JsonObject
 from target.array.peer_release import check_supports_wwid
 from target.configuration.schema import parse_address
 from target.configuration.site_record import PeerRecord, Setup, Store
@@ -33,7 +34,6 @@ from target.management.setup.exchange import (
 )
 from target.management.setup.greeting import build_greeting, watch_peer
 from target.management.setup.site_directory import IssuedToken, Joins, Outage, SiteDirectory, digest, is_certificate_for
-from target.model.api import JsonObject
 from target.network.listener import Client
 from target.network.listening_sockets import Purpose
 from target.runtime.background_tasks import RunningTasks

@@ -11,6 +11,9 @@ from storage_model.errors import UserError
 from storage_model.options.address import Address, is_wildcard_address, parse_host, peer_address, split_address
 from storage_model.options.token import JoinToken
 from storage_model.process.locations import default_state_dir
+from target.api.commands.witness import WitnessSettings
+from target.api.plan import Consent
+from target.api.protocol import JsonObject
 from target.configuration.config import check_iqn
 from target.configuration.schema import Origin, parse_address, read_table
 from target.configuration.volumes import check_name
@@ -18,9 +21,6 @@ from target.configuration.witness import WitnessConfig
 from target.management.setup import commands
 from target.management.setup.default_store import parse_default_store
 from target.management.setup.witness_access import check_built_in_witness, check_etcd, find_token, resolve_token
-from target.model.api import JsonObject
-from target.model.management.plan import Consent
-from target.model.management.witness import WitnessSettings
 from target.volumes.block_device import find_stable_path
 
 

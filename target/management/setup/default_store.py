@@ -6,9 +6,9 @@ import tempfile
 
 from storage_model.errors import UserError
 from storage_model.process.locations import fix_for_path
+from target.api.commands.configuration import POOL_PREFIX
 from target.configuration.site_record import DefaultStore, Store
 from target.management.reconcile.stores import open_pool
-from target.model.management.configuration import POOL_PREFIX
 
 _POOL = re.compile(r"[^/@\0]+(/[^/@\0]+)?")
 

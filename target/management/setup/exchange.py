@@ -20,13 +20,13 @@ from storage_model.options.address import Address
 from storage_model.options.token import JoinToken, renewal_hint
 from storage_model.process.log_rate_limit import LogRateLimit
 from storage_model.protocol.hello_frames import VERSIONS
+from target.api.protocol import JsonObject
+from target.catalog.versions import CatalogVersion
 from target.configuration.derivation import check_catalog
 from target.configuration.site_record import PeerRecord, Setup, SiteRecord, Store, VolumeRecord
 from target.configuration.volumes import check_name
 from target.management.reconcile.stores import choose_unused_store, make_relative
 from target.management.setup.site_directory import Joins, SiteDirectory, digest
-from target.model.api import JsonObject
-from target.model.management.catalog_version import CatalogVersion
 from target.network.dialer import WrongServer, describe_network_error, dial
 from target.network.key_pair import KeyPair
 from target.network.listener import Client, Listener

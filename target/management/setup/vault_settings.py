@@ -9,11 +9,11 @@ from storage_model.formats import Stored, Uint16, Unsigned
 from storage_model.options.address import Address
 from storage_model.options.token import SERVICE_SECRET_BYTES, VaultToken, certificate_fingerprint
 from storage_model.process.locations import SECRETS_DIRECTORY
+from target.api.commands.backup import FIRST_SOURCE
 from target.configuration.site_record import Setup
 from target.management.setup.options import DEFAULT_RETENTION, VAULT_PORT
 from target.model.backup.policy import Rules
 from target.model.backup.retention import parse_retention
-from target.model.management.backup import FIRST_SOURCE
 from target.network.certificates import generate_service_certificate
 from target.state.site_files import SiteFiles
 

@@ -8,6 +8,7 @@ from storage_model.pair.states import PairRole
 from storage_model.protocol.pair_json import seconds_left
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, WorkBytes, mark_shared_names
 from storage_model.release import Release
+from target.api.progress import format_time_left
 from target.model.health.binding import Binder, rewrite_commands
 from target.model.health.clusters import assess_clusters
 from target.model.health.facts import Service, SiteFacts
@@ -34,7 +35,6 @@ from target.model.health.site_findings import (
 )
 from target.model.health.snapshot_findings import check_dropped_image, check_snapshots
 from target.model.health.volume_view import VolumeView
-from target.model.management.progress import format_time_left
 
 _KIND_ORDER = {kind: position for position, kind in enumerate(Kind)}
 

@@ -10,8 +10,8 @@ from enum import StrEnum
 from storage_model.formats import Message
 from storage_model.release import Release
 from storage_model.site_names import name_site
+from target.api.commands.backup import ScheduleStatus
 from target.model.health.verification import Verification
-from target.model.management.backup import ScheduleStatus
 
 
 class Service(StrEnum):
@@ -345,7 +345,7 @@ class CatalogProblem(Message, frozen=True):
 
 
 class InstallationRule(StrEnum):
-    """The rules of ``target.model.management.rules``."""
+    """The rules of ``target.catalog.rules``."""
 
     NAME = "name"
     LUN = "lun"

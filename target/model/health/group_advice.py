@@ -14,8 +14,8 @@ from storage_model.pair.record import MIRRORED_STATES
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_json import advise_resync, format_resync_command
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
+from target.api.plan import Loss, LossKind
 from target.model.health.report import list_names
-from target.model.management.plan import Loss, LossKind
 
 _DAMAGE = StatusFlag.DISK_FAILED | StatusFlag.PEER_DISK_FAILED | StatusFlag.ROLLED_BACK | StatusFlag.PEER_ROLLED_BACK
 _DIVERGENCE = StatusFlag.STALE | StatusFlag.PEER_STALE | StatusFlag.SPLIT_BRAIN | StatusFlag.S_VOL_WRITABLE

@@ -13,6 +13,7 @@ from storage_model.protocol.pair_json import (
     sides_needing_force,
 )
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
+from target.catalog.catalog import Mode
 from target.model.health.facts import CauseKind, DiskState, Service, VolumeVerb
 from target.model.health.group_advice import awaits_choice, format_recreation, list_resync_choices
 from target.model.health.report import Finding, Fix, Kind
@@ -20,7 +21,6 @@ from target.model.health.service_findings import list_stalled_sites, suggest_rep
 from target.model.health.snapshot_findings import check_resync_image
 from target.model.health.verification import Outcome
 from target.model.health.volume_view import VolumeView
-from target.model.management.catalog import Mode
 
 _MAX_SHOWN_EXTENTS = 8
 _IF_SUSPENDED = "If it stays suspended (the resync normally starts by itself)"

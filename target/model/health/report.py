@@ -8,9 +8,9 @@ from enum import StrEnum
 from typing import Any
 
 from storage_model.formats import Message
+from target.api.commands.backup import ScheduleStatus
 from target.model.health.facts import CertificateFacts, FileSystemFacts, Service, SnapshotFacts, WitnessFacts
 from target.model.health.verification import VerifyResult
-from target.model.management.backup import ScheduleStatus
 
 MAX_LISTED_NAMES = 4
 QUORUM_DISK = "quorum disk"

@@ -7,11 +7,11 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
+from target.api.commands.backup import ScheduleKind, ScheduleStatus
+from target.api.plan import LossKind, format_accept
 from target.model.backup.periods import format_age, format_interval
 from target.model.health.facts import AbandonedRestore, DamagedBackup, SiteFacts
 from target.model.health.report import Finding, Fix, Kind, ScheduleSummary, list_names
-from target.model.management.backup import ScheduleKind, ScheduleStatus
-from target.model.management.plan import LossKind, format_accept
 
 GRACE_SECONDS = 30.0
 """The delay that a restart or a failover may cause before a schedule is overdue."""

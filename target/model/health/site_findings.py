@@ -5,6 +5,7 @@ from collections.abc import Iterator, Sequence
 from storage_model.options.sizes import format_bytes
 from storage_model.release import Release
 from storage_model.snapshot import compute_reserve_bytes
+from target.catalog.rules import find_shared_wwids
 from target.model.health.facts import (
     CertificateFacts,
     EndpointFacts,
@@ -17,7 +18,6 @@ from target.model.health.facts import (
 )
 from target.model.health.report import Finding, Fix, Kind, Level, list_names
 from target.model.health.snapshot_findings import suggest_freeing_space
-from target.model.management.rules import find_shared_wwids
 
 LOW_SPACE_RATIO = 0.05
 STATE_DIRECTORY_RESERVE_BYTES = 256 << 20

@@ -6,10 +6,10 @@ from storage_model.options.sizes import format_bytes
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_json import format_resync_command
 from storage_model.protocol.pair_status import ImageState, StatusFlag
+from target.api.plan import LossKind, format_accept
 from target.model.health.facts import FileSystemFacts, SiteFacts, SnapshotFacts
 from target.model.health.report import Finding, Fix, Kind, Level
 from target.model.health.volume_view import VolumeView
-from target.model.management.plan import LossKind, format_accept
 
 
 def check_snapshots(site: SiteFacts) -> Iterator[Finding]:

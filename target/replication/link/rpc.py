@@ -14,7 +14,7 @@ from msgspec import field
 from storage_model.errors import ErrorCode, UserError
 from storage_model.formats import Message
 from storage_model.protocol.link_frames import Frame, FrameType
-from target.model.api import Failure, JsonObject
+from target.api.protocol import Failure, JsonObject
 from target.replication.link.interface import LinkDown
 from target.runtime.background_tasks import RunningTasks
 

@@ -18,7 +18,7 @@ from storage_model.pair.states import Arbiter, PairState
 from storage_model.pair.timeouts import P_VOL_HEAD_START_SECONDS, STARTUP_GRACE_SECONDS
 from storage_model.protocol.pair_status import HostService, StatusFlag
 from target.faults.proxy import CutMode
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.chaos.active_active import pausable_array
 from tests.chaos.active_active.history import Operation, around, first_impossible
 from tests.chaos.active_active.hosts import BLOCKS, Host

@@ -10,7 +10,7 @@ from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.session_errors import SessionError
 from storage_model.pair.states import PairRole, PairState
 from storage_model.standards.scsi_task import ScsiStatus
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.chaos.pairs import second_client
 from tests.chaos.pairs.checks import Logs, check_descriptors, check_volume, descriptors
 from tests.chaos.pairs.cluster_hosts import ClusterHost, OwnershipRecorder, short_name

@@ -4,7 +4,7 @@ import os
 import re
 from pathlib import Path
 
-from target.harness.processes import ChildProcess
+from target.testing.harness.processes import ChildProcess
 from tests.chaos.pairs.stage import Stage
 from tests.chaos.pairs.volumes import SITES
 from tests.chaos.pairs.writers import VolumeUnderTest

@@ -8,7 +8,7 @@ from random import Random
 
 from storage_model.pair.timeouts import PEER_TIMEOUT_SECONDS
 from target.faults.proxy import CutMode, Direction
-from target.harness.arrays import Program
+from target.testing.harness.arrays import Program
 from tests.chaos.pairs.stage import Site, Stage
 from tests.chaos.pairs.volumes import SITES
 

@@ -9,7 +9,7 @@ from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from storage_model.standards.scsi_sense import SenseKey
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.chaos.pairs.cluster_hosts import OwnershipRecorder
 from tests.chaos.pairs.journal import Journal
 from tests.chaos.pairs.ownership_history import Answer, Request

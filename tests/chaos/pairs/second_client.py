@@ -4,7 +4,7 @@ import asyncio
 import shutil
 from contextlib import suppress
 
-from target.harness.processes import die_with_parent
+from target.testing.harness.processes import die_with_parent
 from tests.chaos.pairs.stage import Site
 from tests.chaos.pairs.volumes import PairedVolume
 from tests.simulation.arrays import IQN

@@ -13,8 +13,8 @@ from scripts.harness.configuration import PairSpec
 from scripts.harness.sites import STATUS_SECONDS, SiteArray, TwoSites
 from storage_model.protocol.pair_status import PairStatus
 from target.faults.proxy import CutMode
-from target.harness.arrays import ArrayProgram, NamedTarget, Shim
-from target.harness.processes import ChildProcess, ProcessFailed, free_port
+from target.testing.harness.arrays import ArrayProgram, NamedTarget, Shim
+from target.testing.harness.processes import ChildProcess, ProcessFailed, free_port
 from tests.chaos.pairs.volumes import VOLUMES, PairedVolume
 from tests.simulation.arrays import IQN
 from tests.simulation.clients import Client

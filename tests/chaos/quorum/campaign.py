@@ -21,9 +21,9 @@ from storage_model.options.token import ShimToken
 from storage_model.pair.protection import Protection
 from storage_model.pair.timeouts import HOST_PATH_TIMEOUT_SECONDS
 from target.faults.proxy import CutMode, Direction, LinkProxy
-from target.harness.arrays import Shim
-from target.harness.processes import free_port, running
-from target.harness.waiting import wait_until
+from target.testing.harness.arrays import Shim
+from target.testing.harness.processes import free_port, running
+from target.testing.harness.waiting import wait_until
 from tests.chaos.pairs.journal import Journal
 from tests.chaos.quorum.history import ClusterHistory
 from tests.chaos.quorum.nodes import QUORUM_LUN, Cluster, Node

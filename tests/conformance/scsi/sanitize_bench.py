@@ -5,9 +5,9 @@ import asyncio
 from storage_model.nexus import ITNexus
 from storage_model.standards.scsi_sanitize import Overwrite
 from storage_model.volume import MediumFailure, Volume
-from target.harness.waiting import wait_until
 from target.scsi.unit.sanitize_state import MediumOperation
 from target.scsi.unit.task import TaskOutcome
+from target.testing.harness.waiting import wait_until
 from tests.conformance.scsi.bench import BLOCK, NEXUS_A, Bench, make_bench
 from tests.support.fake_disk import FakeDisk
 

@@ -8,11 +8,11 @@ from storage_model.nexus import ITNexus
 from storage_model.standards.iscsi_codes import lun_from_bytes
 from storage_model.standards.scsi_sense import AscAscq, SenseKey, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction, TaskFunctionResponse
-from target.harness.waiting import wait_until
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.scsi.unit.lun_mask import LunMask
 from target.scsi.unit.task import ScsiTask, TaskOutcome
+from target.testing.harness.waiting import wait_until
 from target.volumes.memory_volume import MemoryVolume
 from tests.conformance.scsi.bench import BLOCK
 from tests.support.fake_disk import FakeDisk

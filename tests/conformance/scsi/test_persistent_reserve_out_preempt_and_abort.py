@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from storage_model.standards.scsi_task import TaskAttribute
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B, make_bench
 from tests.conformance.scsi.persistent_reserve import (
     GOOD,

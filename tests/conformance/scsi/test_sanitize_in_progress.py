@@ -5,8 +5,8 @@ import pytest
 from storage_model.standards.scsi_sanitize import Overwrite
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
-from target.harness.waiting import wait_until
 from target.scsi.commands.table import COMMAND_ROWS
+from target.testing.harness.waiting import wait_until
 from tests.conformance.scsi.bench import NEXUS_B
 from tests.conformance.scsi.copy_bench import CopyBench, segment, segment_error
 from tests.conformance.scsi.sanitize_bench import READ_ONE, REQUEST_SENSE, STEPS, SanitizeBench, Steps

@@ -9,7 +9,7 @@ from scripts.harness.configuration import PairSpec
 from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import Arbiter, PairRole, PairState
 from storage_model.standards.scsi_task import ScsiStatus
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.cli import cli
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, sense_of, until_protected
 from tests.support.witnesses import each_witness  # noqa: F401 - a fixture

@@ -16,7 +16,7 @@ from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.standards.scsi_task import ScsiStatus
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays
 
 MIB = 1 << 20

@@ -15,8 +15,8 @@ from scripts.harness.configuration import PairSpec, section
 from scripts.harness.witness import EtcdProcess
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.standards.scsi_task import ScsiStatus
-from target.harness.waiting import wait_until
 from target.replication.witness.store import WitnessEndpoint
+from target.testing.harness.waiting import wait_until
 from tests.support.link_certificates import Authority
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, until_protected
 from tests.support.witnesses import enable_authentication

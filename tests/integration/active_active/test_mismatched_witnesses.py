@@ -7,7 +7,7 @@ import pytest
 from scripts.harness.configuration import PairSpec
 from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import Arbiter
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.pair_of_arrays import BLOCK, PairOfArrays
 
 

@@ -15,9 +15,9 @@ from storage_model.options.address import format_address
 from storage_model.standards.scsi_persistent_reservation import TransportId, decode_full_status
 from storage_model.standards.scsi_target_port_groups import AccessState, decode_target_port_groups
 from storage_model.standards.scsi_task import ScsiStatus
-from target.harness.processes import free_port
-from target.harness.waiting import wait_until
 from target.management.setup import commands
+from target.testing.harness.processes import free_port
+from target.testing.harness.waiting import wait_until
 from tests.support.pair_of_arrays import write_cdb
 from tests.support.pair_reservations import PREEMPT, REGISTER, RESERVE, WRITE_EXCLUSIVE_REGISTRANTS_ONLY
 

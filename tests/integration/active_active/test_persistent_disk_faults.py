@@ -20,8 +20,8 @@ from scripts.harness.witness import WitnessProcess
 from storage_model.pair.record import PairEpoch, PairRecord
 from storage_model.pair.states import Arbiter
 from storage_model.standards.scsi_task import ScsiStatus
-from target.harness.waiting import wait_until
 from target.state.metadata_store import MetadataStore
+from target.testing.harness.waiting import wait_until
 from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, sense_of, write_cdb
 

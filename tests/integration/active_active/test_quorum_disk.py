@@ -9,7 +9,7 @@ from scripts.harness.configuration import PairSpec
 from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import Arbiter
 from storage_model.protocol.pair_cdb import PairOption, PairOut
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.pair_of_arrays import BLOCK, PairOfArrays, write_cdb
 from tests.support.shims import GOOD, RESERVATION_CONFLICT, RESERVE_6, shim
 

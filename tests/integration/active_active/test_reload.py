@@ -11,7 +11,7 @@ from scripts.harness.configuration import PairSpec
 from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import Arbiter, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays
 from tests.support.pair_reload import PAIR, VOLUME, both_linked, reload, write
 

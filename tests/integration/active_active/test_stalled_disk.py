@@ -10,7 +10,7 @@ import pytest
 from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import Arbiter, PairRole, PairState
 from storage_model.standards.scsi_task import ScsiStatus
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
 from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, sense_of
 

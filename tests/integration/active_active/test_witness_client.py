@@ -15,8 +15,6 @@ import pytest
 from scripts.harness.witness import EtcdProcess
 from storage_model.options.secret import Secret
 from target.faults.proxy import CutMode, LinkProxy
-from target.harness.processes import free_port
-from target.harness.waiting import wait_until
 from target.network.certificates import parse_certificates
 from target.network.tls import read_pem
 from target.replication.witness import cluster, member
@@ -24,6 +22,8 @@ from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials, EtcdMember
 from target.replication.witness.server import WitnessServer
 from target.replication.witness.store import GuardedResult, StoreUnreachable, WitnessEndpoint
+from target.testing.harness.processes import free_port
+from target.testing.harness.waiting import wait_until
 from tests.support.link_certificates import Authority
 from tests.support.witnesses import enable_authentication
 

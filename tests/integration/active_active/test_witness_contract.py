@@ -15,13 +15,13 @@ import pytest
 
 from scripts.harness.witness import EtcdProcess, SecureWitnessProcess, WitnessProcess
 from storage_model.options.secret import Secret
-from target.harness.processes import free_port
-from target.harness.waiting import wait_until
 from target.replication.witness import member
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials
 from target.replication.witness.server import USER
 from target.replication.witness.store import GuardedResult, StoreUnreachable, WitnessEndpoint
+from target.testing.harness.processes import free_port
+from target.testing.harness.waiting import wait_until
 from tests.support.link_certificates import Authority
 from tests.support.witnesses import enable_authentication
 

@@ -18,8 +18,6 @@ import pytest
 from scripts.harness.witness import SecureWitnessProcess
 from storage_model.errors import UserError
 from storage_model.options.secret import Secret
-from target.harness.processes import ChildProcess
-from target.harness.waiting import wait_until
 from target.network import listener
 from target.replication.witness import key_file, member, server
 from target.replication.witness.etcd import Etcd
@@ -27,6 +25,8 @@ from target.replication.witness.key_file import KeyDatabase
 from target.replication.witness.member import Credentials
 from target.replication.witness.server import WitnessServer
 from target.replication.witness.store import GuardedResult, StoreUnreachable, WitnessEndpoint
+from target.testing.harness.processes import ChildProcess
+from target.testing.harness.waiting import wait_until
 from tests.support.idle_clients import idle_http_clients
 
 DEADLINE = 30.0

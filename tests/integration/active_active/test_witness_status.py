@@ -15,10 +15,10 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.configuration.credentials import load_witness
 from target.configuration.witness import WitnessConfig
 from target.faults.proxy import CutMode
-from target.harness.processes import free_port
-from target.harness.waiting import wait_until
-from target.pair_control.takeover import TakeoverResult
+from target.management.pair_control.takeover import TakeoverResult
 from target.replication.witness.store import NoWitness, WitnessEndpoint
+from target.testing.harness.processes import free_port
+from target.testing.harness.waiting import wait_until
 from tests.support.cli import cli
 from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays
 

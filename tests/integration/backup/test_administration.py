@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from storage_model.errors import UserError
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.matrix.installation import run_tool
 from tests.support.backups import (
     RARELY,

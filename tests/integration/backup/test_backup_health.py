@@ -10,10 +10,10 @@ import pytest
 
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.errors import UserError
-from target.harness.processes import running
-from target.harness.waiting import wait_until
 from target.management.execution.context import FIRST_CONNECTION_SECONDS
 from target.model.health.report import Health, Kind
+from target.testing.harness.processes import running
+from target.testing.harness.waiting import wait_until
 from tests.support.backups import (
     RARELY,
     SECONDS,

@@ -11,8 +11,8 @@ from scripts.harness.managed_sites import ManagedSite
 from storage_model.errors import UserError
 from storage_model.options.token import VaultToken
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from target.harness.processes import running
-from target.harness.waiting import wait_until
+from target.testing.harness.processes import running
+from target.testing.harness.waiting import wait_until
 from tests.support.backups import (
     RARELY,
     SECONDS,

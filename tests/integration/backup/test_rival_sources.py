@@ -9,8 +9,8 @@ import pytest
 
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from storage_model.errors import UserError
-from target.harness.processes import running
-from target.harness.waiting import wait_until
+from target.testing.harness.processes import running
+from target.testing.harness.waiting import wait_until
 from tests.support.backups import RARELY, SECONDS, SIZE_BYTES, Installation, read_all, running_installation, scribble
 
 pytestmark = pytest.mark.slow

@@ -24,8 +24,8 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.cli.commands.config import find_examples
 from target.cli.main import main
 from target.configuration.config import parse_config
-from target.harness.processes import free_port, running
-from target.harness.waiting import wait_until
+from target.testing.harness.processes import free_port, running
+from target.testing.harness.waiting import wait_until
 from tests.support.array_command import (
     ANY,
     assert_refusal,

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from target.harness.processes import ROOT, free_port
-from target.harness.waiting import wait_until
+from target.testing.harness.processes import ROOT, free_port
+from target.testing.harness.waiting import wait_until
 from tests.support.array_process import ArrayProcess, identity, running_array
 
 ANY = ("--portal", "127.0.0.1:0")

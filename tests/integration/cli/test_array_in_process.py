@@ -19,10 +19,10 @@ from storage_model.volume import MediumFailure
 from target.array import served_volume, store_stamps
 from target.array.array import Array
 from target.configuration.config import ArrayConfig, parse_config
-from target.harness.processes import free_port
-from target.harness.waiting import wait_until
 from target.scsi.unit.task import ScsiTask
 from target.state.metadata_store import MetadataStore
+from target.testing.harness.processes import free_port
+from target.testing.harness.waiting import wait_until
 from target.volumes.file_system import PageCache
 from target.volumes.file_volume import FileVolume
 from tests.support.array_reload import reload_array, started_array

@@ -18,8 +18,8 @@ from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, PairOption, Pa
 from storage_model.protocol.pair_status import StatusFlag
 from target.cli import connection
 from target.cli.main import main
-from target.harness.processes import ROOT, free_port
-from target.harness.waiting import wait_until
+from target.testing.harness.processes import ROOT, free_port
+from target.testing.harness.waiting import wait_until
 from tests.support.array_process import running_array
 from tests.support.cli import cli
 from tests.support.pair_of_arrays import pair_of_arrays

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 

@@ -24,8 +24,8 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.managed_sites import ManagedSites
-from target.harness.processes import ChildProcess, end_all, free_port
-from target.harness.waiting import wait_until
+from target.testing.harness.processes import ChildProcess, end_all, free_port
+from target.testing.harness.waiting import wait_until
 from tests.support.pages import ROOT, Block, Page, is_printed, page, pages
 from tests.system.linux.guide_machines import PLACEHOLDERS, Command, list_commands
 

@@ -12,8 +12,8 @@ import pytest
 from scripts.harness.configuration import PairSpec
 from scripts.harness.managed_sites import ManagedSite
 from scripts.harness.witness import WitnessProcess
-from target.harness.processes import free_port, running
-from target.harness.waiting import wait_until
+from target.testing.harness.processes import free_port, running
+from target.testing.harness.waiting import wait_until
 from tests.support.array_process import running_array
 from tests.support.cli import cli
 from tests.support.link_certificates import Authority

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.initiator.session_errors import LoginRefused
-from target.harness.processes import ProcessFailed
-from target.harness.waiting import wait_until
 from target.iscsi.access import NOBODY
+from target.testing.harness.processes import ProcessFailed
+from target.testing.harness.waiting import wait_until
 from tests.support.array_process import HOST, ArrayProcess, reload_by_signal, running_array
 from tests.support.array_reload import ARRAY, VOLUME
 from tests.support.management import manage

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from target.harness.processes import READY_SECONDS, ROOT, free_port
-from target.harness.waiting import wait_until
+from target.testing.harness.processes import READY_SECONDS, ROOT, free_port
+from target.testing.harness.waiting import wait_until
 
 PAIRVOL = sys.executable, "-m", "target"
 

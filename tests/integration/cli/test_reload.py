@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.array_process import HOST, running_array
 from tests.support.array_reload import ARRAY, VOLUME, Served
 from tests.support.management import reattach

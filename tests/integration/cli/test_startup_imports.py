@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from target.harness.processes import ROOT
+from target.testing.harness.processes import ROOT
 
 NOT_FOR_SCRATCH_ARRAYS = """
     aiomqtt cryptography crc32c importlib.metadata target.ceph target.cli.check target.replication.failover

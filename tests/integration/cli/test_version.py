@@ -14,7 +14,7 @@ import pytest
 
 from scripts.packaging.release import export_commit
 from storage_model.process.version import COMMIT_FILE, RELEASE
-from target.harness.processes import ROOT
+from target.testing.harness.processes import ROOT
 
 pytestmark = pytest.mark.slow
 

@@ -18,10 +18,10 @@ from initiator_shim.device import ReservationConflict
 from initiator_shim.pyscsi_commands import Reserve6
 from pairvol.testing import ArrayPair, Site
 from scripts.harness.managed_sites import ManagedSites
-from target.harness.processes import ROOT, ChildProcess, free_port
-from target.harness.waiting import wait_until
 from target.management.commands.status_document import build_status
 from target.management.services.web.metrics import render_metrics as metrics_of
+from target.testing.harness.processes import ROOT, ChildProcess, free_port
+from target.testing.harness.waiting import wait_until
 from tests.support.array_command import ANY, assert_user_error
 from tests.support.array_process import ArrayProcess, running_array
 from tests.support.idle_clients import idle_http_clients

@@ -21,10 +21,10 @@ from scripts.harness.sites import SiteArray, TwoSites
 from scripts.harness.witness import WitnessProcess
 from storage_model.options.address import Address
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, PairControlOut, PairOption, PairOut, name_shim
-from target.harness.arrays import ArrayProgram
-from target.harness.processes import free_port, running
-from target.harness.waiting import wait_until
 from target.management.services.web.load_history import SAMPLE_SECONDS
+from target.testing.harness.arrays import ArrayProgram
+from target.testing.harness.processes import free_port, running
+from target.testing.harness.waiting import wait_until
 from tests.support.backups import RARELY, scribble
 from tests.support.browser import DEADLINE_SECONDS, Browser, open_browser
 from tests.support.management import TIMEOUT_SECONDS, connect_admin, manage

@@ -14,7 +14,7 @@ import pytest
 
 from scripts.packaging.release import PACKAGE_VARIABLE
 from storage_model.process.version import VERSION
-from target.harness.processes import ROOT
+from target.testing.harness.processes import ROOT
 
 pytestmark = pytest.mark.slow
 

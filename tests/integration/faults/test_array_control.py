@@ -19,7 +19,7 @@ from pairvol.testing import (
 )
 from storage_model.standards.scsi_cdb import PrOutAction
 from target.faults import write_cache
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.fault_commands import (
     FLUSH,
     RESERVE_6,

@@ -20,8 +20,8 @@ from target.configuration.device_profiles.identifiers import anonymize
 from target.configuration.device_profiles.profile import DeviceProfile
 from target.configuration.login import LoginConfig
 from target.configuration.reload import volume_changes
-from target.harness.processes import ROOT
 from target.scsi.unit.limits import BlockLimits
+from target.testing.harness.processes import ROOT
 
 INVALID_FIELD = "5/24/00"
 INVALID_OPCODE = "5/20/00"

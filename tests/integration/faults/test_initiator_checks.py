@@ -17,8 +17,8 @@ from storage_model.standards.iscsi_stream import encode_pdu
 from storage_model.standards.iscsi_text import format_text
 from storage_model.standards.scsi_pages import vpd_page
 from target.checks.observer import ConnectionObserver
-from target.harness.waiting import wait_until
 from target.scsi.unit.limits import BlockLimits
+from target.testing.harness.waiting import wait_until
 from tests.support.array_command import run
 from tests.support.client_tools import patterned, run_tool
 

@@ -14,7 +14,7 @@ from storage_model.standards.iscsi_pdu import DataOutPdu, LoginRequestPdu, NopOu
 from storage_model.standards.iscsi_stream import encode_pdu
 from target.checks import observer
 from target.checks.rules import Rule
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 
 Action = Callable[[IscsiArray, Device], object]
 SMALL_BURSTS = {"FirstBurstLength": 2048, "MaxBurstLength": 2048, "MaxRecvDataSegmentLength": 1024}

@@ -15,7 +15,7 @@ import pytest
 
 from pairvol.testing import Device
 from storage_model.options.address import split_address
-from target.harness.processes import ROOT, free_port
+from target.testing.harness.processes import ROOT, free_port
 from tests.support.array_command import ANY, assert_user_error, run
 from tests.support.fault_commands import read, write
 

@@ -20,7 +20,7 @@ from storage_model.standards.iscsi_pdu import (
     TaskManagementRequestPdu,
     lun_to_bytes,
 )
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.array_process import ArrayProcess, running_array
 from tests.support.raw_initiator import RawInitiator
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from target.harness.processes import ROOT
+from target.testing.harness.processes import ROOT
 
 SECONDS = 900.0
 """Timeout of one run, which takes two to three minutes on two idle cores."""

@@ -12,7 +12,7 @@ import pytest
 
 from initiator_shim.initiator.transport import IscsiSession
 from storage_model.standards.iscsi_pdu import AsyncEvent, AsyncMessagePdu
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.array_process import STOP_SECONDS, ArrayProcess, running_array
 from tests.support.client_tools import run_tool
 from tests.support.raw_initiator import RawInitiator

@@ -15,12 +15,12 @@ from storage_model.errors import ErrorCode, UserError
 from storage_model.options.address import Address, split_address
 from storage_model.options.token import VaultToken, WitnessToken
 from target.api.client import ApiClient
-from target.harness.processes import free_port
-from target.harness.waiting import wait_until
+from target.api.protocol import OPENAPI_PATH, JsonObject
 from target.management.commands.table import COMMANDS, COMMANDS_BY_PATH
-from target.model.api import OPENAPI_PATH, JsonObject
 from target.network.dialer import dial
 from target.network.http import HttpClientStream
+from target.testing.harness.processes import free_port
+from target.testing.harness.waiting import wait_until
 from tests.support.api import connect_api, enable_api
 
 HOST = "iqn.2026-11.org.example:node"

@@ -8,8 +8,8 @@ import pytest
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from storage_model.errors import UserError
 from storage_model.protocol.hello_frames import AUTO_FAILOVER_VERSION
-from target.harness.waiting import wait_until
 from target.management.setup import exchange
+from target.testing.harness.waiting import wait_until
 from tests.support.management import local_cli
 
 

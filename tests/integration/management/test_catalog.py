@@ -16,12 +16,12 @@ from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 from storage_model.errors import UserError
 from storage_model.pair.states import PairRole
+from target.api.protocol import JsonObject
+from target.catalog.catalog import Removal
+from target.catalog.versions import CatalogVersion
 from target.configuration.volumes import Pending
-from target.harness.processes import ChildProcess
-from target.harness.waiting import wait_until
-from target.model.api import JsonObject
-from target.model.management.catalog import Removal
-from target.model.management.catalog_version import CatalogVersion
+from target.testing.harness.processes import ChildProcess
+from target.testing.harness.waiting import wait_until
 from tests.support.pair_of_arrays import write_cdb
 from tests.support.site_records import store_pending
 

@@ -11,7 +11,7 @@ from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSites
 from storage_model.standards.scsi_task import ScsiStatus
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.management import local_cli
 from tests.support.quorum_sites import QUORUM_LUN, QuorumSites
 

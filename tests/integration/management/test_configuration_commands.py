@@ -13,8 +13,8 @@ import pytest
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.errors import UserError
 from target.cli.main import main
-from target.harness.arrays import ArrayProgram
-from target.harness.processes import free_port, running
+from target.testing.harness.arrays import ArrayProgram
+from target.testing.harness.processes import free_port, running
 from tests.support.management import local_cli, manage
 
 CONFIG = """

@@ -7,8 +7,8 @@ import pytest
 from scripts.harness.managed_sites import ManagedSite
 from target.assembly.config_source import ConfigSource
 from target.assembly.running_array import running_array
-from target.harness.processes import running
-from target.harness.waiting import wait_until
+from target.testing.harness.processes import running
+from target.testing.harness.waiting import wait_until
 from tests.support.backups import SECONDS, SIZE_BYTES, read_all, scribble
 
 SETTING = '[array]\ncopy_priority = "{}"\n'

@@ -21,8 +21,8 @@ from storage_model.errors import UserError
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from target.cli.commands.events import parse_since
 from target.events.command_log import describe_command
-from target.harness.processes import ROOT, running
-from target.harness.waiting import wait_until
+from target.testing.harness.processes import ROOT, running
+from target.testing.harness.waiting import wait_until
 from tests.support.management import TIMEOUT_SECONDS, connect_admin, local_cli, manage
 
 

@@ -5,10 +5,10 @@ from pathlib import Path
 
 from scripts.harness.managed_sites import ManagedSites
 from storage_model.pair.states import PairState
-from target.harness.waiting import wait_until
 from target.state.metadata_database import RESERVED_BYTES
 from target.state.metadata_store import MetadataStore
 from target.state.reserve import RESERVE_BYTES, RESERVE_FILE, fill_reserve
+from target.testing.harness.waiting import wait_until
 from tests.support.array_process import running_array
 from tests.support.backups import scribble
 from tests.support.loop_device import freezable_disk  # noqa: F401 - a fixture

@@ -8,7 +8,7 @@ import pytest
 
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 from storage_model.errors import UserError
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.grants import can_read, list_grants
 
 pytestmark = pytest.mark.slow

@@ -18,11 +18,11 @@ from scripts.harness.configuration import PairSpec
 from scripts.harness.sites import SiteArray, TwoSites
 from storage_model.errors import UserError
 from storage_model.options.secret import Secret
+from target.api.array_report import ArrayReport
+from target.api.protocol import JsonObject
 from target.cli.commands.host import format_multipath_conf
-from target.harness.processes import ROOT
-from target.harness.waiting import wait_until
-from target.model.api import JsonObject
-from target.model.array_report import ArrayReport
+from target.testing.harness.processes import ROOT
+from target.testing.harness.waiting import wait_until
 from tests.support.client_tools import run_tool
 from tests.support.management import connect_admin, local_cli, manage
 from tests.support.terminal import run_on_terminal

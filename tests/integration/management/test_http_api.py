@@ -12,11 +12,11 @@ import pytest
 
 from scripts.harness.managed_sites import ManagedSites
 from storage_model.process.locations import ADMIN_SOCKET, short_socket_path
-from target.harness.arrays import ArrayProgram
-from target.harness.waiting import wait_until
+from target.api.protocol import MAX_REQUEST_BYTES, OPENAPI_PATH, STREAM_TYPE
 from target.management.commands.table import COMMANDS, COMMANDS_BY_PATH
-from target.model.api import MAX_REQUEST_BYTES, OPENAPI_PATH, STREAM_TYPE
 from target.network.http import HttpClientStream
+from target.testing.harness.arrays import ArrayProgram
+from target.testing.harness.waiting import wait_until
 from tests.support.management import local_cli, manage
 
 

@@ -18,7 +18,7 @@ import pytest
 
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.errors import UserError
-from target.harness.processes import running
+from target.testing.harness.processes import running
 from target.volumes.disk_image import DiskImage
 from tests.support.backups import SECONDS
 

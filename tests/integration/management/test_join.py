@@ -17,11 +17,11 @@ from storage_model.errors import UserError
 from storage_model.options.address import Address
 from storage_model.options.token import JoinToken
 from storage_model.process.tcp import HTTP_CONNECTION_LIMITS
-from target.harness.waiting import wait_until
 from target.management.execution.context import FIRST_CONNECTION_SECONDS
 from target.management.setup import commands, exchange
 from target.management.setup.exchange import PREAMBLE, send_request
 from target.management.setup.site_directory import SiteDirectory
+from target.testing.harness.waiting import wait_until
 from tests.support import slow_contact_array
 
 WITNESS = "http://127.0.0.1:1"

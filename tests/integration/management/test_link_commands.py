@@ -20,13 +20,13 @@ from scripts.harness.witness import WitnessProcess
 from storage_model.errors import UserError
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState
+from target.api.protocol import JsonObject
 from target.configuration.site_record import Setup
-from target.harness.processes import free_port
-from target.harness.waiting import wait_until
-from target.model.api import JsonObject
 from target.model.health.report import Kind
 from target.network import certificates
 from target.state.site_files import SiteFiles
+from target.testing.harness.processes import free_port
+from target.testing.harness.waiting import wait_until
 from tests.support.link_certificates import Authority
 from tests.support.management import local_cli, manage
 from tests.support.pair_of_arrays import BLOCK, PairOfArrays, pair_of_arrays, write_cdb

@@ -12,10 +12,10 @@ import pytest
 
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from storage_model.options.address import Address
-from target.harness.processes import ProcessFailed, free_port
-from target.harness.waiting import wait_until
 from target.model.health.report import Kind, Level
 from target.state.site_files import SiteFiles
+from target.testing.harness.processes import ProcessFailed, free_port
+from target.testing.harness.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 

@@ -15,8 +15,8 @@ from storage_model.errors import UserError
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import StatusFlag, VerifyState
-from target.harness.processes import ProcessResult
-from target.harness.waiting import wait_until
+from target.testing.harness.processes import ProcessResult
+from target.testing.harness.waiting import wait_until
 from tests.support.management import local_cli, manage
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays
 

@@ -9,12 +9,12 @@ import pytest
 
 from storage_model.errors import UserError
 from storage_model.protocol.link_frames import Frame
+from target.api.command import Request
 from target.management.commands.table import COMMANDS, PEER_STEPS
 from target.management.execution import jobs
 from target.management.execution.context import LOCK, STEP, UNLOCK, Step
 from target.management.execution.jobs import Job
 from target.management.services.command_service import ManagementService
-from target.model.management.command import Request
 from target.replication.link.rpc import MAX_RUNNING_CALLS, RpcConnection, reject_call
 from target.replication.link.transport import LinkTransport
 

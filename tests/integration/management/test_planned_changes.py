@@ -10,7 +10,7 @@ import pytest
 from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import FenceLevel, PairRole
 from storage_model.standards.scsi_task import ScsiStatus
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.management import local_cli
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, until_protected
 from tests.support.pair_reservations import REGISTER, equal_tables

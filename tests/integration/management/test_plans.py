@@ -12,14 +12,14 @@ import pytest
 
 from storage_model.errors import UserError
 from storage_model.formats import Message
+from target.api.command import CommandSpec, Request
+from target.api.commands.pair import PAIR_USAGE
+from target.api.plan import Loss, LossKind, Plan, SpaceNeed
+from target.api.protocol import JsonObject
 from target.cli.table import load_commands
 from target.management.commands.table import COMMANDS
 from target.management.execution.context import CommandHandler, Context, handles, step
 from target.management.services.command_service import ManagementService
-from target.model.api import JsonObject
-from target.model.management.command import CommandSpec, Request
-from target.model.management.pair import PAIR_USAGE
-from target.model.management.plan import Loss, LossKind, Plan, SpaceNeed
 
 CHANGING = sorted(name for name, command in COMMANDS.items() if not command.is_read_only)
 LOSSY = Plan(("erase db",), (Loss(LossKind.DATA, "db", "the data of db is erased"),))

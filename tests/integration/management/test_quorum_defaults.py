@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
-from target.harness.processes import running
+from target.testing.harness.processes import running
 from tests.support.management import local_cli
 
 

@@ -13,8 +13,8 @@ from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import TIMEOUT_SECONDS
 from storage_model.pair.states import PairRole
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
-from target.harness.waiting import WaitTimeout, wait_until
 from target.model.health.report import Health
+from target.testing.harness.waiting import WaitTimeout, wait_until
 from tests.support.health import format_health
 from tests.support.pages import page
 from tests.support.pair_of_arrays import BLOCK, read_cdb, write_cdb

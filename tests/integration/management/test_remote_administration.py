@@ -6,8 +6,8 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from scripts.harness.managed_sites import run_module
-from target.harness.arrays import ArrayProgram
-from target.harness.processes import ProcessResult
+from target.testing.harness.arrays import ArrayProgram
+from target.testing.harness.processes import ProcessResult
 
 OPTIONS = "--portal", "127.0.0.1:0", "--volume", "1MiB"
 

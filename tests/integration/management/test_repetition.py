@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
-from target.harness.processes import free_port
+from target.testing.harness.processes import free_port
 from tests.support.backups import RARELY, running_installation
 
 pytestmark = pytest.mark.slow

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
-from target.harness.processes import free_port
+from target.testing.harness.processes import free_port
 
 
 @pytest.fixture

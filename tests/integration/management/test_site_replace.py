@@ -31,10 +31,10 @@ from storage_model.protocol.pair_cdb import PairOut
 from storage_model.standards.scsi_persistent_reservation import decode_full_status
 from target.api.client import Unreachable
 from target.configuration.witness import parse_witness
-from target.harness.waiting import wait_until
 from target.management.setup import commands
 from target.replication.witness.etcd import Etcd
 from target.state.site_files import SiteFiles
+from target.testing.harness.waiting import wait_until
 from tests.support.grants import can_read, list_grants
 from tests.support.management import manage
 from tests.support.pair_of_arrays import pair_of_arrays, sense_of, write_cdb

@@ -14,8 +14,8 @@ from storage_model.errors import UserError
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
 from target.api.client import Unreachable
-from target.harness.processes import ROOT
-from target.harness.waiting import wait_until
+from target.testing.harness.processes import ROOT
+from target.testing.harness.waiting import wait_until
 from tests.support import pausing_array
 from tests.support.array_process import identity
 from tests.support.pair_of_arrays import BLOCK, write_cdb

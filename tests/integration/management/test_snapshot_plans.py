@@ -8,13 +8,13 @@ from typing import Any
 import pytest
 
 from storage_model.errors import UserError
+from target.api.protocol import JsonObject
 from target.array.reload import Reloader
 from target.management.commands import snapshots
 from target.management.commands.table import COMMANDS
 from target.management.execution import space
 from target.management.execution.context import Context
 from target.management.services.command_service import ManagementService
-from target.model.api import JsonObject
 from target.snapshots.file_store import SideFileDirectory
 from target.snapshots.side_file import SideFile
 from tests.support.snapshot_array import running

@@ -21,22 +21,22 @@ from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
 from storage_model.protocol.pair_status import StatusFlag
 from storage_model.snapshot import RestoreSize, SnapshotRecord, SnapshotState
 from storage_model.volume import Buffer, MediumFailure, SpaceExhausted, Volume
+from target.api.commands.volumes import VOLUME_ADD, VolumeAddRequest
+from target.api.plan import LossKind
 from target.array.array import Array
 from target.array.snapshots.operations import create_snapshot, delete_snapshot, find_snapshot
 from target.array.snapshots.pairs import RestoredPairs
 from target.array.snapshots.restore import Restore
-from target.harness.waiting import wait_until
+from target.catalog.catalog import Mode
 from target.management.commands.restore import _find_peer_effects
 from target.management.commands.snapshots import list_abort_losses
 from target.management.commands.volume.move import check_source
 from target.model.health.report import Level
-from target.model.management.catalog import Mode
-from target.model.management.plan import LossKind
-from target.model.management.volumes import VOLUME_ADD, VolumeAddRequest
 from target.snapshots import write_back
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.file_store import SideFileDirectory
 from target.snapshots.rollback import SnapshotRollback
+from target.testing.harness.waiting import wait_until
 from target.testing.site import Site
 from target.testing.sites import ActiveActivePair, ArrayPair
 from target.volumes.store_access import StoreUnresponsive

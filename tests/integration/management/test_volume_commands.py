@@ -17,11 +17,11 @@ from scripts.harness.configuration import PairSpec
 from scripts.harness.witness import WitnessProcess
 from storage_model.errors import UserError
 from storage_model.pair.states import PairRole, PairState
+from target.api.protocol import JsonObject
 from target.configuration.volumes import Pending
-from target.harness.waiting import wait_until
-from target.model.api import JsonObject
 from target.replication.resync.data_scan import MAX_SCAN_BYTES
 from target.state.site_files import SiteFiles
+from target.testing.harness.waiting import wait_until
 from tests.support.management import local_cli, manage
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, until_protected
 from tests.support.pair_reservations import REGISTER, equal_tables

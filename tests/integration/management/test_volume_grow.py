@@ -17,9 +17,9 @@ from scripts.harness.configuration import PairSpec
 from scripts.harness.witness import WitnessProcess
 from storage_model.errors import UserError
 from storage_model.protocol.pair_status import StatusFlag
-from target.harness.waiting import wait_until
-from target.model.api import JsonObject
+from target.api.protocol import JsonObject
 from target.state.site_files import SiteFiles
+from target.testing.harness.waiting import wait_until
 from tests.support.loop_device import LOOP_BYTES, AttachLoop
 from tests.support.management import local_cli, manage
 from tests.support.pair_of_arrays import (

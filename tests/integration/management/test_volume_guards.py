@@ -15,6 +15,7 @@ import pytest
 
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
+from target.api.protocol import JsonObject
 from target.array.array import Array
 from target.array.reload import Reloader
 from target.configuration.config import ArrayConfig, read_document
@@ -25,7 +26,6 @@ from target.management.commands.table import COMMANDS
 from target.management.commands.volume.facts import open_volume
 from target.management.execution import context, space
 from target.management.services.command_service import ManagementService
-from target.model.api import JsonObject
 from target.snapshots.file_store import SideFileDirectory
 from target.state.site_files import SiteFiles
 from target.volumes.file_volume import FileVolume

@@ -11,8 +11,8 @@ import pytest
 
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from storage_model.errors import UserError
-from target.harness.processes import running
-from target.harness.waiting import wait_until
+from target.testing.harness.processes import running
+from target.testing.harness.waiting import wait_until
 from tests.support.backups import SECONDS, read_all
 
 MIB = 1 << 20

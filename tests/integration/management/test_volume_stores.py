@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from storage_model.errors import UserError
+from target.api.protocol import JsonObject
+from target.catalog.catalog import VolumeSettings
 from target.configuration.site_record import Store, VolumeRecord
 from target.configuration.volumes import MAX_NAME_LENGTH
-from target.harness.waiting import wait_until
-from target.model.api import JsonObject
-from target.model.management.catalog import VolumeSettings
 from target.state.site_files import SiteFiles
+from target.testing.harness.waiting import wait_until
 from tests.support.management import local_cli, manage
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays
 

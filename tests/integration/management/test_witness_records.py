@@ -13,9 +13,9 @@ from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedS
 from storage_model.pair.tiebreak import takeover_logs
 from storage_model.protocol.pair_status import StatusFlag
 from target.configuration.witness import parse_witness
-from target.harness.waiting import wait_until
 from target.replication.witness.etcd import Etcd
 from target.state.metadata_store import METADATA_FILE, MetadataStore
+from target.testing.harness.waiting import wait_until
 from tests.support.grants import can_read, list_grants
 from tests.support.pair_of_arrays import write_cdb
 

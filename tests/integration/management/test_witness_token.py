@@ -19,8 +19,8 @@ from storage_model.options.address import Address
 from storage_model.options.token import WitnessToken
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole
-from target.harness.processes import ChildProcess, ProcessResult, free_port, run_to_end
-from target.harness.waiting import wait_until
+from target.testing.harness.processes import ChildProcess, ProcessResult, free_port, run_to_end
+from target.testing.harness.waiting import wait_until
 from tests.support.idle_clients import idle_http_clients
 
 DEADLINE = 60.0

@@ -9,7 +9,7 @@ from storage_model.standards.scsi_target_port_groups import (
     decode_target_port_groups,
     set_target_port_groups,
 )
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, sense_of
 
 REPORT = bytes.fromhex("a30a00000000000010000000")

@@ -16,8 +16,8 @@ from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from target.faults.proxy import CutMode
-from target.harness.waiting import wait_until
-from target.pair_control.takeover import TakeoverResult
+from target.management.pair_control.takeover import TakeoverResult
+from target.testing.harness.waiting import wait_until
 from tests.support.cli import cli
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays
 

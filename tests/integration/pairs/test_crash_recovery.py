@@ -21,7 +21,7 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, write_cdb
 
 WORKERS = 8

@@ -11,12 +11,12 @@ from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from target.array import health
 from target.array.array import Array
 from target.configuration.config import ArrayConfig, parse_config
-from target.harness.processes import free_port
-from target.harness.waiting import wait_until
 from target.iscsi.access import AccessRule
 from target.model.health.report import Kind
 from target.scsi.unit.lun_mask import LunMask
 from target.scsi.unit.task import ScsiTask
+from target.testing.harness.processes import free_port
+from target.testing.harness.waiting import wait_until
 from tests.support.array_reload import started_array
 from tests.support.management import connect_admin
 

@@ -9,8 +9,8 @@ from scripts.harness.sites import SERIALS
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import StatusFlag
-from target.harness.processes import free_port
-from target.harness.waiting import wait_until
+from target.testing.harness.processes import free_port
+from target.testing.harness.waiting import wait_until
 from tests.support.cli import cli
 from tests.support.link_certificates import Authority
 from tests.support.pair_of_arrays import ArrayUnderTest

@@ -12,7 +12,7 @@ from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from target.faults.proxy import CutMode
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.cli import cli
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, sense_of
 from tests.support.pair_reload import PAIR, VOLUME, both_linked, reload

@@ -9,7 +9,7 @@ from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import HostService, StatusFlag
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, pair_of_arrays, sense_of
 from tests.support.pair_reload import reload
 

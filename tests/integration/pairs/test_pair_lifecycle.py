@@ -9,7 +9,7 @@ from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.pair.timeouts import RECONNECT_GRACE_SECONDS
 from storage_model.protocol.pair_cdb import PairOption, PairOut
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.pair_of_arrays import BLOCK, PairOfArrays, pair_of_arrays, sense_of
 
 IN_TRANSITION = (0x2, 0x040A)

@@ -11,7 +11,7 @@ from scripts.harness.configuration import PairSpec
 from scripts.harness.sites import OPERATOR
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.array_process import identity
 from tests.support.cli import cli
 from tests.support.management import manage

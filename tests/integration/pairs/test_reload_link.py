@@ -8,7 +8,7 @@ from scripts.harness.configuration import PairSpec
 from scripts.harness.sites import SERIALS
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.link_certificates import Authority
 from tests.support.pair_of_arrays import BLOCK, PairOfArrays
 from tests.support.pair_reload import reload

@@ -15,7 +15,7 @@ from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import FenceLevel, PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import StatusFlag
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.management import manage
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, sense_of
 

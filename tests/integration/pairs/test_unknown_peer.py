@@ -22,9 +22,9 @@ from storage_model.protocol.pair_status import StatusFlag
 from storage_model.volume import MediumFailure
 from target.array.array import Array
 from target.configuration.config import parse_config
-from target.harness.processes import free_port
-from target.harness.waiting import wait_until
 from target.state.metadata_store import MetadataStore
+from target.testing.harness.processes import free_port
+from target.testing.harness.waiting import wait_until
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, pair_of_arrays
 
 ANSWER_SECONDS = 8.0

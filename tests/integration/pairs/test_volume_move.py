@@ -16,9 +16,9 @@ from storage_model.errors import PairvolError, UserError
 from storage_model.pair.states import Arbiter, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.standards.scsi_task import ScsiStatus
-from target.harness.waiting import wait_until
-from target.model.api import JsonObject
+from target.api.protocol import JsonObject
 from target.model.health.report import Fix, Health, Level
+from target.testing.harness.waiting import wait_until
 from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
 from tests.support.management import local_cli, manage
 from tests.support.pair_of_arrays import (

@@ -13,7 +13,7 @@ import pytest
 from initiator_shim.initiator.transport import discover
 from scripts.harness.configuration import PairSpec
 from storage_model.standards.scsi_task import TaskFunction
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.array_process import running_array
 from tests.support.client_tools import run
 from tests.support.pair_of_arrays import pair_of_arrays

@@ -14,8 +14,8 @@ from initiator_shim.resource_agent import ownership
 from initiator_shim.resource_agent.linux import find_disk
 from initiator_shim.resource_agent.ownership import DataVolume, DiskError, DiskReserved, NotOwner
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, run_module
-from target.harness.arrays import Program
-from target.harness.waiting import wait_until
+from target.testing.harness.arrays import Program
+from target.testing.harness.waiting import wait_until
 from tests.support.quorum_sites import QUORUM_LUN, QuorumHost, quorum_sites
 from tests.support.shims import GOOD, RESERVATION_CONFLICT, RESERVE_6
 

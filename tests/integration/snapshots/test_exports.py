@@ -16,13 +16,13 @@ from scripts.harness.managed_sites import ManagedSites
 from storage_model.errors import UserError
 from storage_model.snapshot import SnapshotExport
 from storage_model.volume import SpaceExhausted
-from target.harness.arrays import ArrayProgram
-from target.harness.processes import free_port
-from target.harness.waiting import wait_until
-from target.model.api import JsonObject
+from target.api.protocol import JsonObject
 from target.model.health.report import Kind
 from target.scsi.unit.attachments import Attachment
 from target.snapshots import file_store
+from target.testing.harness.arrays import ArrayProgram
+from target.testing.harness.processes import free_port
+from target.testing.harness.waiting import wait_until
 from tests.support.array_reload import reload_array
 from tests.support.client_tools import run_tool
 from tests.support.disk_user import GOOD, DiskUser

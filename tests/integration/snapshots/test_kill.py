@@ -20,8 +20,8 @@ from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
 from storage_model.standards.scsi_task import ScsiStatus
 from target.api.client import Unreachable
-from target.harness.arrays import ArrayProgram
-from target.harness.waiting import wait_until
+from target.testing.harness.arrays import ArrayProgram
+from target.testing.harness.waiting import wait_until
 from tests.support.management import manage, reattach
 
 HOST = "iqn.2026-11.org.example:host"

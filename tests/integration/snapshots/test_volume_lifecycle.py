@@ -22,11 +22,11 @@ from target.array.array import Array
 from target.array.backends import is_stalled
 from target.array.snapshots.operations import create_snapshot
 from target.cli.check import check_start
-from target.harness.waiting import wait_until
 from target.scsi.unit.background_operation import BackgroundOperation
 from target.scsi.unit.task import ScsiTask
 from target.snapshots.file_store import SideFileDirectory
 from target.snapshots.rollback import SnapshotRollback
+from target.testing.harness.waiting import wait_until
 from target.volumes.file_volume import FileVolume
 from target.volumes.volume_identity import advance_stamp, read_stamp
 from tests.support.array_reload import reload_array

@@ -13,8 +13,8 @@ import pytest
 
 from storage_model.snapshot import SnapshotKind
 from storage_model.volume import SpaceExhausted
-from target.harness.waiting import wait_until
 from target.snapshots.side_file import SideFile
+from target.testing.harness.waiting import wait_until
 from tests.support import handoff_loop
 from tests.support.snapshot_array import FILE, NEW, OLD, OTHER, SIZE_BYTES, list_states, read_snapshot, running
 

@@ -21,9 +21,9 @@ from scripts.benchmark.programs import Programs, replicating_qemu
 from scripts.benchmark.report import PUBLISHED, Origin, Report
 from scripts.benchmark.rows import KIB, MIB, ROUND_TRIP_SECONDS, Load, Row, Run, Volume
 from scripts.benchmark.servers import Result, Servers
-from target.harness.arrays import ArrayProgram, NamedTarget
-from target.harness.processes import READY_SECONDS, ROOT, ChildProcess, ProcessFailed, running
-from target.harness.waiting import wait_until
+from target.testing.harness.arrays import ArrayProgram, NamedTarget
+from target.testing.harness.processes import READY_SECONDS, ROOT, ChildProcess, ProcessFailed, running
+from target.testing.harness.waiting import wait_until
 from tests.support.recording_relay import RecordingRelay
 
 SHORT = "--rounds=1", "--seconds=0.1"

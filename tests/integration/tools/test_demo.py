@@ -16,7 +16,7 @@ import pytest
 
 from pairvol.testing import Device
 from target.cli.main import main
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 
 PAIRVOL = str(Path(sys.executable).with_name("pairvol"))
 DEADLINE_SECONDS = 300.0

@@ -6,7 +6,7 @@ import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.array_process import running_array
 from tests.support.loop_device import LOOP_BYTES, AttachLoop
 from tests.support.pair_of_arrays import write_cdb

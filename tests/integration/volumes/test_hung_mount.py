@@ -13,7 +13,7 @@ import pytest
 
 from storage_model.errors import UserError
 from target.array.reload import Reloader
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from target.volumes import store_access
 from target.volumes.store_access import StoreUnresponsive, access_store
 from tests.support.array_reload import reload_array, started_array

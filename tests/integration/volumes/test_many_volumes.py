@@ -5,7 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from target.harness.processes import ROOT
+from target.testing.harness.processes import ROOT
 from tests.support.array_process import ArrayProcess
 
 VOLUMES = 300

@@ -12,9 +12,9 @@ from storage_model.pair.record import PairEpoch, PairRecord
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import StatusFlag
 from storage_model.volume import InTransition, MediumFailure, SpaceExhausted
-from target.harness.processes import ChildProcess
-from target.harness.waiting import wait_until
 from target.replication.data_path.holes import find_holes
+from target.testing.harness.processes import ChildProcess
+from target.testing.harness.waiting import wait_until
 from target.volumes.nbd_volume import MAX_UNFLUSHED_BYTES, NbdVolume
 from tests.support.array_process import running_array
 from tests.support.disk_user import GOOD, DiskUser

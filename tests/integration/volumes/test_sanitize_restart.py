@@ -9,7 +9,7 @@ from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
 from storage_model.standards.scsi_sanitize import Overwrite
 from storage_model.standards.scsi_sense import SenseData, decode_sense
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.array_process import ArrayProcess
 
 MIB = 1 << 20

@@ -16,7 +16,7 @@ from initiator_shim.pair_client import PairCommandFailed
 from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.array_process import running_array
 from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
 from tests.support.pair_of_arrays import PairOfArrays, pair_of_arrays, write_cdb

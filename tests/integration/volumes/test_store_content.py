@@ -20,11 +20,11 @@ from storage_model.volume import MediumFailure
 from target.array import store_content
 from target.array.array import Array
 from target.array.snapshots.operations import create_snapshot
-from target.harness.processes import running as running_site
-from target.harness.waiting import wait_until
 from target.model.health.report import Kind, Level
 from target.model.health.verification import Outcome
 from target.snapshots.rollback import SnapshotRollback
+from target.testing.harness.processes import running as running_site
+from target.testing.harness.waiting import wait_until
 from target.volumes.file_volume import FileVolume
 from tests.support.backups import find_volume, read_all, scribble
 from tests.support.snapshot_array import NEW, OLD, SIZE_BYTES, list_states, running

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from target.harness.processes import ROOT
+from target.testing.harness.processes import ROOT
 from tests.support.array_process import running_array
 from tests.support.management import local_cli
 from tests.support.pair_of_arrays import write_cdb

@@ -6,7 +6,7 @@ import pytest
 
 from target.cli.client import ApiCommand
 from target.cli.table import load_commands
-from target.harness.processes import run_to_end
+from target.testing.harness.processes import run_to_end
 from tests.matrix.commands import READ_ONLY_COMMANDS
 from tests.simulation.management.contract import ACTIONS, CHECKED
 from tests.simulation.management.invocations import NOT_INTERRUPTED

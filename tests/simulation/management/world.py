@@ -37,11 +37,11 @@ from target.cli.arguments import parse_arguments
 from target.cli.main import report_error
 from target.iscsi.portal import AdminConnection, IscsiPortal
 from target.management.commands import listener_probe
+from target.management.pair_control.exit_codes import USER_ERROR
 from target.management.services.api import server as api_server
 from target.management.services.api.server import ApiServer
 from target.management.services.join_service import JoinService
 from target.network.listener import Client
-from target.pair_control.exit_codes import USER_ERROR
 from target.replication.link import transport as link_transport
 from target.runtime.eager import EagerFuture
 from target.runtime.worker_threads import WorkerThreads

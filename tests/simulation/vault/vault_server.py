@@ -6,6 +6,7 @@ from itertools import groupby
 
 from storage_model.errors import UserError
 from storage_model.volume import VolumeError
+from target.api.command import CommandSpec, RequestT, ResultT
 from target.backup.vault import Vault
 from target.model.backup.periods import find_period
 from target.model.backup.policy import Rules
@@ -20,7 +21,6 @@ from target.model.backup.protocol import (
     WriteRequest,
 )
 from target.model.backup.retention import Retention
-from target.model.management.command import CommandSpec, RequestT, ResultT
 from target.snapshots.side_file import count_regions
 from tests.simulation.sites import Environment
 from tests.simulation.vault.machines import GROUP, Server, State, summarize

@@ -13,8 +13,8 @@ from storage_model.pair.record import PairEpoch, PairRefused
 from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.pair.tiebreak import is_p_vol_arbiter
 from storage_model.protocol.link_frames import FrameType
-from target.harness.waiting import wait_until
 from target.replication.replica.replica import Replica
+from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import Array, Site, sleep
 from tests.support.two_sites.link import Wire
 from tests.support.two_sites.witness import Witness

@@ -8,9 +8,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 from scripts.harness.managed_sites import ManagedSite
-from target.harness.processes import ROOT, run_to_end
-from target.harness.waiting import wait_until
 from target.management.setup.site_directory import SiteDirectory
+from target.testing.harness.processes import ROOT, run_to_end
+from target.testing.harness.waiting import wait_until
 
 TIMEOUT_SECONDS = 300.0
 

@@ -4,8 +4,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 from scripts.harness.managed_sites import ManagedSites
-from target.harness.processes import run_to_end
-from target.model.api import OPENAPI_PATH
+from target.api.protocol import OPENAPI_PATH
+from target.testing.harness.processes import run_to_end
 from tests.support.api import connect_api, enable_api
 
 CHECKS = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance"

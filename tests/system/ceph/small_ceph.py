@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from target.harness.processes import die_with_parent, free_port
+from target.testing.harness.processes import die_with_parent, free_port
 from tests.system.linux.guest_files import unpacked
 
 PACKAGES = ("ceph-mon", "ceph-osd", "ceph-base", "ceph-common")

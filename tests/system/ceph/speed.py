@@ -15,8 +15,8 @@ from pathlib import Path
 from statistics import median
 
 from scripts.benchmark.programs import tgt
-from target.harness.arrays import ArrayProgram
-from target.harness.processes import running
+from target.testing.harness.arrays import ArrayProgram
+from target.testing.harness.processes import running
 
 IMAGE = "rbd/speed"
 ROUNDS = 5

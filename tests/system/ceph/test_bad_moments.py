@@ -15,7 +15,7 @@ from target.ceph import membership
 from target.ceph.gateway import Gateway
 from target.ceph.rbd_image import RbdImage
 from target.ceph.record import GatewayHeartbeat, GatewayMember
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.disk_user import GOOD, SECONDS, STANDBY, TRY_AGAIN
 from tests.system.ceph.gateways import REGISTER, RESERVE_6, Gateways, X, Y
 

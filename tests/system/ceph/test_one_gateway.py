@@ -25,8 +25,8 @@ from target.ceph.gateway import Gateway
 from target.ceph.rbd_image import RbdImage
 from target.ceph.rbd_volume import RbdVolume
 from target.ceph.record import GatewayMember
-from target.harness.processes import free_port
-from target.harness.waiting import wait_until
+from target.testing.harness.processes import free_port
+from target.testing.harness.waiting import wait_until
 from target.volumes.network_volume import DoneCallback
 from tests.support.cli import cli
 from tests.support.disk_user import GOOD, NO_MEDIUM, NO_SPACE, SECONDS, TRY_AGAIN, result_of

@@ -18,11 +18,11 @@ from target.ceph import rbd_image, rbd_snapshots
 from target.ceph.gateway import Gateway
 from target.ceph.rbd_snapshots import RbdSnapshots, format_rbd_name
 from target.ceph.record import GatewayMember
-from target.harness.waiting import wait_until
 from target.replication.data_path.holes import find_holes
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.interfaces import SnapshotLost
 from target.snapshots.rollback import SnapshotRollback
+from target.testing.harness.waiting import wait_until
 from tests.support.cli import cli
 from tests.support.disk_user import GOOD, SECONDS
 from tests.support.management import local_cli

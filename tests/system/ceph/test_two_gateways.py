@@ -10,7 +10,7 @@ from datetime import datetime
 
 import pytest
 
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.cli import cli
 from tests.support.disk_user import CONFLICT, GOOD, SECONDS, STANDBY, TRY_AGAIN, DiskUser, result_of
 from tests.support.pair_of_arrays import read_cdb

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
-from target.harness.processes import running
-from target.harness.waiting import wait_until
+from target.testing.harness.processes import running
+from target.testing.harness.waiting import wait_until
 from tests.matrix.hosts import GOOD, REGIONS, ZEROS, Contents, Host
 from tests.system.ceph.small_ceph import SmallCeph
 

@@ -10,8 +10,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from target.harness.processes import ProcessFailed
-from target.harness.waiting import WaitTimeout
+from target.testing.harness.processes import ProcessFailed
+from target.testing.harness.waiting import WaitTimeout
 from tests.system.clusters.cluster import KINDS, Cluster, System
 from tests.system.clusters.faults import FAULTS, Outcome, can_suffer, suffer
 from tests.system.clusters.table import row, table

@@ -6,9 +6,9 @@ import signal
 from contextlib import ExitStack
 from functools import cached_property
 
-from target.harness.arrays import ArrayProgram
-from target.harness.processes import ProcessResult
-from target.harness.waiting import wait_until
+from target.testing.harness.arrays import ArrayProgram
+from target.testing.harness.processes import ProcessResult
+from target.testing.harness.waiting import wait_until
 from tests.system.ceph.small_ceph import OSDS, small_ceph
 from tests.system.clusters.sites import SITES, THIRD_PLACE, Sites, address
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from pathlib import Path
 
-from target.harness.waiting import WaitTimeout, wait_until
+from target.testing.harness.waiting import WaitTimeout, wait_until
 from tests.system.clusters.ceph_sites import CephSites
 from tests.system.clusters.records import Acknowledged, active, parse
 from tests.system.clusters.sites import SITES, Sites

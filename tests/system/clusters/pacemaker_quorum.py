@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager
 import pytest
 import pytest_asyncio
 
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.system.clusters.quorum_cluster import (
     RECOVERY_SECONDS,
     EmptySites,

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.pages import page
 from tests.system.clusters.cluster import GUEST_SCRIPTS, System
 from tests.system.clusters.records import Acknowledged, active, parse

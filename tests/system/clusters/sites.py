@@ -18,10 +18,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from target.harness.arrays import ArrayProgram
-from target.harness.processes import READY_SECONDS, ChildProcess, ProcessResult, end_all, run_to_end
-from target.harness.waiting import wait_until
 from target.management.setup.witness_service import WitnessDirectory
+from target.testing.harness.arrays import ArrayProgram
+from target.testing.harness.processes import READY_SECONDS, ChildProcess, ProcessResult, end_all, run_to_end
+from target.testing.harness.waiting import wait_until
 from tests.system.linux.network import Namespace, guest_address, tap
 
 PAIR = "data0"

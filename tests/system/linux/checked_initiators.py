@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from pairvol.testing import IscsiArray, start_array
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.client_tools import run_tool
 from tests.system.linux.guest import Guest
 from tests.system.linux.guest_files import apt_of, unpack

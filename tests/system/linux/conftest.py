@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from target.harness.processes import ProcessFailed
+from target.testing.harness.processes import ProcessFailed
 from tests.system.linux.guest import Guest
 from tests.system.linux.guest_files import GuestFiles, GuestFilesMissing, guest_files
 from tests.system.linux.linux_array import LinuxArray

@@ -13,7 +13,7 @@ import pytest
 
 from storage_model.standards.scsi_mode import WRITE_PROTECT
 from target.configuration.device_profiles.files import load_device_profile
-from target.harness.arrays import ArrayProgram
+from target.testing.harness.arrays import ArrayProgram
 from tests.system.linux.guest import Guest
 from tests.system.linux.linux_array import PORTAL, TARGET
 from tests.system.linux.network import Network, guest_address

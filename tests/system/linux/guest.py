@@ -15,8 +15,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from target.harness.processes import ROOT, ChildProcess, ProcessFailed
-from target.harness.waiting import wait_until
+from target.testing.harness.processes import ROOT, ChildProcess, ProcessFailed
+from target.testing.harness.waiting import wait_until
 from tests.system.linux.guest_files import GuestFiles, run_tool
 from tests.system.linux.network import Namespace, guest_address, one_processor, tap
 

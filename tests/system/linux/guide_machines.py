@@ -7,10 +7,10 @@ import sys
 from pathlib import Path
 from typing import NamedTuple
 
-from target.harness.arrays import ArrayProgram
-from target.harness.processes import ROOT, ChildProcess
-from target.harness.waiting import wait_until
 from target.management.setup.witness_service import WitnessDirectory
+from target.testing.harness.arrays import ArrayProgram
+from target.testing.harness.processes import ROOT, ChildProcess
+from target.testing.harness.waiting import wait_until
 from tests.support.pages import is_printed, page
 from tests.system.clusters.records import Acknowledged, parse
 from tests.system.linux.guest import Guest, Step

@@ -7,8 +7,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from scripts.harness.configuration import section
-from target.harness.arrays import ArrayProgram
-from target.harness.waiting import wait_until
+from target.testing.harness.arrays import ArrayProgram
+from target.testing.harness.waiting import wait_until
 from tests.system.linux.network import HOST_ADDRESS, Network
 
 TARGET = "iqn.2026-11.org.pairvol:linux"

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Self, TypeVar
 
-from target.harness.processes import ROOT, ChildProcess
+from target.testing.harness.processes import ROOT, ChildProcess
 
 HOST_ADDRESS = "10.99.0.1"
 """Address on which the arrays listen."""

@@ -8,9 +8,9 @@ from pathlib import Path
 
 from scripts.harness.configuration import PairSpec
 from scripts.harness.sites import SiteArray
-from target.harness.arrays import NamedTarget
-from target.harness.processes import READY_SECONDS
-from target.harness.waiting import wait_until
+from target.testing.harness.arrays import NamedTarget
+from target.testing.harness.processes import READY_SECONDS
+from target.testing.harness.waiting import wait_until
 from tests.support.management import reattach
 from tests.system.linux.network import HOST_ADDRESS, Network
 

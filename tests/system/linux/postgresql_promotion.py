@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.system.linux.guest import Guest
 from tests.system.linux.guest_files import GUEST_PACKAGES, GuestFiles, guest_files
 from tests.system.linux.guide_machines import ArrayMachine, HostMachine, make_setup_script, start_witness

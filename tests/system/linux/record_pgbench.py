@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from scripts.benchmark.command_traces import RECORDINGS, format_trace
-from target.harness.arrays import ArrayProgram
-from target.harness.processes import running
-from target.harness.waiting import wait_until
+from target.testing.harness.arrays import ArrayProgram
+from target.testing.harness.processes import running
+from target.testing.harness.waiting import wait_until
 from tests.support.recording_relay import RecordingRelay
 from tests.system.linux.guest import Guest
 from tests.system.linux.guest_files import GUEST_PACKAGES, GuestFiles, guest_files

@@ -9,7 +9,7 @@ from scripts.harness.configuration import PairSpec
 from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import Arbiter, PairRole
 from storage_model.protocol.pair_status import StatusFlag
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays
 from tests.system.linux.failing_disk import FailingDisk, failing_disk
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.system.linux.guest import Guest
 from tests.system.linux.guest_files import GuestFiles
 from tests.system.linux.guide_machines import (

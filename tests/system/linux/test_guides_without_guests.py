@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from target.harness.processes import ChildProcess
-from target.harness.waiting import wait_until
 from target.management.setup.witness_service import WitnessDirectory
+from target.testing.harness.processes import ChildProcess
+from target.testing.harness.waiting import wait_until
 from tests.system.linux.guide_machines import PLACEHOLDERS, ArrayMachine, Command, list_commands, start_witness
 from tests.system.linux.network import Network
 

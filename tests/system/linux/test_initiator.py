@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from target.harness.arrays import ArrayProgram
+from target.testing.harness.arrays import ArrayProgram
 from tests.support.management import reattach
 from tests.system.linux.guest import Guest, StepFailed
 from tests.system.linux.linux_array import BLOCKS_4096, DATA, GROWING, PORTAL, SECOND_PORTAL, TARGET, UNITS, LinuxArray

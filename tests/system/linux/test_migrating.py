@@ -9,7 +9,7 @@ from tempfile import mkdtemp
 
 import pytest
 
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.pages import page
 from tests.system.linux.guest import Guest
 from tests.system.linux.guest_files import GuestFiles

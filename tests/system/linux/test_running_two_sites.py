@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.pages import page
 from tests.system.clusters.records import missing
 from tests.system.linux.failing_disk import failing_disk

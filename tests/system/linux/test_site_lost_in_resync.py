@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.system.linux.guest import Guest
 from tests.system.linux.network import Network
 from tests.system.linux.pair_in_network import DATA_PAIR, TARGETS, PairInNetwork, portal

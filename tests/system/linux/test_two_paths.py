@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from target.pair_control.takeover import TakeoverResult
+from target.management.pair_control.takeover import TakeoverResult
 from tests.system.linux.guest import Guest, Step
 from tests.system.linux.network import Network
 from tests.system.linux.pair_in_network import DATA_PAIR, TARGETS, PairInNetwork, portal

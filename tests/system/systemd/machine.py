@@ -14,8 +14,8 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from tempfile import mkdtemp
 
-from target.harness.processes import ChildProcess
-from target.harness.waiting import wait_until
+from target.testing.harness.processes import ChildProcess
+from target.testing.harness.waiting import wait_until
 from tests.system.debian_root import copy_root
 
 TIMEOUT_SECONDS = 120

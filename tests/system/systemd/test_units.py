@@ -18,8 +18,8 @@ from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.options.secret import Secret
 from target.cli.systemd import UNITS
-from target.harness.processes import free_port
-from target.harness.waiting import wait_until
+from target.testing.harness.processes import free_port
+from target.testing.harness.waiting import wait_until
 from tests.support.loop_device import AttachLoop
 from tests.support.pair_of_arrays import write_cdb
 from tests.support.quorum_sites import quorum_sites, send

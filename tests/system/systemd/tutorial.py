@@ -19,7 +19,7 @@ from pathlib import Path
 
 import pytest
 
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.loop_device import AttachLoop
 from tests.support.pages import masked, page
 from tests.system.systemd.machine import SOURCE, USER, Machine, fresh_machine

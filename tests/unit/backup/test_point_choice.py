@@ -6,9 +6,9 @@ from itertools import count
 import pytest
 
 from storage_model.errors import UserError
+from target.api.commands.backup import LATEST, PromoteRequest
 from target.management.commands.recovery_points import choose_point, find_point, select_point
 from target.model.backup.protocol import BEGIN, COMMIT, BeginRequest, PointRequest, RecoveryPoint
-from target.model.management.backup import LATEST, PromoteRequest
 from tests.support.vault_bench import SHAPE, VaultBench
 
 

@@ -9,10 +9,10 @@ from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
+from target.catalog.catalog import BackupSchedule, SnapshotSchedule
 from target.management.backup import scheduler
 from target.management.backup.scheduler import MAX_RETRY_SECONDS, REFRESH_SECONDS, Scheduler
 from target.model.backup.retention import Retention
-from target.model.management.catalog import BackupSchedule, SnapshotSchedule
 from target.runtime.host_load import HostLoad
 from target.runtime.pacer import Pacer
 from tests.support.snapshot_storage import Bench

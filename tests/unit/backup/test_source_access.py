@@ -4,6 +4,7 @@ import pytest
 
 from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
+from target.api.commands.backup import FIRST_SOURCE
 from target.backup import source_access
 from target.backup.copier import Copier
 from target.backup.source_access import SourceAccess
@@ -23,7 +24,6 @@ from target.model.backup.protocol import (
     WriteRequest,
 )
 from target.model.backup.retention import Retention
-from target.model.management.backup import FIRST_SOURCE
 from tests.support.snapshot_storage import block
 from tests.support.vault_bench import SHAPE, VaultBench
 

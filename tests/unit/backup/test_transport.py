@@ -16,7 +16,6 @@ from storage_model.options.token import VaultToken, certificate_fingerprint
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.process.tcp import HTTP_CONNECTION_LIMITS
 from target.faults.proxy import LinkProxy
-from target.harness.processes import free_port
 from target.management.backup import transport
 from target.management.backup.transport import PROTOCOL_VERSION, VaultClient, VaultServer
 from target.model.backup.protocol import (
@@ -32,6 +31,7 @@ from target.network import listener as shared_listener
 from target.network.certificates import generate_service_certificate
 from target.network.listening_sockets import ListeningSockets
 from target.network.tls import create_context
+from target.testing.harness.processes import free_port
 from tests.support.vault_bench import VaultBench
 
 _SECRET = b"secret"

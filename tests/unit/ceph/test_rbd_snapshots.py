@@ -17,10 +17,10 @@ from target.ceph.connection import ImageName, ImageUnusable
 from target.ceph.rbd_image import MappedRanges, RbdImage
 from target.ceph.rbd_snapshots import RbdSnapshots, format_rbd_name
 from target.ceph.rbd_volume import RbdVolume
-from target.harness.waiting import wait_until
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.interfaces import SnapshotLost
 from target.snapshots.rollback import SnapshotRollback
+from target.testing.harness.waiting import wait_until
 from target.volumes.memory_volume import MemoryVolume
 from target.volumes.network_volume import DoneCallback
 from tests.support.snapshot_storage import FakeCatalog, FakeSideFiles, Power

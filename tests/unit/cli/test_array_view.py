@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
+from target.api.array_report import ArrayReport, SessionReport, UnitReport
 from target.cli.array_view import format_array_report
-from target.model.array_report import ArrayReport, SessionReport, UnitReport
 from target.runtime.output.blocks import (
     format_plain,
 )

@@ -8,8 +8,8 @@ from storage_model.pair.states import FenceLevel, PairRole, PairState
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from target.cli.arguments import parse_arguments
 from target.cli.connection import select_array
-from target.pair_control.cci import check_currency, format_cli_table
-from target.pair_control.display import PairUnit
+from target.management.pair_control.cci import check_currency, format_cli_table
+from target.management.pair_control.display import PairUnit
 
 OWN = PairStatus(
     PairRole.P_VOL, PairState.PSUS, FenceLevel.NEVER, StatusFlag.LINK_UP | StatusFlag.CONFIGURED, 97, 2, 70, 71,

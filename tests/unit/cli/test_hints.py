@@ -6,7 +6,7 @@ from itertools import product
 from storage_model.pair.record import PairEpoch, PairRecord, PairRefused
 from storage_model.pair.request import PairRequest, next_epoch
 from storage_model.pair.states import PairState, PairVerb, Side
-from target.pair_control.hints import resync_hint
+from target.management.pair_control.hints import resync_hint
 from tests.support.two_sites.array import SERIALS
 from tests.support.two_sites.pairs import Pair
 

@@ -7,9 +7,9 @@ import pytest
 from storage_model.errors import UserError
 from storage_model.nexus import ANY_ISID, ITNexus
 from storage_model.protocol.pair_status import StatusFlag
+from target.api.commands.pair import PairUsage, ReplicaUsage
+from target.management.pair_control.new_owner import resolve_owner
 from target.model.health.facts import QuorumHost
-from target.model.management.pair import PairUsage, ReplicaUsage
-from target.pair_control.new_owner import resolve_owner
 from tests.support.health import P_VOL
 
 DISCONNECTED = replace(P_VOL, flags=StatusFlag.QUORUM | StatusFlag.CONFIGURED)

@@ -22,13 +22,13 @@ from storage_model.standards.scsi_pages import report_luns
 from storage_model.standards.scsi_sense import SenseData, encode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer
+from target.api.commands.pair import PairUsage, ReplicaUsage
 from target.cli.scsi_pairs import ScsiPairs
-from target.model.management.pair import PairUsage, ReplicaUsage
-from target.pair_control.access import Reporter
-from target.pair_control.commands import build_resync
-from target.pair_control.display import PairUnit, select_by_name
-from target.pair_control.operations import change_pairs, take_over
-from target.pair_control.pair_plans import plan_change
+from target.management.pair_control.access import Reporter
+from target.management.pair_control.commands import build_resync
+from target.management.pair_control.display import PairUnit, select_by_name
+from target.management.pair_control.operations import change_pairs, take_over
+from target.management.pair_control.pair_plans import plan_change
 from tests.support.health import P_VOL
 
 FORCED = PairControlOut(PairOut.DELETE, PairOption.FORCE)

@@ -24,7 +24,7 @@ from target.cli.connection import select_array
 from target.cli.main import main
 from target.cli.progress_view import format_progress
 from target.cli.table import load_commands
-from target.pair_control.display import (
+from target.management.pair_control.display import (
     PairUnit,
     as_json,
     format_owners,
@@ -35,16 +35,16 @@ from target.pair_control.display import (
     select_by_name,
     select_group,
 )
-from target.pair_control.exit_codes import refusal_exit_code, volchk_exit_code
-from target.pair_control.hints import refusal_hint
-from target.pair_control.operations import summarize_verify
-from target.pair_control.progress import (
+from target.management.pair_control.exit_codes import refusal_exit_code, volchk_exit_code
+from target.management.pair_control.hints import refusal_hint
+from target.management.pair_control.operations import summarize_verify
+from target.management.pair_control.progress import (
     format_copy_details,
     is_copying_or_verifying,
     list_progress,
 )
-from target.pair_control.steps import parse_owner
-from target.pair_control.takeover import (
+from target.management.pair_control.steps import parse_owner
+from target.management.pair_control.takeover import (
     TakeoverImpossible,
     TakeoverMethod,
     TakeoverPlan,

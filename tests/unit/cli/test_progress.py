@@ -6,9 +6,9 @@ import pytest
 
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.states import PairState
+from target.api.progress import Progress
 from target.cli.progress_view import RateEstimator, format_progress
-from target.model.management.progress import Progress
-from target.pair_control.progress import GroupProgress, measure_progress
+from target.management.pair_control.progress import GroupProgress, measure_progress
 from tests.support.health import P_VOL
 
 COPY = replace(P_VOL, state=PairState.COPY, size_bytes=16 << 20, differing_bytes=8 << 20)

@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from storage_model.pair.states import PairState
+from target.api.progress import Progress
 from target.cli.health_view import present_status
 from target.cli.progress_view import ProgressView, present_progress
-from target.model.management.progress import Progress
 from target.runtime.output.blocks import GOOD, Advice, Bar, Block, Paragraph, Styled, Table, format_plain
 from target.runtime.output.streams import LiveOutput, render
 from tests.support.health import P_VOL, health_of

@@ -18,10 +18,10 @@ from target.configuration.config import parse_config, read_document
 from target.configuration.credentials import load_access_rules
 from target.configuration.options import parse_access_option
 from target.configuration.schema import Origin
-from target.harness.processes import ROOT
 from target.iscsi.access import AccessRule
 from target.iscsi.chap import ChapAccount
 from target.scsi.unit.lun_mask import LunMask, Role
+from target.testing.harness.processes import ROOT
 
 ACCOUNTS: dict[str, Any] = {
     "chap_user": "host",

@@ -19,8 +19,8 @@ from target.configuration.pairs import PairConfig
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.schema import parse_address
 from target.configuration.volumes import VolumeConfig
-from target.harness.processes import ROOT
 from target.runtime.pacer import CopyPriority
+from target.testing.harness.processes import ROOT
 
 GOOD = """
 [array]

@@ -3,8 +3,8 @@
 import pytest
 
 from storage_model.errors import UserError
+from target.catalog.groups import Groups
 from target.configuration.config import parse_config
-from target.model.management.groups import Groups
 
 CONFIG = """
 [array]

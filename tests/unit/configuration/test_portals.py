@@ -10,7 +10,7 @@ from storage_model.standards.scsi_target_port_groups import AccessState
 from target.cli.commands.serve import load_configuration
 from target.configuration.config import parse_config
 from target.configuration.portals import PortalGroupConfig, all_portal_groups
-from target.harness.processes import ROOT
+from target.testing.harness.processes import ROOT
 
 HEAD = '[array]\nportals = ["127.0.0.1:3260"]\n[[volumes]]\nname = "v"\nsize = "1MiB"\n'
 GOOD = (

@@ -8,8 +8,8 @@ import pytest
 from target.demo.application import Application, Records
 from target.demo.disk import DemoDisk
 from target.demo.transcript import CheckFailed, Transcript
-from target.harness.arrays import ArrayProgram
-from target.harness.processes import running
+from target.testing.harness.arrays import ArrayProgram
+from target.testing.harness.processes import running
 
 
 async def test_lost_record_fails_the_check(tmp_path: Path) -> None:

@@ -3,7 +3,7 @@
 import pytest
 
 from target.demo.heartbeat import HeartbeatNetwork
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 
 
 @pytest.mark.parametrize("is_cut", [True, False], ids=["cut", "stopped"])

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from target.api.commands.events import MAX_TEXT_LENGTH, Event
 from target.events import history
 from target.events.history import (
     MAX_EVENTS,
@@ -21,8 +22,7 @@ from target.events.history import (
     EventLog,
     select_events,
 )
-from target.harness.waiting import wait_until
-from target.model.management.events import MAX_TEXT_LENGTH, Event
+from target.testing.harness.waiting import wait_until
 
 log = logging.getLogger("pairvol.pair")
 _numbers = count()

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from target.faults.proxy import CutMode, Direction, LinkProxy
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 
 SOON = 5.0
 A_WHILE = 0.2

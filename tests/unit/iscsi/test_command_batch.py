@@ -18,10 +18,10 @@ from storage_model.standards.iscsi_pdu import (
 from storage_model.standards.scsi_sense import AscAscq, SenseKey, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute, TaskFunction
 from storage_model.volume import MediumFailure, NotStarted, ReplicationRefused
-from target.harness.waiting import wait_until
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.io_statistics import IoStatistics
 from target.scsi.unit.lun_mask import LunMask
+from target.testing.harness.waiting import wait_until
 from tests.support.fast_path_session import (
     BLOCK,
     CONTENT,

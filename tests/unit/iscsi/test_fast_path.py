@@ -22,13 +22,13 @@ from storage_model.standards.iscsi_pdu import (
 from storage_model.standards.scsi_sense import AscAscq
 from storage_model.standards.scsi_task import TaskAttribute, TaskFunction
 from storage_model.volume import Buffer, Writes
-from target.harness.waiting import wait_until
 from target.iscsi.connection import Connection
 from target.iscsi.portal import IscsiPortal
 from target.iscsi.transport import PortalConnection
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.io_statistics import IoStatistics
 from target.scsi.unit.logical_unit import LogicalUnit
+from target.testing.harness.waiting import wait_until
 from target.volumes.file_volume import FileVolume
 from tests.support.fast_path_session import (
     BLOCK,

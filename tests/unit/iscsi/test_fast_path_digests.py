@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from storage_model.standards.iscsi_pdu import DataInPdu, RejectPdu, RejectReason, ScsiResponsePdu
-from target.harness.waiting import wait_until
 from target.iscsi.fast_path_digests import DigestFastPath
 from target.scsi.device_server import DeviceServer
+from target.testing.harness.waiting import wait_until
 from target.volumes.file_volume import FileVolume
 from tests.support.fast_path_session import (
     PAGE,

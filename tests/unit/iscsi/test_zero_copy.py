@@ -15,7 +15,6 @@ from storage_model.standards.iscsi_stream import encode_pdu
 from storage_model.standards.iscsi_text import format_text
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute
 from storage_model.volume import Buffer, FileRange
-from target.harness.waiting import wait_until
 from target.iscsi.outstanding_commands import MIN_ZERO_COPY_BYTES
 from target.iscsi.portal import IscsiPortal
 from target.runtime.sendable import Sendable
@@ -23,6 +22,7 @@ from target.runtime.socket_writing import FileRangeUnreadable, read_ranges, send
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.scsi.unit.task import ScsiTask, TaskOutcome
+from target.testing.harness.waiting import wait_until
 from target.volumes.file_system import PAGE_BYTES, PageCache
 from target.volumes.file_volume import FileVolume
 from tests.support.iscsi_driver import NAMES, TARGET, Driver

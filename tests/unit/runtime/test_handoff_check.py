@@ -14,12 +14,12 @@ import pytest
 from storage_model.pair.timeouts import DISK_IO_TIMEOUT_TICKS
 from storage_model.site_names import SiteNames
 from storage_model.standards.iscsi_pdu import DataInPdu
-from target.harness.waiting import wait_until
 from target.replication.replica.disk_health import DiskStalled, DiskWatchdog
 from target.runtime import handoff_check, lean_loop, loop_handoff
 from target.runtime.event_loop import new_event_loop
 from target.runtime.handoff_check import find_handoff_obstacle
 from target.runtime.loop_handoff import HandoffLoop
+from target.testing.harness.waiting import wait_until
 from target.volumes import file_volume
 from target.volumes.file_volume import FileVolume
 from tests.support.fast_path_session import PAGE, Disk, run_on_array_loop, session

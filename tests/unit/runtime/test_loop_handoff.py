@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 
-from target.harness.waiting import wait_until
 from target.runtime.loop_handoff import HANDOFF_AFTER_SECONDS, HandoffLoop
+from target.testing.harness.waiting import wait_until
 from tests.support.handoff_loop import Disk, call_blocking, run
 
 

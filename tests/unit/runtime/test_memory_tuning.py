@@ -9,9 +9,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from target.harness.waiting import wait_until
 from target.runtime import memory_tuning
 from target.runtime.memory_tuning import reclaiming_memory
+from target.testing.harness.waiting import wait_until
 from tests.support.array_process import running_array
 
 

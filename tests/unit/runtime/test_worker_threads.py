@@ -6,9 +6,9 @@ from functools import partial
 
 import pytest
 
-from target.harness.waiting import wait_until
 from target.runtime import worker_threads
 from target.runtime.worker_threads import THREADS_PER_DISK, WorkerThreads
+from target.testing.harness.waiting import wait_until
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from target.harness.processes import ROOT
+from target.testing.harness.processes import ROOT
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from scripts.packaging.requirements import pin_lower_bounds, read_requirements
-from target.harness.processes import ROOT
+from target.testing.harness.processes import ROOT
 
 CONSTRAINTS = "scripts/lib/constraints.txt"
 _PIN = re.compile(r"([a-z0-9-]+)==([\w.]+)(?: ; [\w .'<>=!*()]+)?")

@@ -6,8 +6,8 @@ from pathlib import Path
 
 from scripts.documentation.http_reference import render_http_reference
 from scripts.documentation.navigation import Navigation, find_pages
-from target.harness.processes import ROOT
 from target.management.services.api.openapi import encode_openapi
+from target.testing.harness.processes import ROOT
 
 README = """\
 # Project

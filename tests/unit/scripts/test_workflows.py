@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from target.harness.processes import ROOT
+from target.testing.harness.processes import ROOT
 
 WORKFLOWS = ROOT / ".github/workflows"
 

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from storage_model.errors import UserError
-from target.model.store_verdict import FileMatch
 from target.state.closed_volumes import ClosedVolumes
 from target.state.metadata_store import MetadataStore
+from target.state.store_verdict import FileMatch
 from target.volumes.volume_identity import read_volume_id, sidecar_path
 
 SECOND = 10**9

@@ -18,11 +18,10 @@ PACKAGES_WITH_NAMES = (
     "target/array",
     "target/events",
     "target/management",
-    "target/pair_control",
     "target/replication",
 )
 EXEMPT_FILES = {
-    "target/pair_control/hints.py": "the hint for a command that concerns no pair",
+    "target/management/pair_control/hints.py": "the hint for a command that concerns no pair",
     "storage_model/pair/timeouts.py": "the rules between the timeouts",
     "target/replication/control/messages.py": "protocol errors, which the link logs with the name",
     "target/replication/link/rpc.py": "replies, which the caller reads as being about its peer",

@@ -12,7 +12,7 @@ import pytest
 
 from storage_model.errors import UserError
 from storage_model.volume import AtomicVolume, MediumFailure, SpaceExhausted
-from target.harness.processes import ROOT
+from target.testing.harness.processes import ROOT
 from target.volumes.atomic_write_log import MirroredWriteLog, log_path
 from target.volumes.file_volume import FileVolume
 from target.volumes.memory_volume import MemoryVolume

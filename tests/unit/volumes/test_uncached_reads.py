@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from storage_model.volume import MediumFailure, NotStarted
-from target.harness.waiting import wait_until
 from target.runtime.loop_handoff import HandoffLoop
+from target.testing.harness.waiting import wait_until
 from target.volumes import file_system, file_volume, uncached_reads
 from target.volumes.file_volume import FileVolume
 from tests.support.handoff_loop import run

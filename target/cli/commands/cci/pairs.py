@@ -8,6 +8,7 @@ from initiator_shim.initiator.transport import IscsiSession
 from storage_model.errors import UserError
 from storage_model.pair.states import FenceLevel
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
+from target.api.plan import Consent, Loss, LossKind, Plan
 from target.cli.client import ScsiCommand, add_json, print_plan
 from target.cli.command import print_error
 from target.cli.confirmation import add_advice
@@ -25,11 +26,9 @@ from target.cli.selection import (
     parse_selection,
     selected_name,
 )
-from target.model.health.binding import check_advice
-from target.model.management.plan import Consent, Loss, LossKind, Plan
-from target.pair_control.access import PairAccess, Reporter, refresh_status
-from target.pair_control.cci import format_cli_table
-from target.pair_control.display import (
+from target.management.pair_control.access import PairAccess, Reporter, refresh_status
+from target.management.pair_control.cci import format_cli_table
+from target.management.pair_control.display import (
     PairUnit,
     as_json,
     format_owners,
@@ -37,21 +36,18 @@ from target.pair_control.display import (
     format_role_and_state,
     format_table_notes,
 )
-from target.pair_control.exit_codes import EX_INVSTP, OK
-from target.pair_control.operations import (
+from target.management.pair_control.exit_codes import EX_INVSTP, OK
+from target.management.pair_control.operations import (
     change_pairs,
     check_change,
     check_copy_finished,
     list_dropped_reservations,
     select_changed,
 )
-from target.pair_control.progress import format_copy_details, is_copying_or_verifying, list_progress
-from target.pair_control.selection import fetch_problems, select_health
-from target.pair_control.steps import (
-    check_can_become_writable,
-    follow_progress,
-    plan_changes,
-)
+from target.management.pair_control.progress import format_copy_details, is_copying_or_verifying, list_progress
+from target.management.pair_control.selection import fetch_problems, select_health
+from target.management.pair_control.steps import check_can_become_writable, follow_progress, plan_changes
+from target.model.health.binding import check_advice
 from target.runtime.output.blocks import format_plain
 
 _CHANGE_EPILOG = """\

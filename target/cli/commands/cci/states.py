@@ -10,11 +10,11 @@ from target.cli.client import ScsiCommand, add_json
 from target.cli.command import print_error
 from target.cli.connection import SiteRule, parse_seconds
 from target.cli.selection import SessionPairs, add_cci_selection, listing_pairs, selected_name
-from target.pair_control.access import refresh_status
-from target.pair_control.cci import check_currency
-from target.pair_control.display import STATES, as_json, parse_state, state_label
-from target.pair_control.exit_codes import EX_ENORMT, EX_EWSTOT, EX_EWSUSE, OK, volchk_exit_code
-from target.pair_control.steps import POLL_SECONDS
+from target.management.pair_control.access import refresh_status
+from target.management.pair_control.cci import check_currency
+from target.management.pair_control.display import STATES, as_json, parse_state, state_label
+from target.management.pair_control.exit_codes import EX_ENORMT, EX_EWSTOT, EX_EWSUSE, OK, volchk_exit_code
+from target.management.pair_control.steps import POLL_SECONDS
 
 _VOLCHK_EPILOG = """\
 exit status:

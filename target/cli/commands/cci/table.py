@@ -4,7 +4,7 @@ from dataclasses import replace
 from functools import partial
 
 from target.cli.commands.cci import pairs, states, takeover
-from target.pair_control.cci import translate_cci_options
+from target.management.pair_control.cci import translate_cci_options
 
 COMMANDS = [
     replace(

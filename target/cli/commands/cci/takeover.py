@@ -15,10 +15,10 @@ from target.cli.selection import (
     add_owner,
     selected_name,
 )
-from target.pair_control.access import Reporter, refresh_status
-from target.pair_control.display import PairUnit, as_json
-from target.pair_control.exit_codes import EX_ENORMT
-from target.pair_control.steps import (
+from target.management.pair_control.access import Reporter, refresh_status
+from target.management.pair_control.display import PairUnit, as_json
+from target.management.pair_control.exit_codes import EX_ENORMT
+from target.management.pair_control.steps import (
     TakeoverOptions,
     check_incomplete,
     choose_owner,
@@ -26,7 +26,7 @@ from target.pair_control.steps import (
     plan_takeovers,
     take_over_and_restore,
 )
-from target.pair_control.takeover import (
+from target.management.pair_control.takeover import (
     TakeoverImpossible,
     format_takeover_outcomes,
 )

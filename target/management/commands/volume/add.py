@@ -14,8 +14,13 @@ from storage_model.formats import Message
 from storage_model.options.sizes import format_bytes, format_exact_size
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
+from target.api.command import Request
+from target.api.commands.volumes import VolumeAddRequest, VolumeAtSite, VolumeResult
+from target.api.plan import Loss, LossKind, Plan
+from target.api.progress import Progress
 from target.array.backends import measure_backend
 from target.array.snapshots.exports import HIGHEST_EXPORT_LUN
+from target.catalog.catalog import Creation, Mode, Removal, VolumeEntry, VolumeSettings
 from target.configuration.lun_history import first_free
 from target.configuration.schema import Document, Origin, read_table
 from target.configuration.site_record import Store
@@ -52,15 +57,10 @@ from target.management.commands.volume.grouping import (
 )
 from target.management.execution.context import Context, Wait, require_trusted_link, step
 from target.management.execution.space import list_store_needs, measure_allocation
+from target.management.pair_control.progress import measure_progress
 from target.management.reconcile.shared_catalog import HOSTS
 from target.management.reconcile.stores import list_overwrite_losses, probe_file_data
 from target.model.health.facts import name_volume
-from target.model.management.catalog import Creation, Mode, Removal, VolumeEntry, VolumeSettings
-from target.model.management.command import Request
-from target.model.management.plan import Loss, LossKind, Plan
-from target.model.management.progress import Progress
-from target.model.management.volumes import VolumeAddRequest, VolumeAtSite, VolumeResult
-from target.pair_control.progress import measure_progress
 from target.replication.data_path.status_report import build_pair_status
 from target.replication.replica.replica import Replica
 from target.replication.resync.data_scan import Content

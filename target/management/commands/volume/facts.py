@@ -11,18 +11,18 @@ from storage_model.options.sizes import format_exact_size
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.replica_state import DataState
 from storage_model.pair.states import PairRole
+from target.api.command import Request
+from target.api.commands.volumes import VOLUME_LIST, ListedVolume, VolumeListResult, VolumeSummary
+from target.api.plan import Loss, LossKind
 from target.array.peer_release import check_supports_wwid
 from target.array.portals import list_portals
+from target.catalog.catalog import Mode, Reads, VolumeSettings
+from target.catalog.rules import SiteInventory
 from target.configuration.pairs import describe_member, name_fence
 from target.configuration.volumes import Pending, check_name
 from target.management.execution.context import Context, Site, handles, step
 from target.management.execution.space import measure_allocation
 from target.management.reconcile.site_volume import SiteVolume
-from target.model.management.catalog import Mode, Reads, VolumeSettings
-from target.model.management.command import Request
-from target.model.management.plan import Loss, LossKind
-from target.model.management.rules import SiteInventory
-from target.model.management.volumes import VOLUME_LIST, ListedVolume, VolumeListResult, VolumeSummary
 from target.replication.resync.data_scan import Content, scan_content
 
 

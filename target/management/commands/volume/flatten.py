@@ -13,17 +13,17 @@ from storage_model.options.sizes import format_bytes
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.pair.states import PairRole
 from storage_model.volume import SpaceExhausted, VolumeError
+from target.api.commands.volumes import VOLUME_FLATTEN, VolumeFlattenRequest, VolumeFlattenResult
+from target.api.plan import Loss, LossKind, Plan
+from target.api.progress import Progress
 from target.array.served_volume import ServedVolume
 from target.backup.backed_volume import BackedVolume, PointDamaged
+from target.catalog.groups import Group
 from target.configuration.volumes import PointUse, SourcePoint
 from target.management.commands.snapshots import report_while
 from target.management.commands.volume.facts import open_volume
 from target.management.execution.context import Context, handles
 from target.model.backup.protocol import BATCH_REGIONS, LIST, ListRequest
-from target.model.management.groups import Group
-from target.model.management.plan import Loss, LossKind, Plan
-from target.model.management.progress import Progress
-from target.model.management.volumes import VOLUME_FLATTEN, VolumeFlattenRequest, VolumeFlattenResult
 from target.replication.data_path.holes import is_hole
 from target.runtime.pacer import PacedJob
 from target.snapshots.side_file import locate_run

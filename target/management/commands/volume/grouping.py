@@ -4,12 +4,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
 from storage_model.errors import UserError
+from target.api.commands.volumes import VolumeResult
+from target.api.plan import Loss, LossKind, Plan
 from target.array.peer_release import check_supports_auto_failover
-from target.configuration.pairs import name_fence
-from target.management.commands.volume.facts import InspectedSite, list_replicas
-from target.management.execution.context import Context
-from target.model.health.report import list_names
-from target.model.management.catalog import (
+from target.catalog.catalog import (
     AUTO_FAILOVER,
     Creation,
     Mode,
@@ -19,10 +17,12 @@ from target.model.management.catalog import (
     describe_fence,
     format_fence_option,
 )
-from target.model.management.groups import Groups, Member
-from target.model.management.plan import Loss, LossKind, Plan
-from target.model.management.rules import check_change
-from target.model.management.volumes import VolumeResult
+from target.catalog.groups import Groups, Member
+from target.catalog.rules import check_change
+from target.configuration.pairs import name_fence
+from target.management.commands.volume.facts import InspectedSite, list_replicas
+from target.management.execution.context import Context
+from target.model.health.report import list_names
 
 
 def plan_membership(context: Context, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings) -> Plan:

@@ -13,6 +13,10 @@ from storage_model.formats import Message
 from storage_model.options.sizes import check_whole_blocks, format_bytes, format_exact_size, parse_size
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_status import StatusFlag
+from target.api.command import Request
+from target.api.commands.volumes import VOLUME_GROW, VolumeGrowRequest, VolumeGrowResult
+from target.api.plan import Plan
+from target.api.progress import Progress
 from target.configuration.pair_parameters import check_sizes
 from target.management.commands.catalog_change import CatalogChange, Unfinished, changing_catalog
 from target.management.commands.volume.facts import open_volume
@@ -20,10 +24,6 @@ from target.management.execution.context import Context, Site, Wait, handles, st
 from target.management.execution.space import list_store_needs
 from target.management.reconcile.site_volume import SiteVolume
 from target.model.health.facts import name_volume
-from target.model.management.command import Request
-from target.model.management.plan import Plan
-from target.model.management.progress import Progress
-from target.model.management.volumes import VOLUME_GROW, VolumeGrowRequest, VolumeGrowResult
 from target.replication.control.control import PairControl
 from target.replication.control.growth import RETRY_SECONDS
 from target.replication.data_path.status_report import build_pair_status

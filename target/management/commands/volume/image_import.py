@@ -10,16 +10,16 @@ from pathlib import Path
 
 from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes, format_exact_size
+from target.api.command import DRY_RUN
+from target.api.commands.volumes import VOLUME_ADD, VolumeAddRequest, VolumeResult
+from target.api.plan import Loss, LossKind, Plan
+from target.api.progress import Progress
+from target.catalog.catalog import Mode, VolumeSettings
 from target.management.commands.snapshots import report_while
 from target.management.commands.volume import add
 from target.management.commands.volume.facts import inspect_sites, open_volume
 from target.management.commands.volume.grouping import plan_new_group
 from target.management.execution.context import Context, handles
-from target.model.management.catalog import Mode, VolumeSettings
-from target.model.management.command import DRY_RUN
-from target.model.management.plan import Loss, LossKind, Plan
-from target.model.management.progress import Progress
-from target.model.management.volumes import VOLUME_ADD, VolumeAddRequest, VolumeResult
 from target.volumes.companion_files import delete_volume_file, is_placeholder, is_taken
 from target.volumes.disk_content import DiskContent
 from target.volumes.disk_image import DiskImage

@@ -17,6 +17,10 @@ from storage_model.errors import ErrorCode, UnknownName, UserError, suggest_name
 from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb
+from target.api.command import Request
+from target.api.commands.pair import UsageRequest
+from target.api.commands.stores import VOLUME_MOVE, VolumeMoveRequest, VolumeMoveResult
+from target.api.plan import Loss, LossKind, Plan, SpaceNeed
 from target.array.backends import is_stalled
 from target.array.snapshots.sources import find_unfinished
 from target.configuration.config import ArrayConfig
@@ -41,14 +45,10 @@ from target.management.commands.volume.new_store import (
 from target.management.commands.volume.relocation import try_relocate
 from target.management.execution.context import Context, Site, Wait, handles, intent, require_trusted_link, step
 from target.management.execution.space import list_store_needs
+from target.management.pair_control.progress import measure_progress
 from target.management.reconcile.site_volume import find_store
 from target.management.reconcile.stores import list_overwrite_losses
 from target.model.health.group_advice import find_resync_tear
-from target.model.management.command import Request
-from target.model.management.pair import UsageRequest
-from target.model.management.plan import Loss, LossKind, Plan, SpaceNeed
-from target.model.management.stores import VOLUME_MOVE, VolumeMoveRequest, VolumeMoveResult
-from target.pair_control.progress import measure_progress
 from target.replication.control.control import PairControl
 from target.replication.control.store_change import (
     check_settled,

@@ -8,6 +8,9 @@ from pathlib import Path
 
 from storage_model.errors import UserError
 from storage_model.volume import VolumeError
+from target.api.commands.configuration import POOL_PREFIX
+from target.api.commands.stores import VolumeMoveResult, is_url
+from target.api.plan import Plan
 from target.array.store_identity import Examination
 from target.configuration.site_record import Store
 from target.configuration.volume_files import check_not_reserved
@@ -17,9 +20,6 @@ from target.management.commands.volume.facts import open_volume
 from target.management.execution.context import Context
 from target.management.reconcile.site_volume import find_store
 from target.model.health.service_findings import DELETED_FILE_FIX
-from target.model.management.configuration import POOL_PREFIX
-from target.model.management.plan import Plan
-from target.model.management.stores import VolumeMoveResult, is_url
 from target.volumes.companion_files import KEY_SUFFIX, REGION_MAP_SUFFIX, SIDE_DIRECTORY_SUFFIX
 from target.volumes.file_volume import FileVolume
 from target.volumes.path_errors import FileMissing

@@ -7,6 +7,18 @@ from dataclasses import replace
 
 from storage_model.errors import UnknownName, UserError, did_you_mean, suggest_name
 from storage_model.pair.states import PairRole
+from target.api.command import Request
+from target.api.commands.volumes import (
+    VOLUME_REMOVE,
+    RemovedStore,
+    VolumeRemoveRequest,
+    VolumeRemoveResult,
+)
+from target.api.plan import Loss, LossKind, Plan
+from target.catalog.catalog import (
+    Catalog,
+    Removal,
+)
 from target.ceph.rbd_snapshots import NAME_PREFIX
 from target.ceph.rbd_volume import RbdVolume
 from target.configuration.volumes import Pending
@@ -27,18 +39,6 @@ from target.management.execution.context import Context, handles, intent, step
 from target.management.reconcile.shared_catalog import HOSTS
 from target.management.reconcile.site_volume import SiteVolume
 from target.model.health.facts import name_volume
-from target.model.management.catalog import (
-    Catalog,
-    Removal,
-)
-from target.model.management.command import Request
-from target.model.management.plan import Loss, LossKind, Plan
-from target.model.management.volumes import (
-    VOLUME_REMOVE,
-    RemovedStore,
-    VolumeRemoveRequest,
-    VolumeRemoveResult,
-)
 from target.replication.resync.data_scan import Content, scan_content
 from target.volumes.file_volume import FileVolume
 from target.volumes.network_volume import REQUEST_TIMEOUT_SECONDS

@@ -10,6 +10,21 @@ from dataclasses import replace
 
 from storage_model.errors import UnknownName, UserError, suggest_name
 from storage_model.pair.states import PairRole, PairState
+from target.api.commands.hosts import WwidChanges
+from target.api.commands.volumes import (
+    VOLUME_SET,
+    VolumeResult,
+    VolumeSetRequest,
+)
+from target.api.plan import Loss, LossKind, Plan
+from target.catalog.catalog import (
+    Mode,
+    Reconfiguration,
+    Removal,
+    VolumeSettings,
+    describe_fence,
+)
+from target.catalog.groups import Group
 from target.configuration.volumes import check_name
 from target.management.commands.catalog_change import CatalogChange, Unfinished, changing_catalog
 from target.management.commands.snapshots import list_space_needs
@@ -43,21 +58,6 @@ from target.management.commands.volume.remove import (
 from target.management.execution.context import Context, handles, step
 from target.management.execution.space import measure_allocation
 from target.model.health.facts import name_volume
-from target.model.management.catalog import (
-    Mode,
-    Reconfiguration,
-    Removal,
-    VolumeSettings,
-    describe_fence,
-)
-from target.model.management.groups import Group
-from target.model.management.hosts import WwidChanges
-from target.model.management.plan import Loss, LossKind, Plan
-from target.model.management.volumes import (
-    VOLUME_SET,
-    VolumeResult,
-    VolumeSetRequest,
-)
 from target.volumes.volume_identity import generate_volume_id
 
 

@@ -9,11 +9,11 @@ from msgspec.json import schema_components
 from storage_model.errors import ErrorCode
 from storage_model.formats import encode_json
 from storage_model.process.version import VERSION
+from target.api.command import ACCEPT, ADVICE, DRY_RUN, FORCE, IS_CHANGED
+from target.api.plan import Plan
+from target.api.protocol import HTTP_STATUSES, JSON_TYPE, STREAM_TYPE, Failure, JsonObject, StreamLine
 from target.management.commands.table import COMMANDS_BY_PATH
 from target.management.execution.context import CommandHandler
-from target.model.api import HTTP_STATUSES, JSON_TYPE, STREAM_TYPE, Failure, JsonObject, StreamLine
-from target.model.management.command import ACCEPT, ADVICE, DRY_RUN, FORCE, IS_CHANGED
-from target.model.management.plan import Plan
 
 _SCHEMAS = "#/components/schemas/"
 _OPTIONS = {

@@ -1,4 +1,4 @@
-"""The server of the HTTP API in ``target.model.api``. [IO]
+"""The server of the HTTP API in ``target.api.protocol``. [IO]
 
 A request is authenticated before its body is read or its path is looked up, so that a client without a token learns
 nothing. The management service then starts the command in a task of its own, and the connection only relays its output.
@@ -13,12 +13,8 @@ from pathlib import Path
 
 from storage_model.errors import ErrorCode, UserError
 from storage_model.formats import decode_json, encode_json
-from target.configuration.api_listener import ApiListener
-from target.configuration.config import ArrayConfig
-from target.management.commands.table import COMMANDS_BY_PATH
-from target.management.services.api.openapi import encode_openapi
-from target.management.services.command_service import Caller, ManagementService, RunningCommand
-from target.model.api import (
+from target.api.progress import Progress
+from target.api.protocol import (
     HTTP_STATUSES,
     JSON_TYPE,
     KEEPALIVE_SECONDS,
@@ -30,8 +26,12 @@ from target.model.api import (
     JsonObject,
     StreamLine,
 )
-from target.model.management.catalog import ApiToken
-from target.model.management.progress import Progress
+from target.catalog.catalog import ApiToken
+from target.configuration.api_listener import ApiListener
+from target.configuration.config import ArrayConfig
+from target.management.commands.table import COMMANDS_BY_PATH
+from target.management.services.api.openapi import encode_openapi
+from target.management.services.command_service import Caller, ManagementService, RunningCommand
 from target.network.http import HttpError, HttpServerStream, RequestHead
 from target.network.listener import Client, Listener
 from target.network.listening_sockets import Purpose

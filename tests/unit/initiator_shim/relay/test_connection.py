@@ -27,7 +27,7 @@ from storage_model.standards.iscsi_pdu import (
 )
 from storage_model.standards.iscsi_stream import EncodablePdu
 from storage_model.volume import Buffer
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.relay_bench import HOST_NAME, RESERVE_6, TARGET, login_request, login_response, wire
 
 LOGIN_SUCCESS = login_response({"TargetPortalGroupTag": "1"})

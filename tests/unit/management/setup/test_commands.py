@@ -16,11 +16,11 @@ from target.cli.commands.serve import load_configuration
 from target.cli.main import main
 from target.configuration.config import ArrayConfig
 from target.configuration.portals import all_portal_groups
-from target.harness.processes import ROOT, free_port
 from target.iscsi.access import NOBODY
 from target.management.setup import witness_access
 from target.management.setup.site_directory import Joins, SiteDirectory
 from target.management.setup.vault_settings import load_settings
+from target.testing.harness.processes import ROOT, free_port
 
 Run = Callable[[str], dict]
 Refused = Callable[[str], str]

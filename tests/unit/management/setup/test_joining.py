@@ -8,11 +8,11 @@ import pytest
 from storage_model.errors import UserError
 from storage_model.options.address import Address
 from storage_model.options.token import JoinToken
+from target.api.commands.witness import WitnessSettings
+from target.catalog.catalog import Catalog, Creation, Host, VolumeEntry, VolumeSettings
+from target.catalog.versions import CatalogVersion, Change
 from target.configuration.site_record import DefaultStore, Setup, SiteRecord, Store, VolumeRecord
 from target.management.setup.exchange import JoinReply
-from target.model.management.catalog import Catalog, Creation, Host, VolumeEntry, VolumeSettings
-from target.model.management.catalog_version import CatalogVersion, Change
-from target.model.management.witness import WitnessSettings
 from target.network.key_pair import KeyPair
 
 TOKEN = JoinToken("berlin", Address("192.0.2.1", 3262), bytes(16), "30097", 0, False, bytes(12))

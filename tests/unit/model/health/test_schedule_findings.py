@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 
+from target.api.commands.backup import ScheduleKind, ScheduleStatus
 from target.model.health.evaluate import evaluate_health
 from target.model.health.facts import DamagedBackup, FileSystemFacts, SiteFacts, VaultFacts
 from target.model.health.report import Health, Kind
-from target.model.management.backup import ScheduleKind, ScheduleStatus
 
 BACKUP = ScheduleStatus(ScheduleKind.BACKUP, "shop", 300, since=0, vault="oslo", newest_at=1000)
 SNAPSHOTS = replace(BACKUP, kind=ScheduleKind.SNAPSHOT)

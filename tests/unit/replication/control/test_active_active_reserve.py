@@ -10,7 +10,7 @@ import pytest_asyncio
 from storage_model.pair.states import PairRole, PairVerb, Refusal
 from storage_model.protocol.link_frames import FrameType
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import Site
 from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import ActiveActive, active_active_pair, refusal

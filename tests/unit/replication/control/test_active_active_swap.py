@@ -9,9 +9,9 @@ from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
 from storage_model.protocol.link_frames import FrameType
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
-from target.harness.waiting import wait_until
-from target.pair_control.takeover import TakeoverMethod, plan_takeover
+from target.management.pair_control.takeover import TakeoverMethod, plan_takeover
 from target.scsi.unit.task import ScsiTask
+from target.testing.harness.waiting import wait_until
 from tests.support.plain_write import execute_batched
 from tests.support.two_sites.array import BLOCK, Site, block
 from tests.support.two_sites.hosts import execute, read, write_with_retry

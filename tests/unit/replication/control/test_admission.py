@@ -14,11 +14,11 @@ from storage_model.protocol.forward_frames import ForwardedCommand
 from storage_model.standards.scsi_cdb import MaintenanceIn, MaintenanceOut, OperationCode, ServiceActionIn16
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute
-from target.harness.waiting import wait_until
 from target.scsi.commands.table import COMMAND_ROWS
 from target.scsi.peer_commands import PeerCommands
 from target.scsi.unit.command_row import CommandRow
 from target.scsi.unit.task import CopyManagerTask
+from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import BLOCK, Site
 from tests.support.two_sites.pairs import ActiveActive, Pair, active_active_pair
 from tests.support.two_sites.reserving_hosts import CONFLICT, GOOD, PATH_UNAVAILABLE, READ, WRITE, Answer, Host, host

@@ -7,10 +7,10 @@ import pytest
 
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.standards.scsi_task import ScsiStatus
-from target.harness.waiting import wait_until
 from target.replication.link.send_window import MIN_WINDOW_BYTES, SendWindow
 from target.replication.replica.disk_health import DiskWatchdog
 from target.scsi.unit.task import TaskOutcome
+from target.testing.harness.waiting import wait_until
 from tests.support.plain_write import execute_batched
 from tests.support.two_sites.array import BLOCK, Site, block
 from tests.support.two_sites.hosts import reserve, write

@@ -8,9 +8,9 @@ import pytest
 from storage_model.pair.states import PairVerb, Refusal
 from storage_model.pair.timeouts import FIRST_CONTACT_SECONDS
 from storage_model.site_names import SiteNames
-from target.harness.waiting import wait_until
 from target.replication.control.first_contact import FirstContact, Hold
 from target.replication.witness.store import NoWitness
+from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import sleep
 from tests.support.two_sites.pairs import Pair, refusal
 

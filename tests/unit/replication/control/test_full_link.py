@@ -11,10 +11,10 @@ from storage_model.pair.states import PairVerb
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.standards.scsi_sense import AscAscq
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
-from target.harness.waiting import wait_until
 from target.replication.link.scheduler import Traffic
 from target.replication.link.send_window import MIN_WINDOW_BYTES, SendWindow
 from target.scsi.unit.task import ScsiTask, TaskOutcome
+from target.testing.harness.waiting import wait_until
 from tests.support.plain_write import submit_write
 from tests.support.two_sites.array import BLOCK, Site, block
 from tests.support.two_sites.hosts import execute

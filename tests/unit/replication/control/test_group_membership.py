@@ -7,7 +7,7 @@ import pytest
 
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import Array, Site
 from tests.support.two_sites.hosts import read, write, write_with_retry
 from tests.support.two_sites.pairs import GROUP, Group, refusal

@@ -10,8 +10,8 @@ from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal, Si
 from storage_model.protocol.link_frames import FrameType, WriteFlag
 from storage_model.standards.scsi_sense import AscAscq
 from storage_model.volume import Extent, Volume
-from target.harness.waiting import wait_until
 from target.replication.control import growth
+from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import BLOCK, REGIONS, Site, block
 from tests.support.two_sites.hosts import read, reserve, write
 from tests.support.two_sites.link import answers_proposal, is_type

@@ -11,7 +11,7 @@ import pytest
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
 from storage_model.pair.timeouts import RECONNECT_GRACE_SECONDS
 from storage_model.protocol.link_frames import FrameType
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import SERIALS, Array, sleep
 from tests.support.two_sites.hosts import execute, read, write
 from tests.support.two_sites.link import is_type

@@ -9,8 +9,8 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import FenceLevel, PairState, PairVerb, Side
 from storage_model.pair.timeouts import RESYNC_STABLE_SECONDS
 from storage_model.protocol.link_frames import FrameType
-from target.harness.waiting import wait_until
 from target.replication.control import auto_resync
+from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import sleep
 from tests.support.two_sites.pairs import Pair
 

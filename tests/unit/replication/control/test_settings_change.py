@@ -9,9 +9,9 @@ from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb
 from storage_model.pair.timeouts import ARBITER_MAX_FAILED_POLLS, ARBITER_POLL_SECONDS, HANDSHAKE_TIMEOUT_SECONDS
 from storage_model.protocol.link_frames import FrameType
 from storage_model.standards.scsi_task import ScsiStatus
-from target.harness.waiting import wait_until
 from target.replication.link.heartbeat import Heartbeat
 from target.scsi.unit.task import ScsiTask
+from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import BLOCK, Site, block, sleep
 from tests.support.two_sites.hosts import execute, read, reserve, write, write_with_retry
 from tests.support.two_sites.link import answers_proposal, is_type

@@ -8,7 +8,7 @@ import pytest
 
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import BLOCK, Site
 from tests.support.two_sites.hosts import execute
 from tests.support.two_sites.pairs import ActiveActive

@@ -10,9 +10,9 @@ from storage_model.pair.states import PairState
 from storage_model.pair.timeouts import LEASE_GRANT_SECONDS
 from storage_model.protocol.link_frames import FrameType
 from storage_model.volume import Buffer
-from target.harness.waiting import wait_until
 from target.replication.data_path.confirmed_reads import ConfirmedReads
 from target.runtime.completion import Completion
+from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import BLOCK, Site, block
 from tests.support.two_sites.hosts import execute
 from tests.support.two_sites.pairs import ActiveActive

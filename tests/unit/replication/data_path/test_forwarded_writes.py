@@ -11,10 +11,10 @@ from storage_model.protocol.forward_frames import BatchPart, ForwardedBatch
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute
 from storage_model.volume import InTransition, MediumFailure, NotStarted, SpaceExhausted
-from target.harness.waiting import wait_until
 from target.runtime.completion import Completion
 from target.runtime.inflight_limit import InflightLimit
 from target.scsi.unit.task import ScsiTask
+from target.testing.harness.waiting import wait_until
 from tests.support.plain_write import execute_batched, submit_write
 from tests.support.two_sites.array import BLOCK, block, has_locked_range
 from tests.support.two_sites.hosts import execute, read

@@ -9,8 +9,8 @@ import pytest
 from storage_model.pair.states import FenceLevel
 from storage_model.protocol.link_frames import FrameType
 from storage_model.standards.scsi_task import ScsiStatus
-from target.harness.waiting import wait_until
 from target.scsi.unit.task import OUTCOME_UNKNOWN
+from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import Site, block
 from tests.support.two_sites.hosts import write
 from tests.support.two_sites.link import Condition, is_type

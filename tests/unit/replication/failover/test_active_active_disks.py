@@ -11,8 +11,8 @@ from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
 from storage_model.pair.timeouts import DISK_FLUSH_TIMEOUT_TICKS, DISK_IO_TIMEOUT_TICKS
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure, SpaceExhausted
-from target.harness.waiting import wait_until
 from target.replication.data_path.p_vol import MAX_CONCURRENT_FLUSHES
+from target.testing.harness.waiting import wait_until
 from tests.support.fake_disk import Call, FakeDisk
 from tests.support.plain_write import submit_write
 from tests.support.two_sites.array import BLOCK, Site, block

@@ -7,7 +7,7 @@ import pytest
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.standards.scsi_task import ScsiStatus
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import block
 from tests.support.two_sites.hosts import execute, read, reserve, write
 from tests.support.two_sites.pairs import ActiveActive, active_active_pair

@@ -9,9 +9,9 @@ import pytest
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.protocol.link_frames import FrameType
 from storage_model.volume import DirectVolume, MediumFailure, VolumeError
-from target.harness.waiting import wait_until
 from target.replication.failover import monitor
 from target.replication.replica.save_state import MAX_SAVES_UNDER_LOAD
+from target.testing.harness.waiting import wait_until
 from tests.support.plain_write import submit_write
 from tests.support.two_sites.array import BLOCK, Site, block
 from tests.support.two_sites.hosts import read, write, write_with_retry

@@ -10,7 +10,7 @@ from storage_model.pair.timeouts import QUORUM_DEFENCE_SECONDS
 from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut, encode_claim
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.two_sites import array
 from tests.support.two_sites.array import Site
 from tests.support.two_sites.hosts import execute, read, release, reserve, write, write_with_retry

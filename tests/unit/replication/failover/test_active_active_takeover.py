@@ -6,7 +6,7 @@ import pytest_asyncio
 
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.pair.timeouts import RESYNC_MIN_BACKOFF_SECONDS
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import Site, sleep
 from tests.support.two_sites.hosts import read, write
 from tests.support.two_sites.pairs import ActiveActive, active_active_pair

@@ -9,8 +9,8 @@ from storage_model.pair.record import PairRecord
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_status import StatusFlag
-from target.harness.waiting import wait_until
 from target.replication.control import auto_resync
+from target.testing.harness.waiting import wait_until
 from tests.support.health import health_text
 from tests.support.two_sites.array import Site
 from tests.support.two_sites.hosts import read, write

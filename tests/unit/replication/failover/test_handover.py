@@ -10,7 +10,7 @@ from storage_model.pair.timeouts import DISK_FLUSH_TIMEOUT_TICKS
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import Site
 from tests.support.two_sites.hosts import execute, read, write, write_with_retry
 from tests.support.two_sites.pairs import ActiveActive, active_active_pair, refusal

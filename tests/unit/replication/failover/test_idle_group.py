@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from storage_model.pair.timeouts import RESYNC_MIN_BACKOFF_SECONDS
-from target.harness.waiting import wait_until
 from target.replication.failover.monitor import enable_failover
+from target.testing.harness.waiting import wait_until
 from tests.support.two_sites import array
 from tests.support.two_sites.pairs import active_active_pair
 

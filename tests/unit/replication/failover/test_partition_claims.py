@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from storage_model.pair.states import PairState
-from target.harness.waiting import wait_until
 from target.replication.failover.tiebreak import PartitionClaims
+from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import sleep
 from tests.support.two_sites.pairs import ActiveActive
 from tests.support.two_sites.witness import Witness

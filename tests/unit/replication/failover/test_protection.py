@@ -6,10 +6,10 @@ import pytest
 
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState, PairVerb
-from target.harness.waiting import wait_until
 from target.replication.failover import arbiter_selection
 from target.replication.failover.arbiter_selection import ArbiterSelection
 from target.replication.failover.monitor import assess_protection
+from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import Site, sleep
 from tests.support.two_sites.pairs import ActiveActive, active_active_pair
 

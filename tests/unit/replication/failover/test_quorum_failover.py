@@ -9,8 +9,8 @@ import pytest
 from storage_model.pair.states import FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.pair.timeouts import QUORUM_DEFENCE_SECONDS
 from storage_model.protocol.link_frames import FrameType
-from target.harness.waiting import wait_until
 from target.replication.link.heartbeat import Heartbeat
+from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import sleep
 from tests.support.two_sites.cluster import RELEASE, Cluster, Host
 from tests.support.two_sites.link import answers_proposal, is_type

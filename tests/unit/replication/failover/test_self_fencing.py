@@ -14,9 +14,9 @@ from storage_model.site_names import SiteNames
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
-from target.harness.waiting import wait_until
 from target.replication.failover.self_fencing import SelfFencing
 from target.runtime.state_watchdog import StateWatchdog
+from target.testing.harness.waiting import wait_until
 from tests.support.health import health_text, suggested_commands
 from tests.support.two_sites.array import Site, block, sleep
 from tests.support.two_sites.hosts import execute, read, write, write_with_retry

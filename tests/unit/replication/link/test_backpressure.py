@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from storage_model.protocol.link_frames import Frame, FrameType
-from target.harness.waiting import wait_until
 from target.replication.link import connection
 from target.replication.link.connection import MAX_INFLIGHT_READS, AnswerBacklog
 from target.replication.link.interface import LinkDown
+from target.testing.harness.waiting import wait_until
 from tests.support.link_ends import MEBIBYTE, End, certificates, two_ends
 
 LIMIT = 2 * MEBIBYTE

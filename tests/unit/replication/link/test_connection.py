@@ -16,13 +16,13 @@ import pytest
 from storage_model.protocol.hello_frames import MAX_HELLO_LENGTH, Hello
 from storage_model.protocol.link_frames import HEADER_LENGTH, Frame, FrameStream, FrameType
 from storage_model.volume import Buffer
-from target.harness.waiting import wait_until
 from target.replication.link import connection, transport
 from target.replication.link.connection import LinkConnection
 from target.replication.link.interface import LinkDown
 from target.replication.link.protocol import LinkProtocol
 from target.runtime.loop_handoff import HandoffLoop
 from target.runtime.socket_writing import send_now
+from target.testing.harness.waiting import wait_until
 from tests.support.handoff_loop import Disk, call_blocking, run
 from tests.support.link_ends import ENDS, MEBIBYTE, End, certificates, two_ends
 

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from target.harness.processes import free_port
-from target.harness.waiting import wait_until
+from target.testing.harness.processes import free_port
+from target.testing.harness.waiting import wait_until
 from tests.support.link_ends import ENDS, End, certificates, two_ends
 
 

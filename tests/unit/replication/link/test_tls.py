@@ -12,10 +12,10 @@ import pytest
 
 from storage_model.protocol.hello_frames import Hello
 from storage_model.protocol.link_frames import Frame, FrameType
-from target.harness.waiting import wait_until
 from target.replication.link import connection, protocol, transport
 from target.replication.link.tls import LinkTls
 from target.replication.link.transport import LinkTransport
+from target.testing.harness.waiting import wait_until
 from tests.support.link_certificates import Authority
 
 EXPIRED = {"begins": -3, "ends": -2}

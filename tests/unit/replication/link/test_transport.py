@@ -18,11 +18,11 @@ from storage_model.pair.timeouts import (
 from storage_model.protocol.hello_frames import MAX_HELLO_LENGTH, AdvertisedPair, Hello, PairsUpdate
 from storage_model.protocol.link_frames import HEADER_LENGTH, Answer, Frame, FrameStream, FrameType
 from storage_model.volume import MediumFailure
-from target.harness.waiting import wait_until
 from target.replication.link import protocol
 from target.replication.link.interface import LinkDown
 from target.replication.link.protocol import LinkFailed, LinkOpened, LinkProtocol
 from target.replication.link.transport import LinkTransport
+from target.testing.harness.waiting import wait_until
 
 ADVERTISED = AdvertisedPair("quorum0", 10, 1 << 20, 512, True)
 HELLO_A = Hello("30095", "30096", (ADVERTISED,))

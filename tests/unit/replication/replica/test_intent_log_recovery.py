@@ -9,9 +9,9 @@ import pytest
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.record import PairEpoch
 from storage_model.pair.states import PairState, PairVerb, Side
-from target.harness.waiting import wait_until
 from target.replication.replica import dirty_regions
 from target.replication.resync.resync import Resync
+from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import BLOCK, REGIONS, Site
 from tests.support.two_sites.pairs import Pair
 

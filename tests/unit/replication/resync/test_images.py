@@ -20,19 +20,19 @@ from storage_model.protocol.pair_status import ImageState, ImageStatus, PairStat
 from storage_model.snapshot import SnapshotKind, SnapshotRecord
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import NotReady
+from target.api.progress import Progress
 from target.cli.progress_view import format_progress
-from target.harness.waiting import wait_until
-from target.model.management.progress import Progress
-from target.pair_control import steps
-from target.pair_control.access import Reporter
-from target.pair_control.display import PairUnit
-from target.pair_control.exit_codes import EX_VOLCUR, OK
+from target.management.pair_control import steps
+from target.management.pair_control.access import Reporter
+from target.management.pair_control.display import PairUnit
+from target.management.pair_control.exit_codes import EX_VOLCUR, OK
 from target.replication.replica.replica import Replica
 from target.replication.replica.throttle import CopyControl
 from target.replication.resync.copy_task import CopyTask
 from target.replication.resync.images import describe_inconsistency
 from target.scsi.commands import provisioning
 from target.scsi.unit.task import ScsiTask
+from target.testing.harness.waiting import wait_until
 from tests.support.health import health_text, suggested_commands
 from tests.support.two_sites.array import BLOCK, Array, no_delay
 from tests.support.two_sites.pairs import GROUP, Group, refusal

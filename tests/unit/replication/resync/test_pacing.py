@@ -6,9 +6,9 @@ import pytest
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairState, PairVerb
-from target.harness.waiting import wait_until
 from target.replication.data_path.copy_report import send_report
 from target.replication.resync import copy_task
+from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import BLOCK, REGIONS, Site, block, has_locked_range
 from tests.support.two_sites.hosts import execute
 from tests.support.two_sites.pairs import Pair, active_active_pair

@@ -10,8 +10,8 @@ from storage_model.pair.extents import MAX_EXTENTS
 from storage_model.pair.states import PairState, PairVerb, Refusal, Side
 from storage_model.protocol.pair_status import PairStatus
 from storage_model.volume import MediumFailure, NotReady
-from target.harness.waiting import wait_until
 from target.replication.replica.unreadable import SKIP_BYTES
+from target.testing.harness.waiting import wait_until
 from tests.support.health import health_text
 from tests.support.two_sites.array import BLOCK, REGIONS, Site
 from tests.support.two_sites.pairs import ActiveActive, Pair, refusal

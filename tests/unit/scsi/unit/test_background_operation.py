@@ -7,12 +7,12 @@ import pytest
 from storage_model.pair.states import PairRole
 from storage_model.standards.scsi_sanitize import Overwrite
 from storage_model.standards.scsi_sense import decode_sense
-from target.harness.waiting import wait_until
 from target.scsi.unit import background_operation
 from target.scsi.unit.background_operation import BackgroundOperation
 from target.scsi.unit.sanitize_state import EraseMethod, MediumOperation
 from target.state.metadata_store import MetadataStore
 from target.state.sanitize_store import SanitizeStore
+from target.testing.harness.waiting import wait_until
 from tests.conformance.scsi.sanitize_bench import READ_ONE, SIZE, STEPS, SanitizeBench
 from tests.support.fake_pair import FakePair
 

@@ -12,7 +12,7 @@ from initiator_shim.control_session import ControlSession
 from initiator_shim.portal import ShimPortal
 from storage_model.options.address import Address, is_loopback
 from storage_model.process.tcp import connect_loopback
-from target.harness.waiting import wait_until
+from target.testing.harness.waiting import wait_until
 from tests.support.relay_bench import HOST_NAME, TARGET, login_request, wire
 
 

@@ -22,8 +22,8 @@ from storage_model.protocol.link_frames import (
     decode_parts,
     encode_parts,
 )
+from target.catalog.rules import MAX_VOLUMES
 from target.configuration.volumes import MAX_NAME_LENGTH
-from target.model.management.rules import MAX_VOLUMES
 from target.scsi.unit.limits import MAXIMUM_TRANSFER_BYTES
 from tests.support.campaigns import examples
 

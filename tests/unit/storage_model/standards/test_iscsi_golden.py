@@ -17,7 +17,7 @@ from storage_model.standards.iscsi_pdu import (
     lun_to_bytes,
 )
 from storage_model.standards.iscsi_stream import PduStream, encode_pdu
-from target.harness.processes import ROOT
+from target.testing.harness.processes import ROOT
 
 GOLDEN = ROOT / "tests" / "golden" / "iscsi_pdus.txt"
 

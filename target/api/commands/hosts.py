@@ -1,0 +1,217 @@
+"""The declarations of the ``host`` commands."""
+
+import shlex
+from collections.abc import Collection, Iterable, Iterator, Mapping
+
+from msgspec import field
+
+from storage_model.errors import UserError
+from storage_model.formats import Message
+from storage_model.nexus import normalise_name
+from target.api.command import CommandSpec, Request
+from target.api.plan import LossKind, format_accept
+from target.catalog.catalog import Account
+
+
+def expand_short_name(text: str, known: Collection[str]) -> str | None:
+    """Return the ``known`` initiator that has ``text`` after the colon, or None. Raises UserError if several do."""
+    name = normalise_name(text[:1024])
+    hosts = sorted(each for each in known if name and each.partition(":")[2] == name)
+    if len(hosts) > 1:
+        raise UserError(f"host {text} is ambiguous", fix=f"give one of {', '.join(hosts)}")
+    return hosts[0] if hosts else None
+
+
+class HostAddRequest(Request, frozen=True):
+    """The volumes to add to the initiator ``name``. A setting that is None or empty keeps its value."""
+
+    name: str
+    volumes: tuple[str, ...] = ()
+    groups: tuple[str, ...] = ()
+    near: str | None = None
+    addresses: tuple[str, ...] = ()
+    read_only: bool | None = None
+    chap: bool | None = None
+    mutual: bool | None = None
+    new_secret: bool = False
+    """True to replace the host's secrets with random ones."""
+    chap_account: Account | None = None
+    """An account that the host already has, instead of a generated one."""
+    mutual_account: Account | None = None
+    must_exist: bool = False
+    """True for ``host set``, so that a misspelt name does not add a host."""
+
+
+class Portal(Message, frozen=True):
+    """An address at which hosts log in, as ``ADDRESS:PORT``, and its portal group tag."""
+
+    address: str
+    tag: int
+
+
+class HostVolume(Message, frozen=True):
+    name: str
+    lun: int
+    wwid: str
+    needs_shim: bool = False
+    """True for an active/passive quorum disk."""
+    is_migrated: bool = False
+    """True if the volume has its identity from another target, and so needs its own section in multipath.conf."""
+
+
+class HostPaths(Message, frozen=True):
+    """The target and the volumes of one site, as a host sees them."""
+
+    site: str
+    target: str
+    portals: tuple[Portal, ...]
+    volumes: tuple[HostVolume, ...]
+    logged_in: bool
+
+
+class HostShim(Message, frozen=True):
+    """The token for ``pairvol shim``, and the site whose first portal that shim relays."""
+
+    token: str
+    site: str
+
+
+class HostAddResult(Message, frozen=True):
+    """The host's settings, and all that it needs to log in."""
+
+    name: str
+    near: str | None
+    read_only: bool
+    addresses: tuple[str, ...]
+    chap: Account | None
+    mutual: Account | None
+    sites: tuple[HostPaths, ...]
+    kept_hosts: tuple[str, ...]
+    """The hosts that were logged in without a rule, and now have one for all volumes."""
+    absent_site: str | None
+    """The peer, if it receives the change only when it connects."""
+    shim: HostShim | None = None
+    """The host's shim, if it can write an active/passive quorum disk and its site is connected."""
+    has_stale_shim_login: bool = False
+    """True if the command has moved the host's shim to the other site, or has made the host read-only."""
+
+
+class HostRemoveRequest(Request, frozen=True):
+    """The ``volumes`` to take from the initiator ``name``. Without any, the host is removed."""
+
+    name: str
+    volumes: tuple[str, ...] = ()
+
+
+class HostRemoveResult(Message, frozen=True):
+    """The ``sites`` at which the host has lost anything."""
+
+    name: str
+    volumes: tuple[str, ...]
+    sites: tuple[str, ...]
+    still_admitted_by: str | None
+    """The pattern of a hand-written rule that matches the removed host."""
+    absent_site: str | None
+
+
+class HostReattachRequest(Request, frozen=True):
+    """The initiator ``name`` has detached the earlier disks of ``volumes`` or, if none is given, of all its LUNs."""
+
+    name: str
+    volumes: tuple[str, ...] = ()
+
+
+class ReattachedDisk(Message, frozen=True):
+    """A disk that a host can use again. ``volume`` is "" for an export."""
+
+    site: str
+    lun: int
+    volume: str
+    wwid: str
+
+    @property
+    def label(self) -> str:
+        return f"{self.volume or f'LUN {self.lun}'} at {self.site}"
+
+
+class HostReattachResult(Message, frozen=True):
+    name: str
+    disks: tuple[ReattachedDisk, ...]
+    absent_site: str | None
+
+
+def format_reattach(host: str, volumes: Iterable[str]) -> str:
+    """Return the command line with which an operator confirms that ``host`` has detached the old disks."""
+    accept = format_accept(LossKind.HOST_DISK, host)
+    return f"pairvol host reattach {shlex.quote(host)} --volume {','.join(volumes)} {accept}"
+
+
+def list_replacement_steps(old_wwids: Mapping[str, str], hosts: Iterable[str]) -> Iterator[str]:
+    """Yield the commands that detach the disks ``old_wwids``, by volume name, and then admit ``hosts`` again."""
+    yield "# On each host that still has the old devices, unmount them, and remove them as root:"
+    for wwid in old_wwids.values():
+        yield f"multipath -f {wwid} || [ ! -e /dev/disk/by-id/dm-uuid-mpath-{wwid} ]"  # fails only if the map remains
+        paths = f"$(udevadm trigger -nv -y 'sd*[a-z]' -p ID_SERIAL={wwid})"
+        yield f"for path in {paths}; do echo 1 >$path/device/delete; done"
+    if commands := [format_reattach(host, old_wwids) for host in hosts]:
+        yield "# Once the WWIDs have changed, confirm that for each host, at the array:"
+        yield from commands
+
+
+def list_wwid_steps(old_wwids: Mapping[str, str], wwids: Mapping[str, str], hosts: Iterable[str]) -> Iterator[str]:
+    """Yield the commands that replace each disk whose WWID has changed, after an empty line. The keys are volumes."""
+    changed = {name: wwid for name, wwid in old_wwids.items() if wwids.get(name, wwid) != wwid}
+    if not changed:
+        return
+    yield from ("", *list_replacement_steps(changed, hosts))
+    yield "# Then, on each host, add the new devices. Keep this order, or the host has no failover:"
+    yield from (f"multipath -a {wwids[name]}" for name in changed)
+    yield "iscsiadm -m session --rescan"
+
+
+class WwidChanges(Message, frozen=True):
+    """The WWIDs that a command has changed, by volume name, and the hosts that need ``host reattach`` for that."""
+
+    old_wwids: dict[str, str] = field(default_factory=dict)
+    wwids: dict[str, str] = field(default_factory=dict)
+    stale_hosts: tuple[str, ...] = ()
+
+    def list_steps(self) -> Iterator[str]:
+        """Yield the lines that a command prints after its result."""
+        yield from (f"  volume {name}: the WWID has changed to {wwid}" for name, wwid in self.wwids.items())
+        yield from list_wwid_steps(self.old_wwids, self.wwids, self.stale_hosts)
+
+
+class ListedHost(Message, frozen=True):
+    """One access rule. ``volumes`` is None for all, and ``chap`` is "none", "one-way" or "mutual"."""
+
+    name: str
+    volumes: tuple[str, ...] | None
+    near: str | None
+    read_only: bool
+    admin: bool
+    chap: str
+    addresses: tuple[str, ...]
+    managed: bool
+    """False for a hand-written rule."""
+    sessions: int
+
+
+class SiteHosts(Message, frozen=True):
+    """The access rules of one site. Without any, it admits every initiator."""
+
+    site: str
+    has_rules: bool
+    hosts: tuple[ListedHost, ...]
+
+
+class HostListResult(Message, frozen=True):
+    sites: tuple[SiteHosts, ...]
+    absent_site: str | None
+
+
+HOST_ADD = CommandSpec("host add", HostAddRequest, HostAddResult)
+HOST_SET = CommandSpec("host set", HostAddRequest, HostAddResult)
+HOST_REMOVE = CommandSpec("host remove", HostRemoveRequest, HostRemoveResult)
+HOST_REATTACH = CommandSpec("host reattach", HostReattachRequest, HostReattachResult)
+HOST_LIST = CommandSpec("host list", Request, HostListResult, is_read_only=True)

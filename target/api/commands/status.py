@@ -1,0 +1,33 @@
+"""The declarations of ``health`` and ``status``."""
+
+from target.api.array_report import ArrayReport
+from target.api.command import CommandSpec, Request
+from target.api.progress import Progress
+from target.model.health.report import Health
+
+
+class HealthRequest(Request, frozen=True):
+    """``name`` selects a volume or a group, and ``single`` the volume instead of the group of that name."""
+
+    name: str | None = None
+    single: bool = False
+
+
+class StatusRequest(HealthRequest, frozen=True):
+    verbose: bool = False
+    progress: bool = False
+    """True to get the progress without the other details of ``verbose``."""
+
+
+class Status(Health, frozen=True):
+    """The health, and the details that were requested."""
+
+    progress: tuple[Progress, ...] = ()
+    """The running copy, verify or restore of each pair that has one."""
+    array: ArrayReport | None = None
+    pair_details: tuple[str, ...] = ()
+    """Lines with the owner, the arbiter, the rate limit and the last verify of each pair."""
+
+
+HEALTH = CommandSpec("health", HealthRequest, Health, is_read_only=True)
+STATUS = CommandSpec("status", StatusRequest, Status, is_read_only=True)

@@ -1,0 +1,178 @@
+"""The declarations of ``volume add``, ``set``, ``list`` and their like. Sizes are text, such as "4GiB"."""
+
+from typing import Literal, TypeAlias
+
+from storage_model.formats import Message
+from target.api.command import CommandSpec, Request
+from target.api.commands.hosts import WwidChanges
+from target.catalog.catalog import Mode, Reads
+
+Fence: TypeAlias = Literal["never", "data", "status", "auto"]
+"""The fence level of an active/passive group, or "auto" for automatic failover."""
+
+
+class VolumeAddRequest(Request, frozen=True):
+    """A new volume, or a local one to replicate. All paths are absolute."""
+
+    name: str
+    size: str | None = None
+    """By default, that of the existing volume or backing store."""
+    mode: Mode = Mode.LOCAL
+    group: str | None = None
+    fence: Fence | None = None
+    reads: Reads | None = None
+    lun: int | None = None
+    block: int | str | None = None
+    """By default 512, or the block size of the partition table in ``image``."""
+    physical: int | str | None = None
+    """Like ``block``, a number of bytes or the text of the option."""
+    full: bool = False
+    quorum: bool = False
+    file: str | None = None
+    nbd: str | None = None
+    rbd: str | None = None
+    ceph_conf: str | None = None
+    ceph_user: str | None = None
+    write_protected: bool = False
+    wwid: str | None = None
+    """The WWID that the data in ``file`` had at another target, as ``multipath -ll`` shows it."""
+    identity: str | None = None
+    """In place of ``wwid``, the disk's whole identity, as the CLI encodes it from the file of ``--identity``."""
+    image: str | None = None
+    """A raw, qcow2 or VMDK file, whose data is copied to the new volume."""
+
+
+class VolumeSetRequest(Request, frozen=True):
+    """New replication settings of a volume. A setting that is None keeps its value.
+
+    ``fence`` applies to the whole group. For ``fence`` and ``reads``, ``name`` may also be that of a group.
+    """
+
+    name: str
+    mode: Mode | None = None
+    group: str | None = None
+    fence: Fence | None = None
+    reads: Reads | None = None
+    new_wwid: bool = False
+    """True to give a local volume another WWID. It excludes the other settings."""
+
+
+class VolumeSummary(Message, frozen=True, kw_only=True):
+    """The settings of a volume. A local volume has no ``fence``, and may have no ``group``."""
+
+    name: str
+    size: str
+    block: int
+    physical: int | None
+    provisioning: Literal["thin", "full"]
+    quorum: bool
+    mode: Mode
+    group: str | None
+    fence: str | None
+    reads: Reads | None = None
+    """The read mode of a volume with automatic failover; otherwise None."""
+    lun: int
+    wwid: str
+    size_bytes: int = 0
+
+
+class VolumeAtSite(Message, frozen=True):
+    site: str
+    lun: int
+    file: str
+    urls: tuple[str, ...]
+
+
+class VolumeResult(VolumeSummary, frozen=True, kw_only=True):
+    """A volume after a command. ``state`` is that of its pair, and ``warning`` a caveat, such as no failover."""
+
+    is_changed: bool
+    sites: tuple[VolumeAtSite, ...]
+    state: str | None = None
+    is_protected: bool = False
+    warning: str = ""
+    image: str = ""
+    """The format, block size and content of the image that the command has imported."""
+    image_warnings: tuple[str, ...] = ()
+    """The problems of that image which ``force`` has accepted."""
+    group_volumes: tuple[str, ...] = ()
+    """All volumes of the group, if the command applied to them all. The other fields then describe one of them."""
+    has_new_group: bool = False
+    """True if the command has created ``group``, other than the default one with the volume's name."""
+    wwid_changes: WwidChanges = WwidChanges()
+
+
+class VolumeGrowRequest(Request, frozen=True):
+    """The new total ``size``. By default, it is that of the backing stores."""
+
+    name: str
+    size: str | None = None
+
+
+class VolumeGrowResult(Message, frozen=True):
+    name: str
+    sites: tuple[str, ...]
+    old_size_bytes: int
+    size_bytes: int
+    is_changed: bool
+    wwid: str
+    absent_site: str | None = None
+    """The site that was not connected, and follows when it is."""
+
+
+class VolumeFlattenRequest(Request, frozen=True):
+    name: str
+
+
+class VolumeFlattenResult(Message, frozen=True):
+    """A volume that depends on no recovery point. ``zeroed`` describes the damaged data that zeros have replaced."""
+
+    name: str
+    copied_bytes: int = 0
+    zeroed: str = ""
+
+
+class VolumeRemoveRequest(Request, frozen=True):
+    name: str
+    erase: bool = False
+
+
+class RemovedStore(Message, frozen=True):
+    """The store of one site."""
+
+    site: str
+    file: str
+    is_erased: bool
+
+
+class VolumeRemoveResult(Message, frozen=True):
+    name: str
+    sites: tuple[RemovedStore, ...]
+    absent_site: str | None
+    """The peer, if it removes its replica only when it connects."""
+
+
+class ListedVolume(VolumeSummary, frozen=True, kw_only=True):
+    """A volume of one site. ``pending`` is the mark of an unfinished command, and ``pair_state`` "" without a pair."""
+
+    file: str
+    urls: tuple[str, ...]
+    pending: str
+    is_offline: bool
+    pair_state: str
+    reserved_by: tuple[str, ...]
+    used_bytes: int | None
+    """The space that the backing store has allocated, or None if it cannot tell."""
+
+
+class VolumeListResult(Message, frozen=True):
+    site: str
+    volumes: tuple[ListedVolume, ...]
+
+
+VOLUME_ADD = CommandSpec("volume add", VolumeAddRequest, VolumeResult)
+VOLUME_SET = CommandSpec("volume set", VolumeSetRequest, VolumeResult)
+VOLUME_GROW = CommandSpec("volume grow", VolumeGrowRequest, VolumeGrowResult)
+VOLUME_FLATTEN = CommandSpec("volume flatten", VolumeFlattenRequest, VolumeFlattenResult)
+VOLUME_REMOVE = CommandSpec("volume remove", VolumeRemoveRequest, VolumeRemoveResult)
+VOLUME_LIST = CommandSpec("volume list", Request, VolumeListResult, is_read_only=True)

@@ -1,0 +1,32 @@
+"""The question with which a command on a terminal has its losses confirmed. [IO]"""
+
+import signal
+import sys
+
+from storage_model.errors import NotConfirmed
+from target.api.plan import Consent, Plan
+
+
+def can_ask() -> bool:
+    """Return True if an operator sees the question, and types the answer."""
+    return all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr))
+
+
+def confirm_plan(plan: Plan, consent: Consent, *, may_ask: bool = True) -> None:
+    """Return if ``consent`` or the operator at the terminal accepts the losses of ``plan``. Raises NotConfirmed."""
+    if not (may_ask and can_ask() and plan.list_unaccepted(consent)):
+        plan.require_confirmation(consent)
+    elif _ask(f"{plan.describe()}\nType yes to accept these losses: ").lower() not in ("y", "yes"):
+        fix = f"to run the command, answer yes, or add {plan.format_missing(consent)}"
+        raise NotConfirmed("not confirmed, so nothing was changed", fix=fix)
+
+
+def _ask(question: str) -> str:
+    # The handler of asyncio.run only cancels the task, which would not interrupt the read.
+    handler = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        sys.stderr.write(question)
+        sys.stderr.flush()
+        return sys.stdin.readline().strip()
+    finally:
+        signal.signal(signal.SIGINT, handler)
