@@ -133,6 +133,6 @@ def test_built_files_are_not_source_without_git(tmp_path: Path) -> None:
 def test_long_files_cause_a_warning() -> None:
     """A file holds one concept, whatever its length, so length alone is not a failure."""
     for source in package_sources():
-        lines = source.text.count("\n")
+        lines = rules.count_code_lines(source.text.splitlines())
         if lines > rules.LONG_FILE_LINES:
             warnings.warn(f"{source.path}: {lines} lines; check that it has only one subject", stacklevel=1)

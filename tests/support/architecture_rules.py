@@ -448,11 +448,17 @@ def kind_is_spelled_right(source: SourceFile) -> Iterator[Violation]:
         )
 
 
+def count_code_lines(lines: Iterable[str]) -> int:
+    """Count the lines that are neither blank nor comments, so that no limit discourages those."""
+    return sum(1 for line in map(str.strip, lines) if line and not line.startswith("#"))
+
+
 def functions_fit_one_screen(source: SourceFile) -> Iterator[Violation]:
-    """Check that functions have at most 70 lines. The goal is 40."""
+    """Check that functions have at most 70 lines, without blank lines and comments. The goal is 40."""
+    lines = source.text.split("\n")
     for node in source.statements:
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            length = (node.end_lineno or node.lineno) - node.lineno + 1
+            length = count_code_lines(lines[node.lineno - 1 : node.end_lineno])
             if length > MAX_FUNCTION_LINES:
                 yield source.violation(
                     node, f"{node.name} has {length} lines, the limit is {MAX_FUNCTION_LINES}: split it."

@@ -316,6 +316,11 @@ def test_overlong_function_is_reported() -> None:
     assert "f has 71 lines, the limit is 70" in too_long
 
 
+def test_blank_lines_and_comments_do_not_lengthen_a_function() -> None:
+    function = "def f():\n" + "\n    # The reason.\n    x = 1\n" * 69
+    assert messages(rules.functions_fit_one_screen, "target/a.py", function) == []
+
+
 @pytest.mark.parametrize("name", ["utils", "common", "net_utils", "helpers", "misc"])
 def test_vague_file_name_is_reported(name: str) -> None:
     assert len(messages(rules.no_generic_names, f"target/{name}.py", "")) == 1
