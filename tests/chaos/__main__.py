@@ -1,4 +1,4 @@
-"""Command line of ``scripts/chaos``, which has one command for each chaos test."""
+"""Command line of ``scripts/verify chaos``, which has one command for each chaos test."""
 
 import argparse
 import sys
@@ -13,7 +13,8 @@ from tests.chaos.soak import command as soak
 def main() -> int:
     """Run the chaos test and return the exit status (listed in the --help of each command)."""
     parser = argparse.ArgumentParser(
-        prog="scripts/chaos", description="Inject faults into real arrays under load, and check what the hosts see."
+        prog="scripts/verify chaos",
+        description="Inject faults into real arrays under load, and check what the hosts see.",
     )
     commands = parser.add_subparsers(required=True, metavar="MODE")
     modes = {

@@ -42,14 +42,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def refuse(problem: str) -> int:
     """Print a usage error, and return its exit status."""
-    print(f"scripts/chaos: {problem}", file=sys.stderr)
+    print(f"scripts/verify chaos: {problem}", file=sys.stderr)
     return _USAGE
 
 
 def conduct(options: argparse.Namespace, prepare: Callable[[Path, int], Run], describe: Callable[[int], str]) -> int:
     """Run what ``prepare(directory, seed)`` returns, and return the exit status.
 
-    ``describe(seed)`` returns the arguments of ``scripts/chaos`` that repeat the run.
+    ``describe(seed)`` returns the arguments of ``scripts/verify chaos`` that repeat the run.
     """
     if options.seed is not None and not 0 <= options.seed < _SEEDS:
         return refuse(f"--seed must be from 0 to {_SEEDS - 1}")
@@ -63,7 +63,7 @@ def conduct(options: argparse.Namespace, prepare: Callable[[Path, int], Run], de
     if status in (0, _INTERRUPTED) and options.directory is None:
         shutil.rmtree(directory, ignore_errors=True)
     elif status == _FAILED:
-        print(f"again: scripts/chaos {describe(seed)}\nlogs and volumes are in {directory}", flush=True)
+        print(f"again: scripts/verify chaos {describe(seed)}\nlogs and volumes are in {directory}", flush=True)
     return status
 
 

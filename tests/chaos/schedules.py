@@ -1,4 +1,4 @@
-"""``scripts/chaos schedules``: many volumes with short schedules under a writing host, without any fault."""
+"""``scripts/verify chaos schedules``: many volumes with short schedules under a writing host, without any fault."""
 
 import argparse
 import asyncio

@@ -1,4 +1,4 @@
-"""Short end-to-end tests of ``scripts/chaos active-active``, with real arrays and a real witness."""
+"""Short end-to-end tests of ``scripts/verify chaos active-active``, with real arrays and a real witness."""
 
 import re
 from collections.abc import Callable

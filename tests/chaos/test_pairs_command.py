@@ -1,4 +1,4 @@
-"""End-to-end tests of ``scripts/chaos active-passive``: every fault, mutants, interruption and invalid arguments."""
+"""Tests of ``scripts/verify chaos active-passive``: every fault, mutants, interruption and invalid arguments."""
 
 import os
 import re

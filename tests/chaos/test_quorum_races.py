@@ -1,4 +1,4 @@
-"""Tests of ``scripts/chaos quorum`` and of its checker."""
+"""Tests of ``scripts/verify chaos quorum`` and of its checker."""
 
 from functools import partial
 from pathlib import Path

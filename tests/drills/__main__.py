@@ -15,7 +15,7 @@ from tests.matrix.reporting import matches
 
 
 def _parse_arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="scripts/drills", description=__doc__)
+    parser = argparse.ArgumentParser(prog="scripts/verify drills", description=__doc__)
     parser.add_argument(
         "patterns",
         nargs="*",

@@ -1,4 +1,4 @@
-"""The completeness of the drills, and the samples of them that CI runs. ``scripts/drills`` runs all."""
+"""The completeness of the drills, and the samples of them that CI runs. ``scripts/verify drills`` runs all."""
 
 import sys
 from collections.abc import Callable
@@ -70,7 +70,7 @@ async def test_sample_that_needs_root_recovers_the_best_copy(
     require_root: None, require_tool: Callable[[str], str]
 ) -> None:
     require_tool("losetup")
-    done = await run_to_end([str(ROOT / "scripts" / "drills"), *ROOT_SAMPLE], _DEADLINE_SECONDS)
+    done = await run_to_end([str(ROOT / "scripts" / "verify"), "drills", *ROOT_SAMPLE], _DEADLINE_SECONDS)
     assert done.status == 0, done.output + done.error
 
 

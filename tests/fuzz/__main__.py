@@ -1,4 +1,4 @@
-"""``scripts/fuzz``: the command line of the fuzzing campaign."""
+"""``scripts/verify fuzz``: the command line of the fuzzing campaign."""
 
 import argparse
 import asyncio
@@ -24,7 +24,7 @@ _SEEDS = 1 << 32
 
 def _arguments() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
-        prog="scripts/fuzz",
+        prog="scripts/verify fuzz",
         description="Fuzzes a live array, with volumes of every kind, over real sockets: corrupt PDU streams, login "
         "and text requests, CDBs and parameter lists. A well-behaved initiator continuously verifies its own I/O, "
         "and the array's memory, file descriptors and log are monitored.",
@@ -62,7 +62,7 @@ async def _run(options: argparse.Namespace, seed: int, directory: Path) -> int:
     await campaign.run(options.minutes, options.replay)
     print(campaign.summary(), flush=True)
     if campaign.findings:
-        print(f"to reproduce: scripts/fuzz --minutes {options.minutes:g} --seed {seed}", flush=True)
+        print(f"to reproduce: scripts/verify fuzz --minutes {options.minutes:g} --seed {seed}", flush=True)
         return _FAILED
     return _INTERRUPTED if interrupted else 0
 
@@ -81,7 +81,7 @@ def main() -> int:
     options = _arguments().parse_args()
     problem = _check(options)
     if problem:
-        print(f"scripts/fuzz: {problem}", file=sys.stderr)
+        print(f"scripts/verify fuzz: {problem}", file=sys.stderr)
         return _USAGE
     seed = random.SystemRandom().randrange(_SEEDS) if options.seed is None else options.seed
     logging.getLogger("asyncio").setLevel(logging.ERROR)  # asyncio warns about writes after a reset
@@ -92,7 +92,7 @@ def main() -> int:
         with tempfile.TemporaryDirectory(prefix="pairvol-fuzz-", dir=parent) as directory:
             return asyncio.run(_run(options, seed, Path(directory)))
     except PairvolError as error:
-        print(f"scripts/fuzz: {error}", file=sys.stderr)
+        print(f"scripts/verify fuzz: {error}", file=sys.stderr)
         return _FAILED
     except KeyboardInterrupt:
         return _INTERRUPTED

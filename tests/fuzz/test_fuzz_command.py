@@ -1,4 +1,4 @@
-"""The ``scripts/fuzz`` command: short, interrupted and replayed campaigns, and its memory and log checks."""
+"""The ``scripts/verify fuzz`` command: short, interrupted and replayed campaigns, and its memory and log checks."""
 
 import re
 from collections.abc import AsyncIterator

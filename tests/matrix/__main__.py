@@ -24,7 +24,7 @@ from tests.support.fork_server import ForkServer
 
 
 def _parse_arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="scripts/matrix", description=__doc__)
+    parser = argparse.ArgumentParser(prog="scripts/verify matrix", description=__doc__)
     parser.add_argument(
         "patterns",
         nargs="*",

@@ -56,5 +56,5 @@ def test_mutant_matches_the_source(mutant: Mutant) -> None:
 
 async def test_sample_has_no_violation(require_root: None, require_tool: Callable[[str], str]) -> None:
     require_tool("bindfs")
-    done = await run_to_end([str(ROOT / "scripts" / "matrix"), "--jobs", "2", *SAMPLE], 600.0)
+    done = await run_to_end([str(ROOT / "scripts" / "verify"), "matrix", "--jobs", "2", *SAMPLE], 600.0)
     assert done.status == 0, done.output + done.error

@@ -1,4 +1,4 @@
-"""Command line of the model checker, ``scripts/explore``."""
+"""Command line of the model checker, ``scripts/verify explore``."""
 
 import argparse
 import contextlib
@@ -24,7 +24,7 @@ _MUTANT_SECONDS = 300.0
 
 def _arguments() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
-        prog="scripts/explore",
+        prog="scripts/verify explore",
         description="Model checker: searches breadth first through the interleavings of two arrays, their link and the "
         "hosts' shims. Events include deliveries, link loss, crashes, timeouts, splits, releases, writes, restores "
         "from backup and disk failures. It runs the product code with simulated disks, sockets and clocks. Each scope "
@@ -180,7 +180,7 @@ def main() -> int:
     options = _arguments().parse_args()
     problem = _check(options)
     if problem:
-        print(f"scripts/explore: {problem}", file=sys.stderr)
+        print(f"scripts/verify explore: {problem}", file=sys.stderr)
         return _USAGE
     signal.signal(signal.SIGTERM, _terminated)
     try:
@@ -194,7 +194,7 @@ def main() -> int:
             return _run_all_mutants(seconds)
         return _explore(options)
     except WorkerDied as error:
-        print(f"scripts/explore: {error}", file=sys.stderr)
+        print(f"scripts/verify explore: {error}", file=sys.stderr)
         return _FAILED
     except KeyboardInterrupt:
         return _INTERRUPTED

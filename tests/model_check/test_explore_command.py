@@ -1,4 +1,4 @@
-"""Output and exit status of ``scripts/explore``."""
+"""Output and exit status of ``scripts/verify explore``."""
 
 import signal
 import subprocess

@@ -103,7 +103,7 @@ QUICK_MUTANTS = frozenset(
     "witness-forgets arbitrates-before-tiebreak renewal-unconfirmed release-awaits-peer late-renewal-withdraws "
     "claim-moves-one-pair winner-needs-peer".split()
 )
-"""The mutants with a tiebreak that are caught quickly. ``scripts/explore --variants`` checks the others too."""
+"""The mutants with a tiebreak that are caught quickly. ``scripts/verify explore --variants`` checks the others too."""
 
 
 @pytest.mark.parametrize(

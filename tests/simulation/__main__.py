@@ -1,4 +1,4 @@
-"""Command line of the simulator, ``scripts/simulate``."""
+"""Command line of the simulator, ``scripts/verify simulate``."""
 
 import argparse
 import asyncio
@@ -33,7 +33,7 @@ _JOBS_MAX = 64
 
 def _arguments() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
-        prog="scripts/simulate",
+        prog="scripts/verify simulate",
         description="Deterministic simulator: runs two arrays, a witness, hosts and an operator in one process under "
         "virtual time, and injects network, disk and process faults. Independent checkers look for lost writes, stale "
         "reads, two owners, diverged replicas and outages. The same seed always gives the same run.",
@@ -132,7 +132,7 @@ def _many(options: argparse.Namespace) -> int:
             name = f" --variant {options.variant}" if options.variant else ""
             name += " --backups" if options.backups else ""
             name += " --quorum" if options.quorum else ""
-            print(f"to reproduce: scripts/simulate --seed {result.seed}{name}", flush=True)
+            print(f"to reproduce: scripts/verify simulate --seed {result.seed}{name}", flush=True)
             return _FAILED
         if time.monotonic() > end:
             break
@@ -165,7 +165,7 @@ def main(arguments: list[str] | None = None) -> int:
     options = _arguments().parse_args(arguments)
     problem = _check(options)
     if problem:
-        print(f"scripts/simulate: {problem}", file=sys.stderr)
+        print(f"scripts/verify simulate: {problem}", file=sys.stderr)
         return _USAGE
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, _interrupted)

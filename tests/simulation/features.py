@@ -136,7 +136,7 @@ def draw_features(seed: int) -> Features:
 
 
 def draw_quorum_features(seed: int) -> Features:
-    """Return the features of a run of ``scripts/simulate --quorum``."""
+    """Return the features of a run of ``scripts/verify simulate --quorum``."""
     random = Random(f"quorum features of {seed}")
     pairs = random.choice(((QUORUM, DATA), (QUORUM, DATA), (QUORUM, DATA, LOG)))
     return Features(

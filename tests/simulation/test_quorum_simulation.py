@@ -1,4 +1,4 @@
-"""Short runs of ``scripts/simulate --quorum``: seeds pass and are reproducible, and mutants are caught."""
+"""Short runs of ``scripts/verify simulate --quorum``: seeds pass and are reproducible, and mutants are caught."""
 
 import pytest
 

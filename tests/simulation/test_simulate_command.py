@@ -1,4 +1,4 @@
-"""Output and exit status of ``scripts/simulate``."""
+"""Output and exit status of ``scripts/verify simulate``."""
 
 import re
 import signal
@@ -39,7 +39,7 @@ def test_violation_prints_command_that_reproduces_it() -> None:
     run = simulate("--seeds", "9", "--seed", "5", "--variant", "vote-told-before-durable", "--jobs", "1")
     assert (run.returncode, run.stderr) == (1, "")
     assert "seed 5 failed (run 1 of 9)" in run.stdout and "VIOLATION: " in run.stdout
-    assert run.stdout.endswith("to reproduce: scripts/simulate --seed 5 --variant vote-told-before-durable\n")
+    assert run.stdout.endswith("to reproduce: scripts/verify simulate --seed 5 --variant vote-told-before-durable\n")
 
 
 @pytest.mark.slow
@@ -73,13 +73,13 @@ def test_invalid_arguments_print_error(arguments: list[str], capsys: pytest.Capt
         status = int(ended.code or 0)
     output = capsys.readouterr()
     assert (status, output.out) == (2, "")
-    assert "scripts/simulate: " in output.err
+    assert "scripts/verify simulate: " in output.err
 
 
 @pytest.mark.slow
 def test_invalid_arguments_exit_with_2() -> None:
     run = simulate("--seeds", "0")
-    assert (run.returncode, run.stdout, run.stderr) == (2, "", "scripts/simulate: --seeds must be 1 or more\n")
+    assert (run.returncode, run.stdout, run.stderr) == (2, "", "scripts/verify simulate: --seeds must be 1 or more\n")
 
 
 @pytest.mark.slow

@@ -66,7 +66,7 @@ def test_seeds_cover_each_fault_schedule_and_option() -> None:
 def test_mutant_is_caught(name: str) -> None:
     with apply_mutant(name):
         is_caught = any(run_seed(seed).violations for seed in candidate_seeds(name, CAUGHT_WITHIN))
-    assert is_caught, f"run scripts/simulate --refresh-mutants --variant {name}"
+    assert is_caught, f"run scripts/verify simulate --refresh-mutants --variant {name}"
 
 
 @pytest.mark.parametrize(("length", "lands"), [(REGION_BYTES, False), (4 * BLOCK, True)])

@@ -1,4 +1,4 @@
-"""Command line of ``scripts/chaos active-active``, the chaos test of active/active pairs."""
+"""Command line of ``scripts/verify chaos active-active``, the chaos test of active/active pairs."""
 
 import argparse
 import asyncio
@@ -66,7 +66,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(options: argparse.Namespace) -> int:
     """Run the chaos test and return the exit status (listed in --help)."""
     if options.witness == WitnessKind.ETCD and installed_etcd() is None:
-        print(f"scripts/chaos: {ETCD_MISSING}", file=sys.stderr)
+        print(f"scripts/verify chaos: {ETCD_MISSING}", file=sys.stderr)
         return 2
     print(f"seed {options.seed}")
     if options.directory is not None:

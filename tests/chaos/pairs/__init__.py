@@ -1,6 +1,6 @@
 """Chaos test of active/passive pairs: inject faults into real arrays and shims under load, and verify each cycle.
 
-``scripts/chaos active-passive`` runs it. Modules:
+``scripts/verify chaos active-passive`` runs it. Modules:
 
     command.py            the options
     volumes.py            definitions of the pairs under test

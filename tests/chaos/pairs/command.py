@@ -1,4 +1,4 @@
-"""Command line of ``scripts/chaos active-passive``, the chaos test of active/passive pairs."""
+"""Command line of ``scripts/verify chaos active-passive``, the chaos test of active/passive pairs."""
 
 import argparse
 from pathlib import Path

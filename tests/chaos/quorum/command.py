@@ -1,4 +1,4 @@
-"""Command line of ``scripts/chaos quorum``."""
+"""Command line of ``scripts/verify chaos quorum``."""
 
 import argparse
 

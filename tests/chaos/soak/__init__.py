@@ -1,6 +1,6 @@
 """Soak test: an installation as users build it, under hours of host I/O, faults and management commands.
 
-``scripts/chaos soak`` runs it. Modules:
+``scripts/verify chaos soak`` runs it. Modules:
 
     command.py        the options
     campaign.py       the main loop, and the checks after each round

@@ -1,4 +1,4 @@
-"""Command line of ``scripts/chaos soak``."""
+"""Command line of ``scripts/verify chaos soak``."""
 
 import argparse
 import os
@@ -25,7 +25,7 @@ def run(options: argparse.Namespace) -> int:
     if not options.minutes > 0:
         return runner.refuse("--minutes must be above 0")
     if os.geteuid() != 0:
-        return runner.refuse("the Linux guests need root; run: sudo scripts/chaos soak")
+        return runner.refuse("the Linux guests need root; run: sudo scripts/verify chaos soak")
     return runner.conduct(
         options,
         lambda directory, seed: Soak(directory, seed, 60 * options.minutes),

@@ -81,7 +81,7 @@ _SITES = ("berlin", "paris")
 _ADDED_HOST = re.compile(r"host \S+:(\w+)")
 _FILE = re.compile(r"# (\w+\.py)\n")
 _PORT = re.compile(r"\b(32[67]\d|1883|8080)\b")
-_LAUNCHER = re.compile(r"\bscripts/([a-z-]+)(?= |$)", re.MULTILINE)
+_LAUNCHER = re.compile(r"\bscripts/((?:verify )?[a-z-]+)(?= |$)", re.MULTILINE)
 _TOOLS = {
     "curl ": "curl",
     "gcc ": "gcc",
@@ -92,7 +92,7 @@ _TOOLS = {
     "jq ": "jq",
     "mkfs.ext4": "mkfs.ext4",
     "openssl": "openssl",
-    "scripts/chaos active-active": "etcd",
+    "scripts/verify chaos active-active": "etcd",
 }
 """The external program that a command needs, by a word of the command."""
 
@@ -102,8 +102,10 @@ def commands_of(each: Page) -> list[Block]:
 
 
 def module_of(launcher: str) -> str:
-    """Return the Python module that the launcher ``scripts/LAUNCHER`` runs."""
-    match = re.search(r'-m ([\w.]+) "\$@"', (ROOT / "scripts" / launcher).read_text())
+    """Return the Python module that ``scripts/LAUNCHER`` runs. ``launcher`` is a file name or ``verify KIND``."""
+    script, _, kind = launcher.partition(" ")
+    pattern = rf"{kind}\) module=([\w.]+)" if kind else r'-m ([\w.]+) "\$@"'
+    match = re.search(pattern, (ROOT / "scripts" / script).read_text())
     assert match is not None, launcher
     return match[1]
 

@@ -1,4 +1,4 @@
-"""Command line of the sweep, ``scripts/interrupt``."""
+"""Command line of the sweep, ``scripts/verify interrupt``."""
 
 import argparse
 import os
@@ -16,7 +16,7 @@ _INTERRUPTED = 130
 
 def _parse_arguments() -> tuple[argparse.Namespace, Selection]:
     parser = argparse.ArgumentParser(
-        prog="scripts/interrupt",
+        prog="scripts/verify interrupt",
         description="Interrupts each management command after each of its durable steps, under the simulator and while"
         " a host writes. After the repair, the sites must be in the state before the command or in that after it.",
         epilog=f"commands: {', '.join(each.name for each in INVOCATIONS)}. faults: {', '.join(Fault)}",

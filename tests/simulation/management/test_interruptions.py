@@ -1,4 +1,4 @@
-"""An interrupted management command completes or is undone by itself. ``scripts/interrupt`` runs all cells."""
+"""An interrupted command completes or is undone by itself. ``scripts/verify interrupt`` runs all cells."""
 
 import pytest
 

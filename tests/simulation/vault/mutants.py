@@ -1,4 +1,4 @@
-"""Simulator mutants for backups. Each omits one safeguard, and ``scripts/simulate --backups`` must catch it."""
+"""Simulator mutants for backups. Each omits one safeguard, and ``scripts/verify simulate --backups`` must catch it."""
 
 from dataclasses import replace
 from typing import Any

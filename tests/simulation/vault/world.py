@@ -1,4 +1,4 @@
-"""One run of ``scripts/simulate --backups``: two sites back up a group to a vault, under random faults."""
+"""One run of ``scripts/verify simulate --backups``: two sites back up a group to a vault, under random faults."""
 
 import asyncio
 import sys

@@ -1,4 +1,4 @@
-"""A short run of ``scripts/chaos soak``, which keeps its harness working between releases."""
+"""A short run of ``scripts/verify chaos soak``, which keeps its harness working between releases."""
 
 from pathlib import Path
 
