@@ -50,7 +50,7 @@ class Mode(StrEnum):
     """The replication mode of a volume."""
 
     LOCAL = "local"
-    REPLICATED = "active/passive"
+    ACTIVE_PASSIVE = "active/passive"
     ACTIVE_ACTIVE = "active/active"
 
     @property
@@ -85,7 +85,7 @@ class VolumeSettings(Stored, frozen=True):
 
     def format_set_command(self, name: str) -> str:
         """Return the command line that replicates the local volume ``name`` with these settings."""
-        fence = f" {format_fence_option(self.fence)}" if self.mode is Mode.REPLICATED else ""
+        fence = f" {format_fence_option(self.fence)}" if self.mode is Mode.ACTIVE_PASSIVE else ""
         reads = " --reads lease" if self.reads == "lease" and self.needs_arbiter else ""
         return f"pairvol volume set {name} {self.mode.option} --group {self.group}{fence}{reads}"
 

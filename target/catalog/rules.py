@@ -224,7 +224,7 @@ def _check_group(site: SiteInventory, groups: Groups, group: Group) -> Iterator[
     replicated = [each for each in group.members if each.mode is not Mode.LOCAL]
     if replicated:
         yield from _check_group_limits(site, name, replicated)
-    if {Mode.REPLICATED, Mode.ACTIVE_ACTIVE} <= group.modes:
+    if {Mode.ACTIVE_PASSIVE, Mode.ACTIVE_ACTIVE} <= group.modes:
         text = f"group {name} cannot have both active/active and active/passive volumes"
         others = tuple(_suggest_leaving(site, each) for each in replicated if each.mode is not replicated[0].mode)
         yield Conflict(InstallationRule.GROUP_MODE, name, text, "use the mode of the group, or another --group", others)

@@ -100,7 +100,7 @@ def describe_member(volume: VolumeConfig, pair: PairConfig | None) -> Member:
             is_quorum=volume.quorum,
             size_bytes=volume.size_bytes or 0,
         )
-    mode = Mode.ACTIVE_ACTIVE if pair.is_active_active else Mode.REPLICATED
+    mode = Mode.ACTIVE_ACTIVE if pair.is_active_active else Mode.ACTIVE_PASSIVE
     return Member(volume.name, volume.lun, mode, pair.group, pair.name, volume.quorum, volume.size_bytes or 0)
 
 

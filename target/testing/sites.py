@@ -281,7 +281,7 @@ class ArrayPair(TwoSites):
         return super()._start_witness() if self._has_witness else None
 
     def _add_volumes(self, size: str | None) -> None:
-        request = partial(VolumeAddRequest, mode=Mode.REPLICATED, group="cluster")
+        request = partial(VolumeAddRequest, mode=Mode.ACTIVE_PASSIVE, group="cluster")
         self._add_volume(request("quorum", "16MiB", quorum=True, fence=self._fence))
         self._add_volume(request("data", size or "16MiB"))
 

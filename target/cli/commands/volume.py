@@ -105,7 +105,7 @@ def _add_replication_arguments(parser: argparse.ArgumentParser, group_default: s
     modes = parser.add_mutually_exclusive_group()
     for mode, text in (
         (Mode.ACTIVE_ACTIVE, "at both sites, which both serve hosts"),
-        (Mode.REPLICATED, "at both sites, of which only the primary serves hosts"),
+        (Mode.ACTIVE_PASSIVE, "at both sites, of which only the primary serves hosts"),
         (Mode.LOCAL, "at this site only"),
     ):
         modes.add_argument(mode.option, dest="mode", action="store_const", const=mode, help=text)
@@ -169,7 +169,7 @@ def _build_add_request(args: argparse.Namespace) -> VolumeAddRequest:
         captured = read_identity_options(given.pop("identity"), None if args.size else args.file)
         given = captured | given
     if args.quorum or args.fence == AUTO_FAILOVER:
-        given.setdefault("mode", Mode.REPLICATED)
+        given.setdefault("mode", Mode.ACTIVE_PASSIVE)
     fields = {name: given.pop(name) for name in VolumeAddRequest.__struct_fields__ if name in given}
     return VolumeAddRequest(**fields)
 
@@ -182,7 +182,7 @@ def _describe_replication(result: VolumeResult) -> str:
     text = "at this site only" if result.mode is Mode.LOCAL else str(result.mode)
     if result.group and not result.group_volumes:
         text += f", group {result.group}"
-    if result.mode is Mode.REPLICATED and result.fence is not None:
+    if result.mode is Mode.ACTIVE_PASSIVE and result.fence is not None:
         text += f", {describe_fence(result.fence)}"
     if result.reads == "lease":
         text += ", reads by lease"

@@ -85,7 +85,7 @@ def _check_unfinished(view: VolumeView) -> Iterator[Finding]:
         name = view.volume.name
         fixes = [Fix("If that lasts, repeat it, or run", f"pairvol volume remove {name}")]
         if verb is VolumeVerb.SET:  # the volume is in use, and has lost its mode and its group with its pair
-            modes = Mode.ACTIVE_ACTIVE, Mode.REPLICATED
+            modes = Mode.ACTIVE_ACTIVE, Mode.ACTIVE_PASSIVE
             fixes = [Fix(f"To make it {mode}", f"pairvol volume set {name} {mode.option}") for mode in modes]
         yield view.report(Kind.NOT_CREATED, f"hidden from hosts: pairvol volume {verb} has not finished", "", *fixes)
 

@@ -61,7 +61,9 @@ class SeparateVolumes(ArrayPair):
 
     def _add_volumes(self, size: str | None) -> None:
         for name in "quorum", "data":
-            self.a.submit(VOLUME_ADD, VolumeAddRequest(name, "16M", Mode.REPLICATED, quorum=name == "quorum")).result()
+            self.a.submit(
+                VOLUME_ADD, VolumeAddRequest(name, "16M", Mode.ACTIVE_PASSIVE, quorum=name == "quorum")
+            ).result()
         self.wait_until_armed()
 
     def _add_hosts(self, site: Site) -> None:

@@ -90,7 +90,7 @@ def choose_fence(context: Context, name: str, settings: VolumeSettings, requeste
     that it has ``kept`` from its previous group, or else the default. Raises UserError.
     """
     check_fence(requested, settings.mode)
-    if settings.mode is not Mode.REPLICATED:
+    if settings.mode is not Mode.ACTIVE_PASSIVE:
         return "never"
 
     group = settings.group
@@ -122,7 +122,7 @@ def find_group_fence(fences: Iterable[str]) -> str:
 def check_fence(fence: str | None, mode: Mode) -> None:
     """Raise UserError if --fence or --auto-failover contradicts ``mode``."""
     is_implied = fence == AUTO_FAILOVER and mode is Mode.ACTIVE_ACTIVE
-    if fence is not None and mode is not Mode.REPLICATED and not is_implied:
+    if fence is not None and mode is not Mode.ACTIVE_PASSIVE and not is_implied:
         problem = f"{format_fence_option(fence)} does not apply to {mode} volumes"
         raise UserError(problem, fix="give --active-passive as the only mode, or omit the option")
 
@@ -141,7 +141,7 @@ def choose_reads(settings: VolumeSettings, requested: Reads | None) -> Reads:
 
 def warn_of_manual_failover(result: VolumeResult, requested_fence: str | None) -> VolumeResult:
     """Add a warning if the command has left a quorum disk with a fence level that the operator did not name."""
-    is_manual = result.quorum and result.mode is Mode.REPLICATED and result.fence != AUTO_FAILOVER
+    is_manual = result.quorum and result.mode is Mode.ACTIVE_PASSIVE and result.fence != AUTO_FAILOVER
     if not (is_manual and result.is_changed and requested_fence is None):
         return result
     warning = (

@@ -144,7 +144,7 @@ def _needs_each_member(group: Group, mode: Mode | None) -> bool:
 
 async def _set_members(context: Context, group: Group, request: VolumeSetRequest) -> VolumeResult:
     """Change the volumes one by one, and keep them in ``group``. Return the first with a warning, or else the last."""
-    if {Mode.REPLICATED, Mode.ACTIVE_ACTIVE} <= {request.mode, *group.modes} and group.members[1:]:
+    if {Mode.ACTIVE_PASSIVE, Mode.ACTIVE_ACTIVE} <= {request.mode, *group.modes} and group.members[1:]:
         raise UserError(
             f"the volumes of group {group.name} cannot change between active/active and active/passive together",
             fix=f"run pairvol volume set {group.name} --local first, or move each to a new --group with the new mode:"
