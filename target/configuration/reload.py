@@ -122,7 +122,7 @@ def _check_volume_unchanged(before: VolumeConfig, after: VolumeConfig, source: s
         # The default LUN and LDEV number depend on the volume's position, so removing an earlier one shifts them.
         numbers_hint = f", or set lun = {before.lun} and ldev = {before.ldev} to keep the current numbers"
         hint = numbers_hint if key.name in ("lun", "ldev") else ""
-        raise _not_reloadable_error(source, f"{key.attribute} of volume {after.name}", hint)
+        raise _not_reloadable_error(source, f"{key.name} of volume {after.name}", hint)
     if before.device_profile != after.device_profile:
         raise _not_reloadable_error(source, f"device profile {after.emulate} of volume {after.name}")
 

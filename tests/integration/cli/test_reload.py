@@ -182,7 +182,7 @@ async def test_access_change_that_revokes_nothing_keeps_the_session(served: Serv
         (["[[volumes"], "not TOML"),
         ([VOLUME.format(0, 1), '[array2]\n'], "array2 is not a known key"),
         ([VOLUME.format(0, 1).replace('"1MiB"', '"512KiB"')], "volume v0 cannot shrink from 1048576 to 524288 bytes"),
-        ([VOLUME.format(0, 1), "block = 4096\n"], "block_length of volume v0 cannot change while the array runs"),
+        ([VOLUME.format(0, 1), "block = 4096\n"], "block of volume v0 cannot change while the array runs"),
         ([VOLUME.format(0, 1), VOLUME.format(2, 1).replace("v2.img", "missing/v2.img")], "no such directory"),
         ([VOLUME.format(0, 1), '[[portal_groups]]\ntag = 2\nportals = ["127.0.0.1:0"]\n'],
          "portal group 2 cannot be added"),

@@ -99,7 +99,7 @@ def test_lun_can_be_reassigned_to_another_volume() -> None:
             {"portal_groups": (*OLD.portal_groups, PortalGroupConfig(tag=3, portals=(Address("h", 1),)))},
             "group 3 cannot be added",
         ),
-        ({"volumes": (replace(A, block_length=4096), B)}, "block_length of volume a cannot change"),
+        ({"volumes": (replace(A, block_length=4096), B)}, "block of volume a cannot change"),
         ({"volumes": (replace(A, lun=9), B)}, "or set lun = 0 and ldev = 1 to keep the current numbers"),
         ({"volumes": (replace(A, file="z.img"), B)}, "file of volume a cannot change"),
         ({"volumes": (replace(A, write_protected=True), B)}, "write_protected of volume a cannot change"),
