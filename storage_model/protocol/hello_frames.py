@@ -6,7 +6,7 @@ it must support are listed in ``required_features``.
 
 from typing import Annotated, Self
 
-from msgspec import Meta
+from msgspec import Meta, field
 
 from storage_model.errors import RemoteProtocolError
 from storage_model.formats import JsonText, Message, required
@@ -60,7 +60,7 @@ class AdvertisedPair(Message, omit_defaults=True, frozen=True):
     volume_id: str = required("")
     active_active: bool = False
     leased: bool = False
-    thin: bool = True
+    is_thin: bool = field(name="thin", default=True)
     physical: int = 0
     old_group: str | None = None
     auto_failover: bool = False

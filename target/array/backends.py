@@ -112,7 +112,7 @@ async def open_backend(
     backend = await access_store(
         path,
         partial(_open_file, config, path, old_size_bytes or config.size_bytes, free_space),
-        CHANGE_TIMEOUT_SECONDS if config.thin else None,  # full provisioning can take minutes
+        CHANGE_TIMEOUT_SECONDS if config.is_thin else None,  # full provisioning can take minutes
         discard=lambda late: cast(FileVolume, late.store).close_now(),
     )
     if old_size_bytes is not None:
@@ -164,7 +164,7 @@ async def measure_backend(config: VolumeConfig, array: ArrayConfig) -> int:
         return export.size_bytes
     assert config.file is not None
     path = base_directory(array) / config.file
-    options = {"read_only": config.write_protected, "thin": True}
+    options = {"read_only": config.write_protected, "is_thin": True}
     return (await access_store(path, partial(probe_file, path, None, config.block_length, **options, is_served=True)))[
         1
     ]
@@ -198,7 +198,7 @@ def _open_file(config: VolumeConfig, path: Path, size_bytes: int | None, free_sp
         config.block_length,
         create=size_bytes is not None,
         read_only=config.write_protected,
-        thin=config.thin,
+        is_thin=config.is_thin,
         free_space=free_space,
     )
     regular_file = None if store.is_device else path

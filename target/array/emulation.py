@@ -92,7 +92,7 @@ def make_identity(config: VolumeConfig, wwid: str, volume_id: str) -> UnitIdenti
     designators = profile.designators
     designators.sort(key=lambda each: (each.designator_type != DesignatorType.NAA, -len(each.value)))  # the WWID first
     vpd = {**profile.vpd, VpdPage.SUPPORTED_PAGES: bytes(sorted(codes))}
-    if config.thin and not profile.has_unmap:
+    if config.is_thin and not profile.has_unmap:
         vpd.setdefault(VpdPage.LOGICAL_BLOCK_PROVISIONING, _PROVISIONING_WITHOUT_UNMAP)
     return _EmulatedIdentity(
         wwid, designators=tuple(designators), inquiry=bytes(inquiry), vpd=vpd, **config.inquiry_fields

@@ -153,7 +153,7 @@ def _make_unit(metadata: MetadataStore, volume: VolumeConfig, name: str) -> Logi
         volume.lun,
         AbsentVolume(parameters.size_bytes, parameters.block_length),
         UnitIdentity(record.basis.wwid_at(metadata.serial, parameters.volume)),
-        thin=parameters.provisioning == "thin",
+        is_thin=parameters.provisioning == "thin",
         physical_block_length=parameters.physical,
     )
     unit.set_offline(Offline(_CODE, _stored_status(name, volume, record, parameters, metadata.serial)))
@@ -168,7 +168,7 @@ def _make_unpaired_unit(storage: Storage, volume: VolumeConfig) -> LogicalUnit:
         volume.lun,
         AbsentVolume(max(size_bytes, volume.block_length), volume.block_length),
         make_identity(volume, storage.metadata.wwid_for(volume_id), volume_id),
-        thin=volume.thin,
+        is_thin=volume.is_thin,
         physical_block_length=volume.physical_block_length,
         features=make_features(volume),
     )

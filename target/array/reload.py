@@ -344,7 +344,7 @@ async def check_reloadable(array: Array, config: ArrayConfig) -> None:
         sizes[volume.name] = volume.size_bytes or 0
         if volume.file is not None:
             path = base_directory(config) / volume.file
-            options = {"read_only": volume.write_protected, "thin": volume.thin, "is_served": False}
+            options = {"read_only": volume.write_protected, "is_thin": volume.is_thin, "is_served": False}
             probe = partial(probe_file, path, volume.size_bytes, volume.block_length, **options)
             _, sizes[volume.name] = await access_store(path, probe)
     check_sizes(config, sizes)

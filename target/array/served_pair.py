@@ -88,7 +88,7 @@ def _make_identity(
         wwid,
         pair.is_active_active,
         pair.uses_read_lease,
-        config.thin,
+        config.is_thin,
         config.physical_block_length or 0,
         has_atomic_writes(volume),
         sites,

@@ -341,7 +341,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         for volume in volumes:
             served = storage.served_files.find(volume)
             may_grow = served is not None and served.size_bytes < (volume.size_bytes or 0)
-            if volume.file is not None and (may_grow or not volume.thin):
+            if volume.file is not None and (may_grow or not volume.is_thin):
                 files[volume.name] = base_directory(config) / volume.file
         return storage.closed_volumes.opening(files)
 

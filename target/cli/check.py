@@ -162,7 +162,7 @@ def _probe_file(
     if not path.parent.exists() and str(path.parent) == array.state_dir and size_bytes is not None:
         return "", size_bytes  # a start creates the state directory
     check_existing_key(config, path)
-    options = {"read_only": config.write_protected, "thin": config.thin, "is_served": is_served}
+    options = {"read_only": config.write_protected, "is_thin": config.is_thin, "is_served": is_served}
     return probe_file(path, size_bytes, config.block_length, **options)
 
 

@@ -179,7 +179,7 @@ def derive_volume(name: str, volume: VolumeRecord) -> VolumeConfig:
         ceph_user=store.ceph_user,
         block_length=settings.block,
         physical_block_length=settings.physical,
-        thin=settings.is_thin,
+        is_thin=settings.is_thin,
         quorum=settings.is_quorum,
         group=(settings.group or None) if volume.origin is None else None,
         write_protected=volume.is_write_protected,

@@ -60,7 +60,7 @@ def configured_parameters(
         pair.group,
         "" if config.remote_copy is None else config.remote_copy.peer_serial,
         pair.is_active_active,
-        "thin" if volume.thin else "full",
+        "thin" if volume.is_thin else "full",
         volume.physical_block_length or volume.block_length,
     )
 

@@ -170,7 +170,7 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
         name="physical", default=None
     )
     """The reported physical block length in bytes: a power of two, at most 1 MiB. Default: same as `block`."""
-    thin: Annotated[bool, _PROVISIONING, RecordedAs("provisioning")] = field(name="provisioning", default=True)
+    is_thin: Annotated[bool, _PROVISIONING, RecordedAs("provisioning")] = field(name="provisioning", default=True)
     """`"thin"` is sparse and supports UNMAP. `"full"` allocates all space at creation."""
     write_protected: bool = False
     """Whether the volume is read-only. Several arrays can then serve the same file."""
@@ -284,7 +284,7 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
             )
         if self.rbd and self.emulate:
             raise UserError(f"{where}: gateway failover needs pairvol's own identity and commands", fix="omit emulate")
-        if not self.thin and not self.emulate:
+        if not self.is_thin and not self.emulate:
             raise UserError(
                 f"{where}: an RBD or NBD volume cannot be fully provisioned, because the server reserves no space",
                 fix="omit full",

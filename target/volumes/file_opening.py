@@ -137,7 +137,7 @@ def preallocate(descriptor: int, path: Path, size_bytes: int, new: bool) -> None
 
 
 def probe_file(
-    path: Path, size_bytes: int | None, block_length: int, *, read_only: bool, thin: bool, is_served: bool
+    path: Path, size_bytes: int | None, block_length: int, *, read_only: bool, is_thin: bool, is_served: bool
 ) -> tuple[str, int]:
     """Check that ``FileVolume.open`` would succeed, but create and change nothing. Raises UserError.
 
@@ -148,7 +148,7 @@ def probe_file(
     if can_create and not is_missing_device(path) and not (os.path.exists(path) and os.path.getsize(path)):
         assert size_bytes is not None
         _check_can_create(path)
-        if not thin and size_bytes > shutil.disk_usage(path.parent).free:
+        if not is_thin and size_bytes > shutil.disk_usage(path.parent).free:
             raise UserError(
                 f"volume file {path}: cannot allocate its {size_bytes} bytes: not enough free space",
                 fix="give a smaller size, or make the volume thin",
@@ -179,10 +179,10 @@ def _check_can_create(path: Path) -> None:
         raise explain_open_error(path, error.errno, should_create=True, is_read_only=False) from None
 
 
-def extend_file(descriptor: int, path: Path, size_bytes: int, *, thin: bool, read_only: bool) -> None:
+def extend_file(descriptor: int, path: Path, size_bytes: int, *, is_thin: bool, read_only: bool) -> None:
     """Make an open file at least ``size_bytes`` long. Blocks. On UserError, the size is unchanged."""
     before = file_size(descriptor)
-    if before >= size_bytes and (thin or read_only):
+    if before >= size_bytes and (is_thin or read_only):
         return
     if read_only:
         raise UserError(
@@ -196,7 +196,7 @@ def extend_file(descriptor: int, path: Path, size_bytes: int, *, thin: bool, rea
     try:
         if before < size_bytes:
             os.ftruncate(descriptor, size_bytes)
-        if not thin and not is_block_device(path):
+        if not is_thin and not is_block_device(path):
             preallocate(descriptor, path, size_bytes, False)
     except OSError as error:
         raise UserError(

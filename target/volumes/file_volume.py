@@ -100,7 +100,7 @@ class FileVolume:
         size_bytes: int,
         block_length: int,
         read_only: bool,
-        thin: bool,
+        is_thin: bool,
         volume_id: str,
         free_space: Callable[[int], None] | None = None,
     ) -> None:
@@ -116,8 +116,8 @@ class FileVolume:
         self.volume_id: Final = volume_id
         """The persistent ID of the backing store: 32 hexadecimal digits, independent of the path used to open it."""
         self.read_only = read_only
-        self._is_thin = thin
-        self._unmap_mode = _FALLOC_FL_KEEP_SIZE | (_FALLOC_FL_PUNCH_HOLE if thin else _FALLOC_FL_ZERO_RANGE)
+        self._is_thin = is_thin
+        self._unmap_mode = _FALLOC_FL_KEEP_SIZE | (_FALLOC_FL_PUNCH_HOLE if is_thin else _FALLOC_FL_ZERO_RANGE)
         self._size_bytes = size_bytes
         self._block_length = block_length
         self._workers = WorkerThreads(_MAX_THREADS, "disk", self.disk_id)
@@ -178,12 +178,12 @@ class FileVolume:
         block_length: int = 512,
         create: bool = False,
         read_only: bool = False,
-        thin: bool = True,
+        is_thin: bool = True,
         free_space: Callable[[int], None] | None = None,
     ) -> "FileVolume":
         """Open the file at ``path``, creating it if ``create`` is set, and lock it against other arrays.
 
-        If ``size_bytes`` is None, the file's size is used. If ``thin`` is false, holes are allocated and the data is
+        If ``size_bytes`` is None, the file's size is used. If ``is_thin`` is false, holes are allocated and the data is
         preserved. A read-only file is not modified and can be shared with other readers. Blocks. Raises UserError
         with the path.
         """
@@ -199,7 +199,7 @@ class FileVolume:
         try:
             new = os.fstat(descriptor).st_size == 0
             size_bytes = lock_and_size(descriptor, path, size_bytes, block_length, create and not read_only, read_only)
-            if not thin and not read_only and not is_block_device(path):
+            if not is_thin and not read_only and not is_block_device(path):
                 preallocate(descriptor, path, size_bytes, new)
             # A log beside a new file belongs to an earlier file of that name and must not be replayed.
             replay_atomic_write(descriptor, path, 0 if new else size_bytes, read_only=read_only)
@@ -209,7 +209,7 @@ class FileVolume:
         except BaseException:
             os.close(descriptor)
             raise
-        volume = cls(descriptor, path, size_bytes, block_length, read_only, thin, volume_id, free_space=free_space)
+        volume = cls(descriptor, path, size_bytes, block_length, read_only, is_thin, volume_id, free_space=free_space)
         if not read_only and (not new or volume.is_device):
             volume._track_inherited_writes()
         return volume
@@ -310,7 +310,9 @@ class FileVolume:
         """Grow the volume, extending the file if necessary. On UserError, the size is unchanged."""
         assert size_bytes > self._size_bytes and not size_bytes % self._block_length
         await self._workers.run(
-            partial(extend_file, self._descriptor, self.path, size_bytes, thin=self._is_thin, read_only=self.read_only)
+            partial(
+                extend_file, self._descriptor, self.path, size_bytes, is_thin=self._is_thin, read_only=self.read_only
+            )
         )
         self.unflushed.require_flush()
         with suppress(VolumeError):  # later flushes report lost writes too

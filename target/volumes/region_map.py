@@ -18,7 +18,7 @@ def open_region_map(path: Path, size_bytes: int, *, is_new: bool) -> FileVolume:
             os.posix_fallocate(descriptor, 0, size_bytes)
             os.fsync(descriptor)
             sync_parent_directory(path)
-        return FileVolume(descriptor, path, size_bytes, _BLOCK_LENGTH, read_only=False, thin=False, volume_id="")
+        return FileVolume(descriptor, path, size_bytes, _BLOCK_LENGTH, read_only=False, is_thin=False, volume_id="")
     except BaseException:
         os.close(descriptor)
         raise

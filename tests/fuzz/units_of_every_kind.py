@@ -35,7 +35,7 @@ def make_units() -> dict[int, LogicalUnit]:
 
     return {
         THIN: unit(THIN),
-        FULL: unit(FULL, thin=False),
+        FULL: unit(FULL, is_thin=False),
         LARGE_BLOCKS: unit(LARGE_BLOCKS, 4096),
         PROTECTED: unit(PROTECTED, write_protected=True),
         REMOVABLE: unit(REMOVABLE, removable=True),

@@ -227,9 +227,9 @@ class DeviceProfile(Table, frozen=True, kw_only=True):
         if self.capacity:
             fields["block_length"] = int.from_bytes(self.capacity[8:12])
             fields["physical_block_length"] = fields["block_length"] << (self.capacity[13] & 0x0F)
-            fields["thin"] = bool(int.from_bytes(self.capacity[14:16]) & LBPME)
+            fields["is_thin"] = bool(int.from_bytes(self.capacity[14:16]) & LBPME)
         elif provisioning := self.vpd.get(VpdPage.LOGICAL_BLOCK_PROVISIONING):
-            fields["thin"] = bool(int.from_bytes(provisioning[1:2]) & 0xE0)  # LBPU, LBPWS, LBPWS10
+            fields["is_thin"] = bool(int.from_bytes(provisioning[1:2]) & 0xE0)  # LBPU, LBPWS, LBPWS10
         elif not self.has_unmap:
-            fields["thin"] = False
+            fields["is_thin"] = False
         return fields

@@ -29,7 +29,7 @@ def format_device_profile(profile: DeviceProfile, notes: list[str]) -> str:
     blocks = f"blocks of {fields['block_length']} bytes, physical blocks of {fields['physical_block_length']}"
     replies = {
         "inquiry": _dump(inquiry, names, f"VERSION {inquiry[2]}, TPGS {inquiry[5] >> 4 & 3}"),
-        "capacity": _dump(profile.capacity, f"{blocks}, {'thin' if fields['thin'] else 'full'} provisioning"),
+        "capacity": _dump(profile.capacity, f"{blocks}, {'thin' if fields['is_thin'] else 'full'} provisioning"),
         "vpd": [line for code, body in sorted(profile.vpd.items()) for line in _dump_vpd_page(code, body)],
         "mode": list(_dump_mode(profile.mode)) if profile.mode else [],
         "changeable": list(_dump_mode(profile.changeable)) if profile.changeable else [],

@@ -150,7 +150,7 @@ def describe_source(volume: ServedVolume) -> VolumeShape:
         size_bytes=volume.unit.volume.size_bytes,
         block=config.block_length,
         physical=config.physical_block_length,
-        is_thin=config.thin,
+        is_thin=config.is_thin,
         is_quorum=config.quorum,
         group=member.group or None,
         mode=member.mode,

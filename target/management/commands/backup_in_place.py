@@ -285,7 +285,7 @@ async def _plan(
         volume = volumes[shape.name]
         sizes[volume.name] = size = await _measure(context, vault, point, shape, volume, repair)
         if (store := repair.stores.get(volume.name)) is not None and store.file is not None:
-            needed_bytes = size.growth_bytes if volume.thin else get_size(array, volume)
+            needed_bytes = size.growth_bytes if volume.is_thin else get_size(array, volume)
             space += await list_store_needs(array, Path(store.file), needed_bytes)
     if not await context.has_space(space):
         needs = ", ".join(f"{each.format_size()} for {each.path}" for each in space)

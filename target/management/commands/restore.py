@@ -243,7 +243,7 @@ def _list_torn_groups(groups: Groups, restored: Collection[str]) -> Iterator[Los
 
 def count_growth(volume: ServedVolume, size: RestoreSize) -> int:
     """Return the bytes that a restore allocates in the file system of the volume."""
-    return size.growth_bytes if volume.config.thin and volume.backend.regular_file is not None else 0
+    return size.growth_bytes if volume.config.is_thin and volume.backend.regular_file is not None else 0
 
 
 async def _query_peer(context: Context, pairs: RestoredPairs, sizes: Mapping[str, RestoreSize]) -> _PeerEffects | None:

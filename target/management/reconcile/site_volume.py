@@ -446,7 +446,7 @@ def _probe_new_file(path: Path, settings: VolumeSettings, is_read_only: bool) ->
     """Return the volume ID of ``path``, or "". Blocks; raises UserError unless a new volume could use it."""
     size_bytes = settings.size_bytes
     volume_id, _ = probe_file(
-        path, size_bytes, settings.block, read_only=is_read_only, thin=settings.is_thin, is_served=False
+        path, size_bytes, settings.block, read_only=is_read_only, is_thin=settings.is_thin, is_served=False
     )
     if not is_taken(path):
         _check_file_size(path.parent, size_bytes)

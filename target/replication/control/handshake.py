@@ -156,7 +156,7 @@ class Handshake:
             ("size", *sizes),
             ("block", volume.block_length, peer.block_length),
             ("physical", physical, peer.physical or peer.block_length),
-            ("provisioning", *("thin" if each else "full" for each in (identity.is_thin, peer.thin))),
+            ("provisioning", *("thin" if each else "full" for each in (identity.is_thin, peer.is_thin))),
             ("quorum", identity.is_quorum, peer.quorum),
             ("active_active", identity.is_active_active, peer.active_active),
             ("auto_failover", *failover),

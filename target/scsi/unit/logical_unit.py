@@ -405,7 +405,7 @@ class LogicalUnit:
         *,
         write_protected: bool = False,
         removable: bool = False,
-        thin: bool = True,
+        is_thin: bool = True,
         physical_block_length: int | None = None,
         features: UnitFeatures = OWN_FEATURES,
         reservation_store: ReservationStore | None = None,
@@ -417,9 +417,9 @@ class LogicalUnit:
         self.block_length = volume.block_length
         self.physical_block_length = physical_block_length or volume.block_length
         self.is_removable = removable
-        self.is_thin = thin
+        self.is_thin = is_thin
         self.features = features
-        own_field = LBPME_LBPRZ if thin else 0
+        own_field = LBPME_LBPRZ if is_thin else 0
         self.provisioning_field = own_field if features.provisioning_field is None else features.provisioning_field
         self.volume = volume
         self.identity = identity

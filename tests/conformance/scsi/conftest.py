@@ -34,7 +34,7 @@ def write_protected_bench() -> Bench:
 
 @pytest.fixture
 def full_bench() -> Bench:
-    return make_bench(thin=False)
+    return make_bench(is_thin=False)
 
 
 @pytest.fixture

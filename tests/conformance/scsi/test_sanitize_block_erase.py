@@ -27,7 +27,7 @@ async def test_parameter_list_is_rejected():
 
 async def test_fully_provisioned_lu_does_not_support_block_erase():
     """Such an LU cannot deallocate blocks, so it does not list the command and reports WABEREQ 00b."""
-    unit = await SanitizeBench(thin=False).fill()
+    unit = await SanitizeBench(is_thin=False).fill()
     assert str(await unit.bench.refused("48 02")) == "5h 24h/00h"
     assert await unit.content() == b"k" * SIZE
     assert (await unit.bench.good("a3 0c 02 48 0002 000000ff 00 00"))[1] & 0x07 == 0x01

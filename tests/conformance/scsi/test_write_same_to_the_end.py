@@ -35,7 +35,7 @@ async def test_maximum_write_same_length_is_enforced(full_bench, code):
     limits = BLOCK_LIMITS.parse((await full_bench.good("12 01 b0 00 40 00"))[4:])
     blocks = limits.maximum_write_same_length + 2
     volume = MemoryVolume(blocks * 512)
-    full_bench.server = DeviceServer({0: LogicalUnit(0, volume, UnitIdentity("large"), thin=False)})
+    full_bench.server = DeviceServer({0: LogicalUnit(0, volume, UnitIdentity("large"), is_thin=False)})
     assert (await full_bench.refused(encode_block_cdb(code, 1, 0), bytes(512))).asc_ascq == 0x2400
     assert not (await volume.block_status(0, 512))[0].is_mapped
     await full_bench.good(encode_block_cdb(code, blocks - 1, 0), b"e" * 512)

@@ -355,7 +355,7 @@ def test_invalid_address_is_rejected(text: str) -> None:
         ("1MiB,thin", VolumeConfig(name="volume3", lun=3, size_bytes=1 << 20, ldev=4)),
         (
             "1MiB,full,removable",
-            VolumeConfig(name="volume3", lun=3, size_bytes=1 << 20, ldev=4, thin=False, removable=True),
+            VolumeConfig(name="volume3", lun=3, size_bytes=1 << 20, ldev=4, is_thin=False, removable=True),
         ),
         (
             "1MiB,physical=128KiB",
@@ -437,7 +437,7 @@ provisioning = "thin"
 """
     assert parse_config(text, "f").volumes == (
         VolumeConfig(name="image", lun=0, size_bytes=None, file="a.iso", ldev=1, write_protected=True, removable=True),
-        VolumeConfig(name="fast", lun=1, size_bytes=1 << 20, ldev=2, thin=False, physical_block_length=4096),
+        VolumeConfig(name="fast", lun=1, size_bytes=1 << 20, ldev=2, is_thin=False, physical_block_length=4096),
         VolumeConfig(name="usual", lun=2, size_bytes=1 << 20, ldev=3),
     )
 

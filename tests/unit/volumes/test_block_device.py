@@ -17,9 +17,9 @@ from tests.support.loop_device import LOOP_BYTES, AttachLoop
 SIZE = LOOP_BYTES
 
 
-@pytest.mark.parametrize("thin", [True, False])
-async def test_unmapped_blocks_read_as_zeros(attach_loop: AttachLoop, tmp_path: Path, thin: bool) -> None:
-    volume = FileVolume.open(attach_loop(), thin=thin)
+@pytest.mark.parametrize("is_thin", [True, False])
+async def test_unmapped_blocks_read_as_zeros(attach_loop: AttachLoop, tmp_path: Path, is_thin: bool) -> None:
+    volume = FileVolume.open(attach_loop(), is_thin=is_thin)
     assert volume.size_bytes == SIZE
     await volume.write(0, b"x" * 65536)
     await volume.write(SIZE - 512, b"e" * 512, fua=True)

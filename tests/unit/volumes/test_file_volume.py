@@ -48,7 +48,7 @@ async def test_a_new_file_is_sparse_and_unmap_gives_space_back(volume):
 
 
 async def test_fully_provisioned_file_stays_allocated_after_unmap(tmp_path):
-    volume = FileVolume.open(tmp_path / "v.img", SIZE, create=True, thin=False)
+    volume = FileVolume.open(tmp_path / "v.img", SIZE, create=True, is_thin=False)
     assert os.stat(volume.path).st_blocks * 512 >= SIZE
     await volume.write(0, b"x" * 65536)
     await volume.unmap(4096, 32768)
@@ -63,15 +63,15 @@ async def test_sparse_file_opened_as_full_is_allocated_and_keeps_its_data(tmp_pa
     await volume.write(4096, b"k" * 4096)
     await volume.close()
     assert os.stat(volume.path).st_blocks * 512 < SIZE
-    volume = FileVolume.open(volume.path, thin=False)
+    volume = FileVolume.open(volume.path, is_thin=False)
     assert os.stat(volume.path).st_blocks * 512 >= SIZE
     assert await volume.read(0, 12288) == bytes(4096) + b"k" * 4096 + bytes(4096)
     await volume.close()
 
 
-@pytest.mark.parametrize("thin", [True, False])
-async def test_unmap_without_hole_punching_writes_zeros(tmp_path, monkeypatch, thin):
-    volume = FileVolume.open(tmp_path / "v.img", SIZE, create=True, thin=thin)
+@pytest.mark.parametrize("is_thin", [True, False])
+async def test_unmap_without_hole_punching_writes_zeros(tmp_path, monkeypatch, is_thin):
+    volume = FileVolume.open(tmp_path / "v.img", SIZE, create=True, is_thin=is_thin)
     monkeypatch.setattr(volume, "_can_unmap", False)
     await volume.write(0, b"x" * 8192)
     await volume.unmap(512, 4096)
@@ -166,17 +166,17 @@ def test_failed_allocation_is_a_user_error(tmp_path, monkeypatch):
 
     with monkeypatch.context() as patch:
         patch.setattr(os, "posix_fallocate", fail)
-        refused(f"cannot allocate its {SIZE} bytes: No space left on device", path, SIZE, create=True, thin=False)
+        refused(f"cannot allocate its {SIZE} bytes: No space left on device", path, SIZE, create=True, is_thin=False)
         assert os.stat(path).st_size == 0
         path.write_bytes(b"d" * SIZE)
-        refused("No space left on device", path, thin=False)
+        refused("No space left on device", path, is_thin=False)
         assert os.stat(path).st_size == SIZE
 
 
 def test_new_volume_that_exceeds_the_free_space_is_refused_without_filling_the_disk(tmp_path, monkeypatch):
     space = SimpleNamespace(f_blocks=4 * SIZE, f_bavail=SIZE - 1, f_frsize=1)
     monkeypatch.setattr(os, "fstatvfs", lambda descriptor: space)
-    refused("No space left on device", tmp_path / "v.img", SIZE, create=True, thin=False)
+    refused("No space left on device", tmp_path / "v.img", SIZE, create=True, is_thin=False)
     assert os.stat(tmp_path / "v.img").st_size == 0
 
 
@@ -186,7 +186,7 @@ async def test_read_only_file_opens_only_as_a_read_only_volume(tmp_path):
     path.chmod(0o400)
     refused("; to serve it, make the volume write-protected", path)
     refused("no such file", tmp_path / "none.img", 4096, create=True, read_only=True)
-    await FileVolume.open(path, read_only=True, thin=False).close()
+    await FileVolume.open(path, read_only=True, is_thin=False).close()
     assert path.read_bytes() == bytes(4096)
     await FileVolume.open(path, read_only=True).close()
 
@@ -204,9 +204,9 @@ async def test_file_is_locked_for_one_writer_or_many_readers(tmp_path):
 
 
 @pytest.mark.parametrize("has_fallocate", [True, False])
-@pytest.mark.parametrize("thin", [True, False])
-async def test_written_zeros_replace_data_and_take_space(tmp_path, monkeypatch, thin, has_fallocate):
-    volume = FileVolume.open(tmp_path / "v.img", 4 * SIZE, create=True, thin=thin)
+@pytest.mark.parametrize("is_thin", [True, False])
+async def test_written_zeros_replace_data_and_take_space(tmp_path, monkeypatch, is_thin, has_fallocate):
+    volume = FileVolume.open(tmp_path / "v.img", 4 * SIZE, create=True, is_thin=is_thin)
     await volume.write(0, b"x" * SIZE)
     if not has_fallocate:
         monkeypatch.setattr("target.volumes.file_volume._LIBC", SimpleNamespace(fallocate=lambda *_: -1))
@@ -216,7 +216,7 @@ async def test_written_zeros_replace_data_and_take_space(tmp_path, monkeypatch, 
     assert os.stat(volume.path).st_blocks * 512 >= 4 * SIZE
     monkeypatch.undo()
     await volume.unmap(0, 4 * SIZE)
-    assert (os.stat(volume.path).st_blocks * 512 < SIZE) is thin
+    assert (os.stat(volume.path).st_blocks * 512 < SIZE) is is_thin
     await volume.close()
 
 

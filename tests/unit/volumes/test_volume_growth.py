@@ -34,7 +34,7 @@ async def test_file_enlarged_externally_is_adopted_by_grow(tmp_path: Path) -> No
 
 
 async def test_fully_provisioned_volume_allocates_the_added_space(tmp_path: Path) -> None:
-    volume = FileVolume.open(tmp_path / "v", MIB, create=True, thin=False)
+    volume = FileVolume.open(tmp_path / "v", MIB, create=True, is_thin=False)
     await volume.grow(2 * MIB)
     assert os.stat(tmp_path / "v").st_blocks * 512 >= 2 * MIB
     await volume.close()
@@ -52,14 +52,16 @@ async def test_read_only_volume_grows_only_if_its_file_already_has(tmp_path: Pat
     await volume.close()
 
 
-@pytest.mark.parametrize("thin", [True, False])
-async def test_a_growth_that_fails_changes_nothing(tmp_path: Path, thin: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("is_thin", [True, False])
+async def test_a_growth_that_fails_changes_nothing(
+    tmp_path: Path, is_thin: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The error is injected, because some file systems, such as tmpfs, accept any size."""
 
     def too_large(descriptor: int, length: int) -> None:
         raise OSError(errno.EFBIG, os.strerror(errno.EFBIG))
 
-    volume = FileVolume.open(tmp_path / "v", MIB, create=True, thin=thin)
+    volume = FileVolume.open(tmp_path / "v", MIB, create=True, is_thin=is_thin)
     monkeypatch.setattr(os, "ftruncate", too_large)
     with pytest.raises(UserError, match=f"{tmp_path / 'v'}: cannot"):
         await volume.grow((1 << 63) - 512)
@@ -73,7 +75,7 @@ async def test_growth_without_disk_space_fails_and_changes_nothing(
     def no_space(descriptor: int, offset: int, length: int) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    volume = FileVolume.open(tmp_path / "v", MIB, create=True, thin=False)
+    volume = FileVolume.open(tmp_path / "v", MIB, create=True, is_thin=False)
     monkeypatch.setattr(os, "posix_fallocate", no_space)
     with pytest.raises(UserError, match="No space left"):
         await volume.grow(2 * MIB)

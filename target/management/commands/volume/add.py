@@ -201,7 +201,7 @@ def parse_settings(context: Context, request: VolumeAddRequest, wanted: VolumeCo
         raise UserError(problem, fix="replicate a volume without that setting, or keep this one with --local")
     group = _choose_group(context, request)
     geometry = lun or 0, wanted.size_bytes or 0, wanted.block_length, wanted.physical_block_length
-    settings = VolumeSettings(*geometry, wanted.thin, wanted.quorum, mode, group)
+    settings = VolumeSettings(*geometry, wanted.is_thin, wanted.quorum, mode, group)
     settings = replace(settings, fence=choose_fence(context, request.name, settings, request.fence))
     return replace(settings, reads=choose_reads(settings, request.reads))
 

@@ -110,7 +110,7 @@ def describe_volume(context: Context, volume: SiteVolume) -> VolumeSurvey:
     pair = config.find_pair(own)
     control = volume.control
     member = describe_member(own, pair)
-    geometry = own.lun, unit.volume.size_bytes, own.block_length, own.physical_block_length, own.thin, own.quorum
+    geometry = own.lun, unit.volume.size_bytes, own.block_length, own.physical_block_length, own.is_thin, own.quorum
     records = array.snapshots.table.list_records(volume=own.name)
     snapshots = [each for each in records if each.is_usable and not each.kind.is_temporary]
     settings = VolumeSettings(*geometry, member.mode, member.group)

@@ -101,7 +101,7 @@ class _Flattening:
         """Raise SpaceExhausted unless the rest leaves the space free that hosts, snapshots and the vault need."""
         volume = self._volume
         needed_bytes = self.total_bytes - self._done_bytes
-        if needed_bytes and volume.side_files and volume.backend.regular_file and volume.config.thin:
+        if needed_bytes and volume.side_files and volume.backend.regular_file and volume.config.is_thin:
             try:
                 await volume.side_files.check_space(needed_bytes, is_low_priority=True)
             except SpaceExhausted:

@@ -229,7 +229,7 @@ async def plan_growth(context: Context, request: _SizeRequest) -> Plan:
     if volume.path is None or not facts.is_extendable:
         return plan
     await volume.check_file_size(size_bytes)
-    return plan + Plan(space=await list_store_needs(array, volume.path, 0 if config.thin else size_bytes))
+    return plan + Plan(space=await list_store_needs(array, volume.path, 0 if config.is_thin else size_bytes))
 
 
 def _find_peer_size(control: PairControl) -> int:

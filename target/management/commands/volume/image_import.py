@@ -176,7 +176,7 @@ async def _open_partial(stack: AsyncExitStack, temporary: Path, path: Path, sett
         with suppress(FileNotFoundError, BlockingIOError), temporary.open("rb") as old:
             fcntl.flock(old, fcntl.LOCK_EX | fcntl.LOCK_NB)  # FileVolume.open reports the file of a running command
             _delete(temporary)
-        return FileVolume.open(temporary, settings.size_bytes, settings.block, create=True, thin=settings.is_thin)
+        return FileVolume.open(temporary, settings.size_bytes, settings.block, create=True, is_thin=settings.is_thin)
 
     def discard(file: FileVolume) -> None:
         file.close_now()

@@ -281,7 +281,7 @@ async def _prepare_move(context: Context, order: _Order) -> _Move:
         if store.file is not None:
             path = Path(store.file)
             content = await check_new_file(context, volume, path, size_bytes)
-            data_bytes = await context.peer.run(measure_data, VolumeRequest(name)) if volume.thin else size_bytes
+            data_bytes = await context.peer.run(measure_data, VolumeRequest(name)) if volume.is_thin else size_bytes
             space += await list_store_needs(array, path, data_bytes)
         losses += list_snapshot_losses(array.snapshots.table.list_records(volume=volume.name), site)
     if control is not None and (restore := find_unfinished(array.volumes, volume.name)) is not None:

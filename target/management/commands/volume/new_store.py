@@ -102,7 +102,7 @@ async def check_new_file(context: Context, volume: VolumeConfig, path: Path, siz
 
 async def _examine(path: Path, volume: VolumeConfig, size_bytes: int) -> Content:
     """Return the content of ``path``. Raises UserError if it cannot become the volume's store."""
-    probe = partial(probe_file, path, size_bytes, volume.block_length, thin=volume.thin)
+    probe = partial(probe_file, path, size_bytes, volume.block_length, is_thin=volume.is_thin)
     try:
         await access_store(path, partial(probe, read_only=False, is_served=False))
         return await probe_file_data(path, volume.block_length)
@@ -115,7 +115,7 @@ async def create_store(volume: VolumeConfig, store: Store, size_bytes: int) -> s
     if store.file is None:
         return await asyncio.to_thread(open_pool(store).create_image, size_bytes)
     path = Path(store.file)
-    probe = partial(probe_file, path, size_bytes, volume.block_length, thin=volume.thin)
+    probe = partial(probe_file, path, size_bytes, volume.block_length, is_thin=volume.is_thin)
     try:
         await access_store(path, partial(_create_if_empty, path, size_bytes), CHANGE_TIMEOUT_SECONDS)
     except OSError as error:

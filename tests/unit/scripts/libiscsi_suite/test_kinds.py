@@ -15,7 +15,7 @@ def test_kind_names_and_files_are_unique() -> None:
 def test_volume_options_match_the_name_of_the_kind(kind: Kind) -> None:
     options = kind.volume if kind.file is None else f"{kind.volume},file=f"
     config = parse_volume_option(f"64MiB,{options}" if kind.prefilled_bytes else options, 0)
-    assert config.thin == (not kind.name.startswith("full"))
+    assert config.is_thin == (not kind.name.startswith("full"))
     assert config.block_length == (4096 if kind.name.endswith("4096") else 512)
     assert config.write_protected == (kind.name == "read-only") == bool(kind.prefilled_bytes)
     assert config.removable == (kind.name == "removable")
