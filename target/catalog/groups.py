@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from storage_model.errors import UserError
 from storage_model.formats import Message, Unsigned
-from target.catalog.catalog import Mode, VolumeSettings
+from target.catalog.settings import Mode, VolumeSettings
 
 
 class Member(Message, frozen=True):

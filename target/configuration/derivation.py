@@ -19,7 +19,8 @@ from storage_model.options.secret import Secret
 from storage_model.pair.states import FenceLevel
 from target.api.commands.volumes import Fence
 from target.api.commands.witness import WitnessSettings
-from target.catalog.catalog import AUTO_FAILOVER, Account, Catalog, Mode, VolumeSettings
+from target.catalog.catalog import Account, Catalog
+from target.catalog.settings import AUTO_FAILOVER, Mode, VolumeSettings
 from target.configuration.access import AccessConfig
 from target.configuration.config import ArrayConfig
 from target.configuration.pairs import PairConfig

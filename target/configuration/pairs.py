@@ -10,8 +10,8 @@ from storage_model.errors import UserError
 from storage_model.pair.agreement import MAX_GROUP_PAIRS
 from storage_model.pair.record import PairSettings
 from storage_model.pair.states import FenceLevel
-from target.catalog.catalog import AUTO_FAILOVER, Mode
 from target.catalog.groups import Member
+from target.catalog.settings import AUTO_FAILOVER, Mode
 from target.configuration.schema import (
     ALWAYS_SHOWN,
     COPY_RATE,

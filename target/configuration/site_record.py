@@ -11,7 +11,7 @@ from msgspec import field
 from storage_model.formats import Stored, Uint16, Unsigned
 from storage_model.options.address import Address
 from target.api.commands.configuration import POOL_PREFIX
-from target.catalog.catalog import VolumeSettings
+from target.catalog.settings import VolumeSettings
 from target.catalog.versions import Change
 from target.configuration.api_listener import ApiListener
 from target.configuration.portals import DEFAULT_GROUP_TAG

@@ -22,7 +22,7 @@ from storage_model.protocol.pair_status import HostService, PairStatus, StatusFl
 from target.api.commands.volumes import VOLUME_ADD, Fence, VolumeAddRequest
 from target.api.commands.witness import WitnessSettings
 from target.assembly.config_source import ConfigSource
-from target.catalog.catalog import Mode
+from target.catalog.settings import Mode
 from target.configuration.access import AccessConfig
 from target.configuration.config import ArrayConfig
 from target.management.setup.commands import SiteOptions, init, join

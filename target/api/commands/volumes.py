@@ -5,7 +5,7 @@ from typing import Literal, TypeAlias
 from storage_model.formats import Message
 from target.api.command import CommandSpec, Request
 from target.api.commands.hosts import WwidChanges
-from target.catalog.catalog import Mode, Reads
+from target.catalog.settings import Mode, Reads
 
 Fence: TypeAlias = Literal["never", "data", "status", "auto"]
 """The fence level of an active/passive group, or "auto" for automatic failover."""

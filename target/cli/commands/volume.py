@@ -33,7 +33,7 @@ from target.api.commands.volumes import (
     VolumeResult,
     VolumeSetRequest,
 )
-from target.catalog.catalog import AUTO_FAILOVER, Mode, describe_fence
+from target.catalog.settings import AUTO_FAILOVER, Mode, describe_fence
 from target.cli.client import Call, array_command, choosing_command
 from target.cli.command import SURPLUS_WORD
 from target.cli.commands.pair import VERIFY

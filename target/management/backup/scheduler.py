@@ -39,15 +39,9 @@ from target.array.snapshots.operations import check_consistent, take_snapshot
 from target.backup.copier import Copier
 from target.backup.peer_tracking import PeerTrackers
 from target.backup.transfer import Upload
-from target.catalog.catalog import (
-    BACKUP,
-    SCHEDULE,
-    BackupSchedule,
-    Mode,
-    SnapshotSchedule,
-    name_entry,
-)
+from target.catalog.catalog import BACKUP, SCHEDULE, BackupSchedule, SnapshotSchedule, name_entry
 from target.catalog.rules import list_held
+from target.catalog.settings import Mode
 from target.configuration.pairs import describe_member
 from target.management.backup.provenance import (
     Marks,

@@ -26,8 +26,8 @@ from target.array.offline_volumes import OfflineCause
 from target.array.peer import Peer
 from target.array.served_volume import ServedVolume
 from target.array.store_identity import StoreRefused
-from target.catalog.catalog import Mode
 from target.catalog.groups import Member
+from target.catalog.settings import Mode
 from target.configuration.site_record import DefaultStore, Store
 from target.configuration.volumes import VolumeConfig
 from target.management.commands.volume.accept import list_snapshot_losses

@@ -31,8 +31,8 @@ from target.array.served_volume import ServedVolume
 from target.backup.copier import measure_data
 from target.backup.images import VaultImage, VolumeImage
 from target.backup.transfer import name_point
-from target.catalog.catalog import AUTO_FAILOVER, Mode, VolumeSettings
 from target.catalog.groups import Member
+from target.catalog.settings import AUTO_FAILOVER, Mode, VolumeSettings
 from target.configuration.derivation import check_volume
 from target.configuration.site_record import Store, VolumeRecord
 from target.configuration.volumes import Pending, PointUse, SourcePoint, check_name

@@ -21,7 +21,7 @@ from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.backends import BackingStore
 from target.array.reload import Preparation, Reloader, Undoing
-from target.catalog.catalog import Mode, VolumeSettings
+from target.catalog.settings import Mode, VolumeSettings
 from target.catalog.versions import Change
 from target.ceph.rbd_volume import RbdVolume
 from target.configuration.config import ArrayConfig

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from storage_model.errors import UserError
 from target.api.plan import Loss, LossKind
-from target.catalog.catalog import VolumeSettings
+from target.catalog.settings import VolumeSettings
 from target.ceph.connection import ImageName
 from target.ceph.rbd_pool import RbdPool
 from target.configuration.site_record import DefaultStore, Store

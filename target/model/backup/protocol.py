@@ -12,7 +12,7 @@ from msgspec import Meta, field
 from storage_model.formats import Message, Unsigned
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from target.api.command import CommandSpec, Request, RequestT, ResultT
-from target.catalog.catalog import Mode, Reads
+from target.catalog.settings import Mode, Reads
 
 BATCH_REGIONS = 32
 """The most regions (2 MiB) that one request reads, writes or hashes."""

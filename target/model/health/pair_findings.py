@@ -13,7 +13,7 @@ from storage_model.protocol.pair_json import (
     sides_needing_force,
 )
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
-from target.catalog.catalog import Mode
+from target.catalog.settings import Mode
 from target.model.health.facts import CauseKind, DiskState, Service, VolumeVerb
 from target.model.health.group_advice import awaits_choice, format_recreation, list_resync_choices
 from target.model.health.report import Finding, Fix, Kind

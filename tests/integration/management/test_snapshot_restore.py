@@ -27,7 +27,7 @@ from target.array.array import Array
 from target.array.snapshots.operations import create_snapshot, delete_snapshot, find_snapshot
 from target.array.snapshots.pairs import RestoredPairs
 from target.array.snapshots.restore import Restore
-from target.catalog.catalog import Mode
+from target.catalog.settings import Mode
 from target.management.commands.restore import _find_peer_effects
 from target.management.commands.snapshots import list_abort_losses
 from target.management.commands.volume.move import check_source

@@ -11,7 +11,7 @@ import pytest
 
 from storage_model.errors import UserError
 from target.api.protocol import JsonObject
-from target.catalog.catalog import VolumeSettings
+from target.catalog.settings import VolumeSettings
 from target.configuration.site_record import Store, VolumeRecord
 from target.configuration.volumes import MAX_NAME_LENGTH
 from target.state.site_files import SiteFiles

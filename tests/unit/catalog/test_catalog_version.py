@@ -22,8 +22,8 @@ from target.catalog.catalog import (
     SnapshotSchedule,
     VolumeEntry,
     VolumeMapping,
-    VolumeSettings,
 )
+from target.catalog.settings import VolumeSettings
 from target.catalog.versions import CatalogVersion, Outline
 from target.model.backup.retention import Retention
 

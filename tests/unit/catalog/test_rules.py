@@ -12,10 +12,8 @@ from target.catalog.catalog import (
     Catalog,
     Creation,
     Host,
-    Mode,
     SnapshotSchedule,
     VolumeEntry,
-    VolumeSettings,
 )
 from target.catalog.groups import Member
 from target.catalog.rules import (
@@ -26,6 +24,7 @@ from target.catalog.rules import (
     find_conflicts,
     list_held,
 )
+from target.catalog.settings import Mode, VolumeSettings
 from target.catalog.versions import CatalogVersion
 from target.model.backup.retention import Retention
 from target.model.health.facts import InstallationRule

@@ -11,7 +11,7 @@ import pytest
 
 from storage_model.errors import ErrorCode, UserError
 from storage_model.process.locations import SECRETS_DIRECTORY, SITE_RECORD_FILE
-from target.catalog.catalog import VolumeSettings
+from target.catalog.settings import VolumeSettings
 from target.cli.paths.acl import ACL_XATTR, READ, SEARCH, WRITE, get_user_permissions, set_user_permissions
 from target.cli.paths.grants import (
     Holder,

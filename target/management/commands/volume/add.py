@@ -20,7 +20,8 @@ from target.api.plan import Loss, LossKind, Plan
 from target.api.progress import Progress
 from target.array.backends import measure_backend
 from target.array.snapshots.exports import HIGHEST_EXPORT_LUN
-from target.catalog.catalog import Creation, Mode, Removal, VolumeEntry, VolumeSettings
+from target.catalog.catalog import Creation, Removal, VolumeEntry
+from target.catalog.settings import Mode, VolumeSettings
 from target.configuration.lun_history import first_free
 from target.configuration.schema import Document, Origin, read_table
 from target.configuration.site_record import Store

@@ -16,8 +16,8 @@ from target.api.commands.volumes import VOLUME_LIST, ListedVolume, VolumeListRes
 from target.api.plan import Loss, LossKind
 from target.array.peer_release import check_supports_wwid
 from target.array.portals import list_portals
-from target.catalog.catalog import Mode, Reads, VolumeSettings
 from target.catalog.rules import SiteInventory
+from target.catalog.settings import Mode, Reads, VolumeSettings
 from target.configuration.pairs import describe_member, name_fence
 from target.configuration.volumes import Pending, check_name
 from target.management.execution.context import Context, Site, handles, step

@@ -7,18 +7,10 @@ from storage_model.errors import UserError
 from target.api.commands.volumes import VolumeResult
 from target.api.plan import Loss, LossKind, Plan
 from target.array.peer_release import check_supports_auto_failover
-from target.catalog.catalog import (
-    AUTO_FAILOVER,
-    Creation,
-    Mode,
-    Reads,
-    VolumeEntry,
-    VolumeSettings,
-    describe_fence,
-    format_fence_option,
-)
+from target.catalog.catalog import Creation, VolumeEntry
 from target.catalog.groups import Groups, Member
 from target.catalog.rules import check_change
+from target.catalog.settings import AUTO_FAILOVER, Mode, Reads, VolumeSettings, describe_fence, format_fence_option
 from target.configuration.pairs import name_fence
 from target.management.commands.volume.facts import InspectedSite, list_replicas
 from target.management.execution.context import Context

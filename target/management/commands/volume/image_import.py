@@ -14,7 +14,7 @@ from target.api.command import DRY_RUN
 from target.api.commands.volumes import VOLUME_ADD, VolumeAddRequest, VolumeResult
 from target.api.plan import Loss, LossKind, Plan
 from target.api.progress import Progress
-from target.catalog.catalog import Mode, VolumeSettings
+from target.catalog.settings import Mode, VolumeSettings
 from target.management.commands.snapshots import report_while
 from target.management.commands.volume import add
 from target.management.commands.volume.facts import inspect_sites, open_volume

@@ -17,14 +17,9 @@ from target.api.commands.volumes import (
     VolumeSetRequest,
 )
 from target.api.plan import Loss, LossKind, Plan
-from target.catalog.catalog import (
-    Mode,
-    Reconfiguration,
-    Removal,
-    VolumeSettings,
-    describe_fence,
-)
+from target.catalog.catalog import Reconfiguration, Removal
 from target.catalog.groups import Group
+from target.catalog.settings import Mode, VolumeSettings, describe_fence
 from target.configuration.volumes import check_name
 from target.management.commands.catalog_change import CatalogChange, Unfinished, changing_catalog
 from target.management.commands.snapshots import list_space_needs
