@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple, Self
 
-from scripts.benchmark.installation import DISTANT, Installation, SharedVolume, wait_for_state
+from scripts.benchmark.installation import DISTANT, MeasuredSites, SharedVolume, wait_for_state
 from scripts.benchmark.programs import Trace
 from scripts.benchmark.rows import GIB, KIB, MIB, TIB, Load, format_size
 from scripts.benchmark.scale import Figure, Figures, Setup
@@ -66,7 +66,7 @@ class Background:
 class _Host:
     """The writer of ``volume`` at berlin."""
 
-    def __init__(self, setup: Setup, sites: Installation, volume: SharedVolume) -> None:
+    def __init__(self, setup: Setup, sites: MeasuredSites, volume: SharedVolume) -> None:
         self._setup = setup
         self._sites = sites
         self._url = volume.berlin_url
@@ -87,21 +87,21 @@ class _Host:
 
 async def copies(setup: Setup) -> Background:
     """Measure the host while replication is suspended, during a resync, and during a backup."""
-    async with Installation.run(setup) as sites:
+    async with MeasuredSites.run(setup) as sites:
         volume = await sites.add_full_volume("db", setup.length(_VOLUME_BYTES))
         return await _measure_copies(setup, sites, volume, "")
 
 
 async def distant(setup: Setup) -> Background:
     """Measure the same as :func:`copies`, with a delay on the link and on the path to the vault."""
-    async with Installation.run(setup, DISTANT) as sites:
+    async with MeasuredSites.run(setup, DISTANT) as sites:
         volume = await sites.add_full_volume("db", setup.length(_VOLUME_BYTES))
         return await _measure_copies(setup, sites, volume, ", 2 ms link")
 
 
 async def snapshots(setup: Setup) -> Background:
     """Measure the same as :func:`copies`, on a volume with two older snapshots."""
-    async with Installation.run(setup) as sites:
+    async with MeasuredSites.run(setup) as sites:
         volume = await sites.add_full_volume("db", setup.length(_VOLUME_BYTES))
         for name in "monday", "tuesday":
             await sites.berlin.manage("snapshot create", name=volume.name, snapshot=name)
@@ -109,7 +109,7 @@ async def snapshots(setup: Setup) -> Background:
         return await _measure_copies(setup, sites, volume, ", older snapshots")
 
 
-async def _measure_copies(setup: Setup, sites: Installation, volume: SharedVolume, suffix: str) -> Background:
+async def _measure_copies(setup: Setup, sites: MeasuredSites, volume: SharedVolume, suffix: str) -> Background:
     host = _Host(setup, sites, volume)
     size_bytes = volume.size_bytes
     undisturbed_iops = await host.measure_iops()
@@ -137,7 +137,7 @@ async def _measure_copies(setup: Setup, sites: Installation, volume: SharedVolum
 
 async def move(setup: Setup) -> Background:
     """Measure the host while the secondary replica moves to a new file."""
-    async with Installation.run(setup) as sites:
+    async with MeasuredSites.run(setup) as sites:
         volume = await sites.add_full_volume("db", setup.length(_VOLUME_BYTES))
         host = _Host(setup, sites, volume)
         undisturbed_iops = await host.measure_iops()
@@ -158,7 +158,7 @@ class _Period(NamedTuple):
 
 async def failover(setup: Setup) -> Background:
     """Record a host at paris through the loss of berlin's array, the resync after its return, and a backup."""
-    async with Installation.run(setup) as sites:
+    async with MeasuredSites.run(setup) as sites:
         volume = await sites.add_full_volume("db", setup.length(_VOLUME_BYTES))
         await sites.add_backup(volume)
         load = Load(write_percent=100, span=volume.size_bytes)
@@ -171,7 +171,7 @@ async def failover(setup: Setup) -> Background:
     return Background({"the resync after a crash": Impact(resync.iops, undisturbed.iops, resync.seconds)}, {}, timeline)
 
 
-async def _run_failover_steps(sites: Installation, volume: SharedVolume, quiet_seconds: float) -> list[_Period]:
+async def _run_failover_steps(sites: MeasuredSites, volume: SharedVolume, quiet_seconds: float) -> list[_Period]:
     periods = []
 
     async def record(name: str, step: Awaitable[object], *, is_event: bool = False) -> None:
@@ -208,7 +208,7 @@ async def neighbour(setup: Setup) -> Background:
     size_bytes = setup.length(_NEIGHBOUR_BYTES)
     small = Load(write_percent=100, depth=1, span=size_bytes)
     large = Load(write_percent=100, length=MIB, depth=8, span=size_bytes, is_sequential=True)
-    async with Installation.run(setup) as sites:
+    async with MeasuredSites.run(setup) as sites:
         quiet = await sites.add_full_volume("quiet", size_bytes)
         noisy = await sites.add_full_volume("noisy", size_bytes)
         write_small = partial(setup.programs.run, quiet.berlin_url, small, seconds=setup.seconds)
@@ -229,7 +229,7 @@ async def neighbour(setup: Setup) -> Background:
 async def tracking(setup: Setup) -> Background:
     """Measure the bytes that the source and the vault read for a backup of 1 %, after a restart and a failover."""
     figures = {}
-    async with Installation.run(setup) as sites:
+    async with MeasuredSites.run(setup) as sites:
         volume = await sites.add_full_volume("db", setup.length(_VOLUME_BYTES))
         vault = await sites.add_backup(volume)
         changes = Load(write_percent=100, span=volume.size_bytes, is_sequential=True)
@@ -256,7 +256,7 @@ async def scattered(setup: Setup) -> Background:
 
     The log has the amount before the resync skips holes, so it is the same as for a volume that is full of data.
     """
-    async with Installation.run(setup) as sites:
+    async with MeasuredSites.run(setup) as sites:
         volume = await sites.add_volume("large", setup.length(_LARGE_VOLUME_BYTES))
         writes = Load(write_percent=100, depth=1, span=volume.size_bytes)
         await setup.programs.run(volume.berlin_url, writes, count=_SCATTERED_WRITES)

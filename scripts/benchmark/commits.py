@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 
 from scripts.benchmark.builds import Build
 from scripts.benchmark.command_traces import Command, Operation, build_commits, build_fill, read_recording
-from scripts.benchmark.installation import DISTANT, LOOPBACK, Hardware, Installation, SharedVolume
+from scripts.benchmark.installation import DISTANT, LOOPBACK, Hardware, MeasuredSites, SharedVolume
 from scripts.benchmark.programs import tgt
 from scripts.benchmark.rows import KIB, VOLUME_BYTES
 from scripts.benchmark.scale import Setup
@@ -99,7 +99,7 @@ class CommitTime:
 
 @dataclass(frozen=True, slots=True)
 class _Pairvol:
-    sites: Installation
+    sites: MeasuredSites
     volume: SharedVolume
 
     @property
@@ -127,7 +127,7 @@ class _Tgt:
 
 
 async def _start_pairvol(setup: Setup, hardware: Hardware, stack: AsyncExitStack) -> _Pairvol:
-    sites = await stack.enter_async_context(Installation.run(setup, hardware))
+    sites = await stack.enter_async_context(MeasuredSites.run(setup, hardware))
     return _Pairvol(sites, await sites.add_volume("db", VOLUME_BYTES))
 
 

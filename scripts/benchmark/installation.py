@@ -49,7 +49,7 @@ class SharedVolume:
     paris_url: str
 
 
-class Installation:
+class MeasuredSites:
     """The running sites ``berlin`` and ``paris``. Create it with :meth:`run`. Its methods raise PairvolError."""
 
     def __init__(self, setup: Setup, sites: ManagedSites, stack: AsyncExitStack, *, is_distant: bool) -> None:

@@ -12,7 +12,7 @@ from statistics import median, quantiles
 from initiator_shim.initiator.task import ScsiOutcome
 from scripts.benchmark.command_traces import BLOCK_BYTES, Command, Operation
 from scripts.benchmark.commits import CommitTime
-from scripts.benchmark.installation import HOST, Installation, wait_for_state
+from scripts.benchmark.installation import HOST, MeasuredSites, wait_for_state
 from scripts.benchmark.rows import CACHED_BYTES, GIB, KIB, MIB, TIB, Load, format_size
 from scripts.benchmark.scale import Figure, Figures, Setup
 from scripts.harness.managed_sites import ManagedSite
@@ -50,7 +50,7 @@ async def discard(setup: Setup) -> Figures:
         seconds = await setup.programs.replay(url, unmaps)
         return Figure(round(seconds * TIB / (count * _UNMAP_BYTES), 2), "s per TiB")
 
-    async with Installation.run(setup) as sites:
+    async with MeasuredSites.run(setup) as sites:
         volume = await sites.add_volume("large", _LARGE_VOLUME_BYTES)
         await sites.overwrite(volume, MIB)
         figures = {"discard of free space, without a snapshot": await time_unmaps(volume.berlin_url)}
@@ -63,7 +63,7 @@ async def memory(setup: Setup) -> Figures:
     count = setup.count(_SNAPSHOTS)
     size = format_size(_LARGE_VOLUME_BYTES)
     writes = Load(write_percent=100, span=_LARGE_VOLUME_BYTES)
-    async with Installation.run(setup) as sites:
+    async with MeasuredSites.run(setup) as sites:
         volume = await sites.add_volume("large", _LARGE_VOLUME_BYTES)
         figures = {f"memory of an array with a volume of {size}": _measure_memory(sites.berlin)}
         for number in range(count):
@@ -80,7 +80,7 @@ def _measure_memory(site: ManagedSite) -> Figure:
 async def quorum(setup: Setup) -> Figures:
     """Measure a group of a quorum disk and a data volume, through the shims of a host at each site."""
     span = setup.length(CACHED_BYTES)
-    async with Installation.run(setup) as sites, AsyncExitStack() as stack:
+    async with MeasuredSites.run(setup) as sites, AsyncExitStack() as stack:
         manage = sites.berlin.manage
         add_volume = partial(manage, "volume add", mode="active/passive", group="cluster")
         await add_volume(name="quorum", size="16M", lun=_QUORUM_LUN, quorum=True)
@@ -99,7 +99,7 @@ async def quorum(setup: Setup) -> Figures:
         return figures | await _compare_paths(setup, shims["berlin"], sites.berlin, span)
 
 
-async def _time_ownership(sites: Installation, disks: Sequence[DemoDisk]) -> Figures:
+async def _time_ownership(sites: MeasuredSites, disks: Sequence[DemoDisk]) -> Figures:
     """Let each host in turn win the disk twice. Its site is the secondary at first, and then the primary."""
     moving_wins, local_wins, renewals, writes = [], [], [], []
     for disk in disks:
@@ -117,7 +117,7 @@ async def _time_ownership(sites: Installation, disks: Sequence[DemoDisk]) -> Fig
     }
 
 
-async def _win(sites: Installation, disk: DemoDisk) -> float:
+async def _win(sites: MeasuredSites, disk: DemoDisk) -> float:
     """Wait until the disk is armed, and return the milliseconds of the RESERVE that wins it."""
     await wait_for_state(sites.berlin, "quorum", "armed")
     await disk.read(0)  # clears the unit attentions

@@ -24,7 +24,7 @@ from target.backup.transfer import download
 from target.management.backup.transport import VaultClient
 from target.model.backup.protocol import LIST, ListRequest, RecoveryPoint, VaultAccess
 from target.testing.harness.waiting import wait_until
-from tests.support.backups import SECONDS, SIZE_BYTES, Installation, find_volume, running_installation, using
+from tests.support.backups import SECONDS, SIZE_BYTES, SitesWithVault, find_volume, running_installation, using
 from tests.support.fake_disk import FakeDisk
 from tests.support.pair_of_arrays import write_cdb
 from tests.support.vault_bench import as_image
@@ -44,7 +44,7 @@ def describe_write(number: int) -> tuple[str, int, bytes]:
     return _VOLUMES[number % 2], offset_bytes, number.to_bytes(8) * (_WRITE_BYTES // 8)
 
 
-async def write_in_order(installation: Installation, acknowledged: list[int]) -> None:
+async def write_in_order(installation: SitesWithVault, acknowledged: list[int]) -> None:
     """Write until cancelled. Like a multipath host, repeat a failed write at any site."""
     while True:
         site = random.choice((installation.sites.berlin, installation.sites.paris))
@@ -74,7 +74,7 @@ async def check_point(vault: VaultAccess, point: RecoveryPoint) -> int:
     return last
 
 
-async def kill_during_transfer(installation: Installation, *, is_vault: bool) -> bool:
+async def kill_during_transfer(installation: SitesWithVault, *, is_vault: bool) -> bool:
     """Kill and restart the sender or the vault. Return False if the transfer may have completed before that."""
     sites = installation.sites.berlin, installation.sites.paris
     luns = [(await find_volume(sites[0], name))["lun"] for name in _VOLUMES]
@@ -98,7 +98,7 @@ async def kill_during_transfer(installation: Installation, *, is_vault: bool) ->
     return all(each > killed_at for each in await list_times() - before)
 
 
-async def wait_for_new_point(installation: Installation) -> str:
+async def wait_for_new_point(installation: SitesWithVault) -> str:
     now = time.time()
     return str((await installation.wait_for_point(lambda point: point["created_at"] > now))["id"])
 

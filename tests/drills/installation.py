@@ -16,7 +16,7 @@ from scripts.harness.managed_sites import ManagedSite
 from target.testing.harness.waiting import WaitTimeout, wait_until
 from tests.drills.stores import Store
 from tests.matrix.hosts import GOOD, VOLUME_BYTES, Contents, Host
-from tests.matrix.installation import INTERVAL_SECONDS, Installation, Kind, Volume
+from tests.matrix.installation import INTERVAL_SECONDS, Kind, MatrixSetup, Volume
 
 GROUP = "shop"
 HOUR_SECONDS = 3600
@@ -66,7 +66,7 @@ class Point(NamedTuple):
     data: Copy
 
 
-class Shop(Installation, ABC):
+class Shop(MatrixSetup, ABC):
     """The sites, the vault oslo, and the spare machine rome. berlin has its volumes on ``store``."""
 
     def __init__(

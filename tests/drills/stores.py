@@ -8,7 +8,7 @@ from typing import ClassVar
 
 from tests.matrix.disks import attach_device, write_device
 from tests.matrix.hosts import VOLUME_BYTES
-from tests.matrix.installation import Installation
+from tests.matrix.installation import MatrixSetup
 from tests.simulation.management.state_disk import FileImage
 from tests.system.ceph.small_ceph import SmallCeph
 
@@ -20,7 +20,7 @@ class Store:
     block_bytes = 512
     needs_root = False
 
-    def __init__(self, installation: Installation) -> None:
+    def __init__(self, installation: MatrixSetup) -> None:
         self._installation = installation
         self._copies: dict[str, FileImage] = {}
 

@@ -13,7 +13,7 @@ from scripts.harness.managed_sites import ManagedSite
 from target.cli.option_advice import read_syntax
 from target.cli.table import load_commands
 from target.testing.harness.processes import ProcessResult
-from tests.matrix.installation import Installation, Property, Violation
+from tests.matrix.installation import MatrixSetup, Property, Violation
 
 _TAKEOVER_SUCCESSES = (0, 1, 2, 4)
 _CONFIRMATIONS = ("--accept", "--force", "--overwrite", "--incomplete", "--takeover")
@@ -45,7 +45,7 @@ def find_confirmation(line: str, refusal: str) -> str:
     return next((each for each in _CONFIRMATIONS if each in text and each not in line and has_option(line, each)), "")
 
 
-async def run_confirmed(installation: Installation, site: ManagedSite, line: str, warning: str = "") -> ProcessResult:
+async def run_confirmed(installation: MatrixSetup, site: ManagedSite, line: str, warning: str = "") -> ProcessResult:
     """Run ``line``, and repeat it with each confirmation that a refusal advises. ``warning`` came with the line."""
     while True:
         words = line.split()
@@ -67,7 +67,7 @@ class _Advice:
     command: str
 
 
-def _holds(installation: Installation, condition: str, is_only_choice: bool, lost_site: str) -> bool:
+def _holds(installation: MatrixSetup, condition: str, is_only_choice: bool, lost_site: str) -> bool:
     """Return True if the operator knows that ``condition`` is true. An unknown "If" is false."""
     if source := re.search(r"keep the data of (\w+)", condition):
         return is_only_choice or source[1] == installation.good_site
@@ -86,7 +86,7 @@ def _holds(installation: Installation, condition: str, is_only_choice: bool, los
     )
 
 
-def _list_advice(installation: Installation, site: str, finding: dict[str, Any], lost_site: str) -> Iterator[_Advice]:
+def _list_advice(installation: MatrixSetup, site: str, finding: dict[str, Any], lost_site: str) -> Iterator[_Advice]:
     sources = [fix for fix in finding["fixes"] if "keep the data of" in fix["condition"]]
     for fix in finding["fixes"]:
         condition = fix["condition"]
@@ -100,7 +100,7 @@ def _list_advice(installation: Installation, site: str, finding: dict[str, Any],
             yield _Advice(where, condition, command)
 
 
-async def _check_confirmations(installation: Installation, advice: _Advice) -> None:
+async def _check_confirmations(installation: MatrixSetup, advice: _Advice) -> None:
     """Raise Violation if the advice accepts a loss that its plan lacks, or could discard data at a later time."""
     line = advice.command.partition(" && ")[0].removeprefix("pairvol ")  # the later commands have no plan yet
     if "--force" in line and not line.startswith("cci"):
@@ -117,7 +117,7 @@ async def _check_confirmations(installation: Installation, advice: _Advice) -> N
             raise Violation(Property.RECOVERS, f"`{line}` accepts more than its losses, {sorted(planned)}")
 
 
-async def _follow(installation: Installation, advice: _Advice) -> str:
+async def _follow(installation: MatrixSetup, advice: _Advice) -> str:
     """Run the advised commands. Return "", or the refusal."""
     if advice.condition:  # and not the operator's own, interrupted command
         await _check_confirmations(installation, advice)
@@ -129,7 +129,7 @@ async def _follow(installation: Installation, advice: _Advice) -> str:
     return ""
 
 
-async def take_over(installation: Installation, here: ManagedSite, lost_site: str) -> None:
+async def take_over(installation: MatrixSetup, here: ManagedSite, lost_site: str) -> None:
     """Run the takeovers that health advises at ``here`` for the case that ``lost_site`` is certainly off."""
     for finding in (await installation.query(here, "health"))["findings"]:
         for advice in _list_advice(installation, here.site, finding, lost_site):
@@ -137,7 +137,7 @@ async def take_over(installation: Installation, here: ManagedSite, lost_site: st
                 await _follow(installation, advice)
 
 
-async def recover(installation: Installation, interrupted: str) -> None:
+async def recover(installation: MatrixSetup, interrupted: str) -> None:
     """Follow the advice of the sites until only inevitable findings are left. Raises Violation if others stay.
 
     ``interrupted`` is a failed command line, which the operator repeats if a finding says so.
@@ -177,7 +177,7 @@ def _describe(site: str, finding: dict[str, Any]) -> str:
     return "; ".join((f"[{site}] {finding['subject']}: {finding['text']}", finding["detail"], *fixes))
 
 
-async def _list_findings(installation: Installation) -> list[tuple[str, Any]]:
+async def _list_findings(installation: MatrixSetup) -> list[tuple[str, Any]]:
     """Let the hosts log in again and rescan, and return each finding with the site that reports it."""
     findings = []
     for site in installation.running_sites:

@@ -16,7 +16,7 @@ from target.testing.harness.waiting import WaitTimeout, wait_until
 from tests.matrix.advice import has_option, is_success, recover, run_confirmed
 from tests.matrix.checks import check_data, check_healthy_volume, check_logs, check_replicas, check_snapshots, reattach
 from tests.matrix.commands import INVOCATIONS, Invocation, Scope
-from tests.matrix.installation import PAIRED, Installation, Kind, Property, Violation, Volume
+from tests.matrix.installation import PAIRED, Kind, MatrixSetup, Property, Violation, Volume
 from tests.matrix.states import STATES, MovedAway, State
 from tests.matrix.vault import begin_interval, check_backups_continue, check_copy, check_points, start_vault
 
@@ -51,7 +51,7 @@ def list_cells() -> Iterator[Cell]:
 async def run_cell(cell: Cell, directory: Path) -> list[tuple[Property, str]]:
     """Run ``cell`` in the empty ``directory``, and return the violations. Any exception means that it is broken."""
     async with contextlib.AsyncExitStack() as cleanup:
-        installation = Installation(directory, cell.kind, cell.site, cleanup)
+        installation = MatrixSetup(directory, cell.kind, cell.site, cleanup)
         try:
             await _Trial(cell, installation).run()
         except Violation as violation:
@@ -67,7 +67,7 @@ async def _becomes_true(condition: Callable[[], Awaitable[object]]) -> bool:
 
 
 class _Trial:
-    def __init__(self, cell: Cell, installation: Installation) -> None:
+    def __init__(self, cell: Cell, installation: MatrixSetup) -> None:
         self._invocation = cell.invocation
         self._installation = installation
         self._state = cell.state(installation)

@@ -6,10 +6,10 @@ from pathlib import Path
 
 from scripts.harness.managed_sites import ManagedSite
 from tests.matrix.hosts import VOLUME_BYTES, decode_regions
-from tests.matrix.installation import Installation, Property, Snapshot, Volume
+from tests.matrix.installation import MatrixSetup, Property, Snapshot, Volume
 
 
-async def check_data(installation: Installation, volume: Volume, *, may_change_wwid: bool = False) -> None:
+async def check_data(installation: MatrixSetup, volume: Volume, *, may_change_wwid: bool = False) -> None:
     """Check the WWID and the data on each active path. The host adopts an announced WWID."""
     is_announced = may_change_wwid or (volume is installation.db and installation.confirmed)
     if is_announced:
@@ -33,14 +33,14 @@ async def check_data(installation: Installation, volume: Volume, *, may_change_w
             installation.check(not difference, Property.NO_LOSS, f"{volume.name} at {site.site}: {difference}")
 
 
-async def reattach(installation: Installation, volume: Volume) -> None:
+async def reattach(installation: MatrixSetup, volume: Volume) -> None:
     """Reattach the host at each site that lists the LUN, but rejects the host there."""
     for site in installation.running_sites:
         if await volume.host.is_rejected(site, volume.lun):
             await installation.cli(site, f"host reattach {volume.host.iqn} --volume {volume.name} --force")
 
 
-async def _is_owned_without_shim(installation: Installation, volume: Volume) -> bool:
+async def _is_owned_without_shim(installation: MatrixSetup, volume: Volume) -> bool:
     """Return True if the volume is a quorum disk with an owner, and health reports that its host bypasses the shim."""
     status = await installation.query(installation.here, "status")
     if not any(each["name"] == volume.name and each["owner"] for each in status["volumes"]):
@@ -49,7 +49,7 @@ async def _is_owned_without_shim(installation: Installation, volume: Volume) -> 
     return any(each["kind"] == "shim_missing" for each in findings)
 
 
-async def check_healthy_volume(installation: Installation, volume: Volume, *, is_fenced: bool = False) -> None:
+async def check_healthy_volume(installation: MatrixSetup, volume: Volume, *, is_fenced: bool = False) -> None:
     """Check that HEALTHY is true: the host has each path and can write, and each replica has the data."""
     await check_data(installation, volume)
     is_written = await installation.write(volume, range(1))
@@ -76,7 +76,7 @@ async def check_healthy_volume(installation: Installation, volume: Volume, *, is
     installation.check(len(sizes) < 2, Property.TRUTHFUL, f"HEALTHY, but {volume.name} has the sizes {sizes}")
 
 
-async def check_replicas(installation: Installation) -> None:
+async def check_replicas(installation: MatrixSetup) -> None:
     """Check that the stores of both sites have the same data, for each volume that both call in sync."""
     lists = [(await installation.query(site, "volume list"))["volumes"] for site in installation.running_sites]
     stores = defaultdict(list)
@@ -88,7 +88,7 @@ async def check_replicas(installation: Installation) -> None:
         installation.check(is_equal, Property.NO_LOSS, f"{name} is in sync, but its replicas differ")
 
 
-async def check_snapshots(installation: Installation) -> None:
+async def check_snapshots(installation: MatrixSetup) -> None:
     """Check that each snapshot is valid unless its loss was announced, and that each valid one has its data.
 
     The valid snapshots stay exported.
@@ -107,7 +107,7 @@ async def check_snapshots(installation: Installation) -> None:
             installation.check(snapshot.may_be_lost, checked, f"{name} is {row['state']}")
 
 
-async def compare_export(installation: Installation, site: ManagedSite, snapshot: Snapshot, options: str) -> str:
+async def compare_export(installation: MatrixSetup, site: ManagedSite, snapshot: Snapshot, options: str) -> str:
     host = installation.backup_host
     line = f"snapshot export {snapshot.volume.name} {snapshot.name} --host {host.iqn} --json{options}"
     if (done := await installation.cli(site, line)).status:
@@ -119,7 +119,7 @@ async def compare_export(installation: Installation, site: ManagedSite, snapshot
     return "it cannot be read" if labels is None else snapshot.contents.describe_difference(labels)
 
 
-def check_logs(installation: Installation) -> None:
+def check_logs(installation: MatrixSetup) -> None:
     for log in installation.directory.glob("*.log"):
         if log.name != "cell.log":
             installation.check("Traceback" not in log.read_text(), Property.ENDS, f"{log.name} has a traceback")

@@ -12,7 +12,7 @@ from target.cli.table import load_commands
 from target.testing.harness.processes import free_port
 from tests.matrix.advice import run_confirmed
 from tests.matrix.hosts import FOREIGN, REGIONS, VOLUME_BYTES, encode_region
-from tests.matrix.installation import ACTIVE_ACTIVE, MANAGED, PAIRED, Installation, Kind, Snapshot
+from tests.matrix.installation import ACTIVE_ACTIVE, MANAGED, PAIRED, Kind, MatrixSetup, Snapshot
 from tests.matrix.vault import expect_point, fetch_token
 from tests.support.backups import RARELY
 
@@ -23,7 +23,7 @@ READ_ONLY_COMMANDS = {
 }
 """The commands that log in to an array, but need no invocation."""
 
-Effect = Callable[[Installation, ManagedSite], Awaitable[bool]]
+Effect = Callable[[MatrixSetup, ManagedSite], Awaitable[bool]]
 """A function that returns True if a site shows the effect of a command."""
 
 
@@ -47,9 +47,9 @@ class Invocation:
     effect: Effect | None = None
     scope: Scope = Scope.BOTH
     _: KW_ONLY
-    prepare: Callable[[Installation], Awaitable[None]] | None = None
+    prepare: Callable[[MatrixSetup], Awaitable[None]] | None = None
     """Runs before the state is entered."""
-    expect: Callable[[Installation, bool], Awaitable[None]] | None = None
+    expect: Callable[[MatrixSetup, bool], Awaitable[None]] | None = None
     """Updates the oracle after the command. The flag is False if the command has failed, and so may have no effect."""
     kinds: frozenset[Kind] = frozenset(Kind)
     sites: tuple[str, ...] = ("berlin", "paris")
@@ -79,11 +79,11 @@ class Invocation:
 # Preparations
 
 
-async def _start_drill(installation: Installation) -> None:
+async def _start_drill(installation: MatrixSetup) -> None:
     await installation.oslo.manage("backup promote", name="db", new_name="drill")
 
 
-async def _take_snapshots(installation: Installation) -> None:
+async def _take_snapshots(installation: MatrixSetup) -> None:
     """Take two snapshots, so that a restore of either and the deletion of ``new`` need space."""
     db = installation.db
     await installation.take_snapshot(db, "old", installation.here)
@@ -92,32 +92,32 @@ async def _take_snapshots(installation: Installation) -> None:
     await installation.must_write(db, range(REGIONS // 4, REGIONS), is_unmap=True)
 
 
-async def _export(installation: Installation) -> None:
+async def _export(installation: MatrixSetup) -> None:
     await _take_snapshots(installation)
     await installation.must(installation.here, f"snapshot export db old --host {installation.backup_host.iqn}")
 
 
-async def _split(installation: Installation) -> None:
+async def _split(installation: MatrixSetup) -> None:
     await installation.must(installation.sites.berlin, "pair split db")
 
 
-async def _delete_pair(installation: Installation) -> None:
+async def _delete_pair(installation: MatrixSetup) -> None:
     await installation.db.host.log_out()
     assert not (await run_confirmed(installation, installation.sites.berlin, "cci pairsplit -S db")).status
     installation.confirmed = ""
 
 
-async def _write_image(installation: Installation) -> None:
+async def _write_image(installation: MatrixSetup) -> None:
     empty_mbr = bytes(510) + b"\x55\xaa"
     data = encode_region("imported") * 16
     (installation.directory / "image.raw").write_bytes(empty_mbr + data[len(empty_mbr) :])
 
 
-async def _schedule_snapshots(installation: Installation) -> None:
+async def _schedule_snapshots(installation: MatrixSetup) -> None:
     await installation.must(installation.sites.berlin, _SCHEDULE)
 
 
-async def _serve_web_ui(installation: Installation) -> None:
+async def _serve_web_ui(installation: MatrixSetup) -> None:
     """Serve it beyond loopback, so that it has a password."""
     await installation.must(installation.here, f"site set --http 0.0.0.0:{free_port()}")
 
@@ -125,24 +125,24 @@ async def _serve_web_ui(installation: Installation) -> None:
 # Changes of the oracle
 
 
-async def _expect_snapshot(installation: Installation, has_succeeded: bool) -> None:
+async def _expect_snapshot(installation: MatrixSetup, has_succeeded: bool) -> None:
     contents = await installation.expect_snapshot(installation.db, installation.here)
     installation.snapshots.append(
         Snapshot(installation.db, "fresh", installation.here.site, contents, not has_succeeded)
     )
 
 
-def _expect_deletion(name: str) -> Callable[[Installation, bool], Awaitable[None]]:
-    async def expect(installation: Installation, has_succeeded: bool) -> None:
+def _expect_deletion(name: str) -> Callable[[MatrixSetup, bool], Awaitable[None]]:
+    async def expect(installation: MatrixSetup, has_succeeded: bool) -> None:
         installation.get_snapshot(name).may_be_lost = True
 
     return expect
 
 
-def _expect_restore(name: str = "") -> Callable[[Installation, bool], Awaitable[None]]:
+def _expect_restore(name: str = "") -> Callable[[MatrixSetup, bool], Awaitable[None]]:
     """Expect the data of the snapshot ``name``, or else of the first recovery point."""
 
-    async def expect(installation: Installation, has_succeeded: bool) -> None:
+    async def expect(installation: MatrixSetup, has_succeeded: bool) -> None:
         source = installation.get_snapshot(name) if name else installation.points[0]
         contents = installation.db.contents
         restored = copy.deepcopy(source.contents.images)
@@ -153,22 +153,22 @@ def _expect_restore(name: str = "") -> Callable[[Installation, bool], Awaitable[
     return expect
 
 
-async def _expect_other_store(installation: Installation, has_succeeded: bool) -> None:
+async def _expect_other_store(installation: MatrixSetup, has_succeeded: bool) -> None:
     installation.is_store_accepted = has_succeeded
     if has_succeeded and installation.kind not in PAIRED:
         installation.db.contents.images.append([{FOREIGN} for _ in range(REGIONS)])
 
 
-async def _expect_point(installation: Installation, has_succeeded: bool) -> None:
+async def _expect_point(installation: MatrixSetup, has_succeeded: bool) -> None:
     if has_succeeded:
         await expect_point(installation, installation.db)
 
 
-async def _expect_no_point(installation: Installation, is_done: bool) -> None:
+async def _expect_no_point(installation: MatrixSetup, is_done: bool) -> None:
     installation.points[0] = replace(installation.points[0], may_be_lost=True)
 
 
-async def _expect_token(installation: Installation, has_succeeded: bool) -> None:
+async def _expect_token(installation: MatrixSetup, has_succeeded: bool) -> None:
     if has_succeeded:
         await fetch_token(installation)
 
@@ -177,21 +177,21 @@ async def _expect_token(installation: Installation, has_succeeded: bool) -> None
 
 
 def _has_volume(name: str) -> Effect:
-    async def has_volume(installation: Installation, site: ManagedSite) -> bool:
+    async def has_volume(installation: MatrixSetup, site: ManagedSite) -> bool:
         return bool(await installation.find_volume(site, name))
 
     return has_volume
 
 
 def _has_setting(key: str, value: str) -> Effect:
-    async def has_setting(installation: Installation, site: ManagedSite) -> bool:
+    async def has_setting(installation: MatrixSetup, site: ManagedSite) -> bool:
         return bool((await installation.find_volume(site, "db")).get(key, value) == value)
 
     return has_setting
 
 
 def _has_snapshot(name: str) -> Effect:
-    async def has_snapshot(installation: Installation, site: ManagedSite) -> bool:
+    async def has_snapshot(installation: MatrixSetup, site: ManagedSite) -> bool:
         row = (await installation.list_snapshots(site)).get(("db", name, site.site))
         return row is not None and row["state"] != "deleting"
 
@@ -199,7 +199,7 @@ def _has_snapshot(name: str) -> Effect:
 
 
 def _is_exported(name: str) -> Effect:
-    async def is_exported(installation: Installation, site: ManagedSite) -> bool:
+    async def is_exported(installation: MatrixSetup, site: ManagedSite) -> bool:
         row = (await installation.list_snapshots(site)).get(("db", name, site.site), {})
         return bool(row.get("exported_to") and await installation.backup_host.list_luns(site))
 
@@ -207,14 +207,14 @@ def _is_exported(name: str) -> Effect:
 
 
 def _has_pair(*states: str) -> Effect:
-    async def has_pair(installation: Installation, site: ManagedSite) -> bool:
+    async def has_pair(installation: MatrixSetup, site: ManagedSite) -> bool:
         pairs = await installation.query(site, "cci pairdisplay")
         return any(each["volume"] == "db" and {each["state"], each["role"]} & set(states) for each in pairs)
 
     return has_pair
 
 
-async def _is_resynced(installation: Installation, site: ManagedSite) -> bool:
+async def _is_resynced(installation: MatrixSetup, site: ManagedSite) -> bool:
     """Return True if the pair mirrors, or is a quorum disk that has armed itself again with equal replicas."""
     if await _has_pair("COPY", "PAIR")(installation, site):
         return True
@@ -223,48 +223,48 @@ async def _is_resynced(installation: Installation, site: ManagedSite) -> bool:
 
 
 def _has_schedule(listing: str) -> Effect:
-    async def has_schedule(installation: Installation, site: ManagedSite) -> bool:
+    async def has_schedule(installation: MatrixSetup, site: ManagedSite) -> bool:
         return any(each["name"] == "db" for each in (await installation.query(site, listing))["schedules"])
 
     return has_schedule
 
 
-async def _has_new_retention(installation: Installation, site: ManagedSite) -> bool:
+async def _has_new_retention(installation: MatrixSetup, site: ManagedSite) -> bool:
     return bool((await installation.query(site, "backup vault"))["keep"] == "all:2d")
 
 
-async def _has_web_ui(installation: Installation, site: ManagedSite) -> bool:
+async def _has_web_ui(installation: MatrixSetup, site: ManagedSite) -> bool:
     return "listen" in (await installation.query(site, "config show")).get("http", {})
 
 
-async def _has_new_store(installation: Installation, site: ManagedSite) -> bool:
+async def _has_new_store(installation: MatrixSetup, site: ManagedSite) -> bool:
     own, *_ = (await installation.query(site, "site list"))["sites"]
     return bool(own["store"] == str(installation.directory))
 
 
 def _not(effect: Effect) -> Effect:
-    async def is_absent(installation: Installation, site: ManagedSite) -> bool:
+    async def is_absent(installation: MatrixSetup, site: ManagedSite) -> bool:
         return not await effect(installation, site)
 
     return is_absent
 
 
-async def _has_grown(installation: Installation, site: ManagedSite) -> bool:
+async def _has_grown(installation: MatrixSetup, site: ManagedSite) -> bool:
     path = await installation.db.host.find_path(site, installation.db.lun)
     return path is not None and path.size_bytes != VOLUME_BYTES  # 0 while the site does not serve it
 
 
-async def _is_mapped(installation: Installation, site: ManagedSite) -> bool:
+async def _is_mapped(installation: MatrixSetup, site: ManagedSite) -> bool:
     return installation.db.lun in await installation.db.host.list_luns(site)
 
 
-async def _is_mapped_to_new_host(installation: Installation, site: ManagedSite) -> bool:
+async def _is_mapped_to_new_host(installation: MatrixSetup, site: ManagedSite) -> bool:
     is_mapped = installation.db.lun in await installation.new_host.list_luns(site)
     await installation.new_host.log_out()
     return is_mapped
 
 
-async def _serves_as_p_vol(installation: Installation, site: ManagedSite) -> bool:
+async def _serves_as_p_vol(installation: MatrixSetup, site: ManagedSite) -> bool:
     if site.site != installation.hung_disk_site:  # a host's probe would hang there, whatever the role is
         path = await installation.db.host.find_path(site, installation.db.lun)
         if path is None or not path.is_active:
@@ -272,7 +272,7 @@ async def _serves_as_p_vol(installation: Installation, site: ManagedSite) -> boo
     return await _has_pair("P-VOL")(installation, site)
 
 
-async def _has_primary_at_paris(installation: Installation, site: ManagedSite) -> bool:
+async def _has_primary_at_paris(installation: MatrixSetup, site: ManagedSite) -> bool:
     return await _has_pair("S-VOL")(installation, site)
 
 

@@ -103,7 +103,7 @@ class Snapshot:
     may_be_lost: bool = False
 
 
-class Installation:
+class MatrixSetup:
     """berlin and paris with a witness. ``db`` is created at berlin, on ``disk``. The command runs at ``here``."""
 
     def __init__(self, directory: Path, kind: Kind, site: str, cleanup: AsyncExitStack) -> None:

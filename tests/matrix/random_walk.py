@@ -22,7 +22,7 @@ from target.faults.proxy import CutMode
 from tests.matrix.advice import is_success, recover, run_confirmed, take_over
 from tests.matrix.checks import check_data, check_healthy_volume, check_logs, check_snapshots
 from tests.matrix.hosts import REGIONS, VOLUME_BYTES, Contents
-from tests.matrix.installation import Installation, Kind, Property, Snapshot, Violation, run_tool
+from tests.matrix.installation import Kind, MatrixSetup, Property, Snapshot, Violation, run_tool
 
 _FAULTS = ("kill", "kill both", "stop", "pause", "link cut", "power cut", "power cut")
 _MAX_ATTEMPTS = 4
@@ -70,7 +70,7 @@ class _Machine(ManagedSite):
 
 
 class _Walk:
-    def __init__(self, installation: Installation, seed: int) -> None:
+    def __init__(self, installation: MatrixSetup, seed: int) -> None:
         self._installation = installation
         self._random = random.Random(seed)
         self._write_random = random.Random(-seed)
@@ -261,7 +261,7 @@ class _Walk:
 async def run_walk(directory: Path, seed: int, seconds: float) -> tuple[Counter[str], list[tuple[Property, str]]]:
     """Run until ``seconds`` have passed or a property is violated. Return the counts of events, and the violations."""
     async with contextlib.AsyncExitStack() as cleanup:
-        installation = Installation(directory, Kind.ACTIVE_ACTIVE, "berlin", cleanup)
+        installation = MatrixSetup(directory, Kind.ACTIVE_ACTIVE, "berlin", cleanup)
         walk = _Walk(installation, seed)
         try:
             await walk.run(seconds)

@@ -18,7 +18,7 @@ from target.testing.harness.waiting import wait_until
 from tests.matrix.advice import run_confirmed, take_over
 from tests.matrix.disks import SMALL_DISK_BYTES, attach_device, fill_file_system, mount_small_disk, write_device
 from tests.matrix.hosts import FOREIGN, GOOD, REGION_BYTES, REGIONS, VOLUME_BYTES, Host, encode_region
-from tests.matrix.installation import ACTIVE_ACTIVE, MANAGED, PAIRED, Installation, Kind, Property, run_tool
+from tests.matrix.installation import ACTIVE_ACTIVE, MANAGED, PAIRED, Kind, MatrixSetup, Property, run_tool
 
 _SLOW_COPY_RATE = "512KiB"
 """The rate at which a copy of the whole volume takes 8 s."""
@@ -44,7 +44,7 @@ class State:
     spares_bystander = False
     """True if both sites must serve the bystander. Otherwise, those that serve it before the command must."""
 
-    def __init__(self, installation: Installation) -> None:
+    def __init__(self, installation: MatrixSetup) -> None:
         self.installation = installation
 
     async def provide_disk(self) -> None:

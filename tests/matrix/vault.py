@@ -10,10 +10,10 @@ from storage_model.options.address import Address
 from storage_model.options.token import VaultToken
 from target.testing.harness.waiting import wait_until
 from tests.matrix.hosts import GOOD
-from tests.matrix.installation import INTERVAL_SECONDS, Installation, Property, Snapshot, Volume
+from tests.matrix.installation import INTERVAL_SECONDS, MatrixSetup, Property, Snapshot, Volume
 
 
-async def start_vault(installation: Installation, volume: Volume) -> None:
+async def start_vault(installation: MatrixSetup, volume: Volume) -> None:
     """Start oslo, give it a recovery point of ``volume``, and then change that volume."""
     oslo = installation.oslo
     link = installation.vault_link
@@ -31,29 +31,29 @@ async def start_vault(installation: Installation, volume: Volume) -> None:
     await installation.must_write(volume, range(1, 3))
 
 
-def begin_interval(installation: Installation) -> None:
+def begin_interval(installation: MatrixSetup) -> None:
     """Advance the clocks of the arrays to the start of the next backup interval."""
     instruments = installation.instruments
     instruments.skip_time(INTERVAL_SECONDS - instruments.read_clock() % INTERVAL_SECONDS)
 
 
-async def fetch_token(installation: Installation) -> None:
+async def fetch_token(installation: MatrixSetup) -> None:
     """Store the vault's current token, with the address of the proxy."""
     token = VaultToken.decode((await installation.query(installation.oslo, "backup vault"))["token"])
     installation.token = replace(token, address=Address(*installation.vault_link.address)).encode()
 
 
-async def _list_points(installation: Installation, name: str = "") -> list[dict[str, Any]]:
+async def _list_points(installation: MatrixSetup, name: str = "") -> list[dict[str, Any]]:
     return list((await installation.query(installation.oslo, f"backup list {name}"))["points"])
 
 
-async def expect_point(installation: Installation, volume: Volume) -> None:
+async def expect_point(installation: MatrixSetup, volume: Volume) -> None:
     """Expect the newest recovery point of ``volume`` to have, and to keep, its present data."""
     newest = (await _list_points(installation, volume.name))[-1]
     installation.points.append(Snapshot(volume, newest["point"], "oslo", copy.deepcopy(volume.contents)))
 
 
-async def check_backups_continue(installation: Installation, volume: Volume) -> None:
+async def check_backups_continue(installation: MatrixSetup, volume: Volume) -> None:
     """Check that ``backup run`` works at each healthy site, and that one site sends, if ``volume`` has a backup."""
     schedules = (await installation.query(installation.here, "backup list"))["schedules"]
     if any(each["name"] == volume.name for each in schedules):
@@ -67,7 +67,7 @@ async def check_backups_continue(installation: Installation, volume: Volume) -> 
             await expect_point(installation, volume)
 
 
-async def check_points(installation: Installation) -> None:
+async def check_points(installation: MatrixSetup) -> None:
     """Check that the expected recovery points exist, and that all are valid and have their data."""
     for volume in (installation.db, installation.other):
         expected = {each.name: each for each in installation.points if each.volume is volume}
@@ -80,7 +80,7 @@ async def check_points(installation: Installation) -> None:
             installation.check(point.may_be_lost, Property.BACKED_UP, f"recovery point {point.name} is gone")
 
 
-async def _compare_point(installation: Installation, point: Snapshot) -> str:
+async def _compare_point(installation: MatrixSetup, point: Snapshot) -> str:
     """Return the difference between the data of a recovery point and the expected one, or ""."""
     oslo = installation.oslo
     host = installation.backup_host
@@ -96,7 +96,7 @@ async def _compare_point(installation: Installation, point: Snapshot) -> str:
     return "it cannot be read" if labels is None else point.contents.describe_difference(labels)
 
 
-async def check_copy(installation: Installation, site: ManagedSite, name: str) -> None:
+async def check_copy(installation: MatrixSetup, site: ManagedSite, name: str) -> None:
     """Check that the volume ``name``, if it exists, has the first point's data, a new WWID, and no reservation."""
     if not (row := await installation.find_volume(site, name)):
         installation.check(not (site.state / f"{name}.img").exists(), Property.ENDS, f"{name}.img has no volume")

@@ -19,7 +19,7 @@ from tests.simulation.multipath import MultipathHost
 from tests.simulation.oracle import Oracle
 from tests.simulation.persistent_faults import Fault, Mode, Part, PersistentFaults
 from tests.simulation.quorum_disk import release_quorum, win_quorum
-from tests.simulation.sites import Sites
+from tests.simulation.sites import SimulatedSites
 
 FAILOVER_SECONDS = 10.0
 """Time within which the hosts of a healthy array must be served again after a fault."""
@@ -39,7 +39,7 @@ class ActiveActiveCluster:
     Each site has a cluster node with a path to its own array, and an unregistered host with paths to both arrays.
     """
 
-    def __init__(self, sites: Sites) -> None:
+    def __init__(self, sites: SimulatedSites) -> None:
         self.sites = sites
         self._random = sites.random
         self._journal = sites.journal

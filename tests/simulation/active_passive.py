@@ -24,7 +24,7 @@ from tests.simulation.operator import Habits, Operator
 from tests.simulation.persistent_faults import Part, PersistentFaults
 from tests.simulation.readiness import Readiness
 from tests.simulation.registers import Registers
-from tests.simulation.sites import Sites
+from tests.simulation.sites import SimulatedSites
 from tests.simulation.tables import Tables
 
 _HEALING_SECONDS = 120.0
@@ -44,7 +44,7 @@ def _is_settled(replica: Replica) -> bool:
 class ActivePassiveCluster:
     """Three hosts with shims, each connected to one array, an operator, and the checkers."""
 
-    def __init__(self, sites: Sites) -> None:
+    def __init__(self, sites: SimulatedSites) -> None:
         self._sites = sites
         self.random = sites.random
         self.journal = sites.journal

@@ -16,7 +16,7 @@ from target.array.array import Array
 from tests.simulation.arrays import SimulatedArray
 from tests.simulation.cli_operator import CREATE, DELETE, CliOperator
 from tests.simulation.features import DATA, LOG, Change
-from tests.simulation.sites import Sites
+from tests.simulation.sites import SimulatedSites
 
 _RETRY_SECONDS = 0.3
 _FAULT_WAIT_SECONDS = 12.0
@@ -24,7 +24,7 @@ _FIRST_LEFTOVER = 1 << 40
 """A write number that no host uses."""
 
 
-async def edit_files(sites: Sites, edit: Callable[[SimulatedArray], None]) -> None:
+async def edit_files(sites: SimulatedSites, edit: Callable[[SimulatedArray], None]) -> None:
     """Edit the configuration of each array at a random time, and return when both have applied it."""
 
     async def edit_and_reload(array: SimulatedArray, delay: float) -> None:
@@ -36,7 +36,7 @@ async def edit_files(sites: Sites, edit: Callable[[SimulatedArray], None]) -> No
     await asyncio.gather(*map(edit_and_reload, sites.arrays, delays))
 
 
-async def grow_volumes(sites: Sites) -> None:
+async def grow_volumes(sites: SimulatedSites) -> None:
     """Add a hole or old data to both volumes of ``DATA``. They get equal sizes if the pair may be created again."""
 
     def enlarge(array: SimulatedArray) -> None:
@@ -48,7 +48,7 @@ async def grow_volumes(sites: Sites) -> None:
     await (_grow_alone if sites.features.grows_alone else edit_files)(sites, enlarge)
 
 
-async def _grow_alone(sites: Sites, enlarge: Callable[[SimulatedArray], None]) -> None:
+async def _grow_alone(sites: SimulatedSites, enlarge: Callable[[SimulatedArray], None]) -> None:
     """Enlarge first the array that a fault leaves alone. Both arrays keep trying to grow the pair alone."""
     size_bytes = sites.arrays[0].sizes[DATA] + REGION_BYTES
 
@@ -77,7 +77,7 @@ async def _grow_alone(sites: Sites, enlarge: Callable[[SimulatedArray], None]) -
 class Changes:
     """The administrator who makes the change of a run."""
 
-    def __init__(self, sites: Sites, operator: CliOperator) -> None:
+    def __init__(self, sites: SimulatedSites, operator: CliOperator) -> None:
         self._sites = sites
         self._random = sites.random
         self._operator = operator

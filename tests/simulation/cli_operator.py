@@ -19,7 +19,7 @@ from target.runtime.output import streams
 from target.runtime.output.streams import LiveOutput
 from tests.simulation.arrays import IQN, PORTAL, SimulatedArray
 from tests.simulation.oracle import Oracle
-from tests.simulation.sites import Sites
+from tests.simulation.sites import SimulatedSites
 
 CREATE = "cci paircreate"
 SPLIT = "cci pairsplit"
@@ -65,7 +65,7 @@ def _parse(array: str, command: str) -> argparse.Namespace:
 class CliOperator:
     """The operator. ``group`` has the pairs of the consistency group. Only one command may run at a time."""
 
-    def __init__(self, sites: Sites, oracle: Oracle) -> None:
+    def __init__(self, sites: SimulatedSites, oracle: Oracle) -> None:
         self._sites = sites
         self._oracle = oracle
         self._journal = sites.journal

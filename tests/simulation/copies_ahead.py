@@ -8,11 +8,11 @@ from target.snapshots import write_streams
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.side_file import SideFile
 from tests.simulation.event_loop import PROCESS
-from tests.simulation.sites import Sites
+from tests.simulation.sites import SimulatedSites
 
 
 @contextmanager
-def observing_copies_ahead(sites: Sites) -> Iterator[None]:
+def observing_copies_ahead(sites: SimulatedSites) -> Iterator[None]:
     """Make copies ahead frequent, count them, and pass each one to ``sites.copying_ahead``."""
     copy = SnapshotChain._copy
     choose_window_size = write_streams._choose_window_size

@@ -25,7 +25,7 @@ from tests.simulation.disks import BLOCK, list_numbers, numbered
 from tests.simulation.durability import Durability
 from tests.simulation.event_loop import Process
 from tests.simulation.features import DATA
-from tests.simulation.sites import Sites
+from tests.simulation.sites import SimulatedSites
 
 _OWN_REGIONS = range(REGIONS[DATA], REGIONS[DATA] + 4)
 _REGION_BLOCKS = REGION_BYTES // BLOCK
@@ -34,7 +34,7 @@ _MAX_ROUNDS = 150
 
 
 @contextmanager
-def counting_skips(sites: Sites) -> Iterator[None]:
+def counting_skips(sites: SimulatedSites) -> Iterator[None]:
     """Reduce the pieces of an unmap to one region. Count the skipped ones, and the power cuts that follow any."""
     outcomes = sites.journal.outcomes
     skip_holes = PrimaryVolume.skip_holes
@@ -65,7 +65,7 @@ def counting_skips(sites: Sites) -> Iterator[None]:
 class DiscardingHost:
     """The host and the checker. Create it before the arrays start, because it adds its regions to the data volume."""
 
-    def __init__(self, sites: Sites, seed: int) -> None:
+    def __init__(self, sites: SimulatedSites, seed: int) -> None:
         self._sites = sites
         self._random = Random(f"discards of {seed}")
         self._durability = Durability(sites.journal, sites.arrays, sites.order)

@@ -13,7 +13,7 @@ from tests.simulation.backups import Backups
 from tests.simulation.event_loop import Process
 from tests.simulation.features import Schedule
 from tests.simulation.host_machine import HostMachine
-from tests.simulation.sites import Sites
+from tests.simulation.sites import SimulatedSites
 from tests.simulation.witness import WITNESS
 
 Undo = Callable[[], None]
@@ -22,7 +22,7 @@ Undo = Callable[[], None]
 class Faults:
     """The injector of transient faults. ``backups`` is used in runs that restore an active/passive array."""
 
-    def __init__(self, sites: Sites, hosts: Sequence[HostMachine], backups: Backups | None = None) -> None:
+    def __init__(self, sites: SimulatedSites, hosts: Sequence[HostMachine], backups: Backups | None = None) -> None:
         self._sites = sites
         self._random = random = sites.random
         self._loop = sites.loop

@@ -13,7 +13,7 @@ from tests.simulation.disks import BLOCK, numbered
 from tests.simulation.event_loop import Process
 from tests.simulation.features import BULK
 from tests.simulation.multipath import Verdict, judge
-from tests.simulation.sites import Sites
+from tests.simulation.sites import SimulatedSites
 
 _WARM_UP_SECONDS = 8.0
 _MEASURED_SECONDS = 24.0
@@ -22,7 +22,7 @@ _MIN_SHARE = 0.1
 """The share of the link's bandwidth that the host at each site must get."""
 
 
-async def saturate_link(sites: Sites, operator: CliOperator) -> None:
+async def saturate_link(sites: SimulatedSites, operator: CliOperator) -> None:
     """Saturate the link from both sites, with a random bandwidth, write size and queue depth. Then split the pair."""
     random = sites.random
     journal = sites.journal
@@ -49,7 +49,9 @@ async def saturate_link(sites: Sites, operator: CliOperator) -> None:
         path.bytes_per_second *= 100
 
 
-def _start_host(sites: Sites, array: SimulatedArray, write_bytes: int, depth: int, written: Counter[str]) -> Process:
+def _start_host(
+    sites: SimulatedSites, array: SimulatedArray, write_bytes: int, depth: int, written: Counter[str]
+) -> Process:
     """Start a host that keeps ``depth`` writes in flight in its half of the volume, and counts the written bytes."""
     name = f"writer-{array.name[-1]}"
     blocks = write_bytes // BLOCK

@@ -33,7 +33,7 @@ from tests.simulation.durability import Durability
 from tests.simulation.features import DATA, Change
 from tests.simulation.host_machine import SHIM, HostMachine
 from tests.simulation.oracle import Oracle
-from tests.simulation.sites import Sites
+from tests.simulation.sites import SimulatedSites
 
 BLOCKS = 4
 """The number of blocks of each volume for which all hosts compete."""
@@ -143,7 +143,7 @@ class _Command:
 class MultipathHost(HostMachine):
     """A host at the site of ``array``, with a path to each of ``arrays``. All its results go to the oracle."""
 
-    def __init__(self, name: str, array: str, arrays: tuple[str, ...], sites: Sites, oracle: Oracle) -> None:
+    def __init__(self, name: str, array: str, arrays: tuple[str, ...], sites: SimulatedSites, oracle: Oracle) -> None:
         super().__init__(name, array, sites.network, has_shim=sites.features.has_shims)
         self.paths: dict[str, HostPath] = {}
         self.think = 1.0

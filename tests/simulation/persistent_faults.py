@@ -10,7 +10,7 @@ from tests.simulation.arrays import SimulatedArray
 from tests.simulation.disks import Device
 from tests.simulation.host_machine import HostMachine
 from tests.simulation.network import Path
-from tests.simulation.sites import Sites
+from tests.simulation.sites import SimulatedSites
 from tests.simulation.witness import WITNESS
 
 _MTU_BYTES = 1400
@@ -53,7 +53,7 @@ class Fault:
 class PersistentFaults:
     """The injector of persistent faults. ``active`` maps each fault to the steps that repair it."""
 
-    def __init__(self, sites: Sites, hosts: Sequence[HostMachine]) -> None:
+    def __init__(self, sites: SimulatedSites, hosts: Sequence[HostMachine]) -> None:
         self._sites = sites
         self._random = sites.random
         self._network = sites.network

@@ -10,14 +10,14 @@ from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from target.replication.control.control import PairControl
 from target.replication.link.transport import LinkTransport
 from tests.simulation.arrays import SimulatedArray
-from tests.simulation.sites import Sites
+from tests.simulation.sites import SimulatedSites
 
 _PROMISES = (FrameType.PROPOSE, FrameType.STATE, FrameType.RESERVATION)
 """The requests whose DONE answer lets the peer commit a change, or acknowledge writes that it does not replicate."""
 
 
 @contextmanager
-def checking_promises(sites: Sites) -> Iterator[None]:
+def checking_promises(sites: SimulatedSites) -> Iterator[None]:
     """Compare an array's memory with its state directory whenever it answers one of ``_PROMISES`` with DONE."""
     receive = PairControl.receive
     send = LinkTransport.send

@@ -29,7 +29,7 @@ from tests.simulation.faults import Faults
 from tests.simulation.features import QUORUM, Features, Schedule
 from tests.simulation.host_machine import SHIM, HostMachine
 from tests.simulation.persistent_faults import Fault, Mode, Part, PersistentFaults
-from tests.simulation.sites import Sites
+from tests.simulation.sites import SimulatedSites
 
 T = TypeVar("T")
 
@@ -44,7 +44,7 @@ _PAIRS = {lun: pair for pair, lun in LUNS.items()}
 class _CheckedNode(Node):
     """A node that also reports its writes to the checkers of durability and of resync images."""
 
-    def __init__(self, name: str, array: SimulatedArray, sites: Sites, cluster: Cluster) -> None:
+    def __init__(self, name: str, array: SimulatedArray, sites: SimulatedSites, cluster: Cluster) -> None:
         connect = partial(Client, f"iqn.2026-11.org.pairvol:{name}", DEFAULT_ISID, keepalive=HOST_PATH_TIMEOUT_SECONDS)
         super().__init__(name, array.name, connect(name, SHIM), connect(array.peer, PORTAL), cluster)
         self._durability = Durability(sites.journal, sites.arrays, sites.order)
@@ -56,7 +56,7 @@ class _CheckedNode(Node):
 
 
 class _NodeMachine(HostMachine):
-    def __init__(self, name: str, array: SimulatedArray, sites: Sites, cluster: Cluster) -> None:
+    def __init__(self, name: str, array: SimulatedArray, sites: SimulatedSites, cluster: Cluster) -> None:
         super().__init__(name, array.name, sites.network)
         self._nodes = cluster.nodes
         self._make_node = partial(_CheckedNode, name, array, sites, cluster)
@@ -69,7 +69,7 @@ class _NodeMachine(HostMachine):
 class QuorumCluster:
     """Two nodes with shims at each site."""
 
-    def __init__(self, sites: Sites) -> None:
+    def __init__(self, sites: SimulatedSites) -> None:
         self._sites = sites
         self._random = sites.random
         self._journal = journal = sites.journal

@@ -39,7 +39,7 @@ class Environment:
         return any(array.storage_fault_count for array in self.arrays if array.name == name)
 
 
-class Sites(Environment):
+class SimulatedSites(Environment):
     """The machines of one run with replication."""
 
     arrays: tuple[SimulatedArray, SimulatedArray]

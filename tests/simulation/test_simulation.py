@@ -32,7 +32,7 @@ from tests.simulation.ledger import Ledger
 from tests.simulation.mutants import MUTANTS, apply_mutant
 from tests.simulation.registers import Outcome, Registers
 from tests.simulation.run import run_until_violation
-from tests.simulation.sites import Sites
+from tests.simulation.sites import SimulatedSites
 from tests.simulation.world import run_seed
 from tests.support.campaigns import sampled
 
@@ -414,7 +414,7 @@ def test_process_killed_at_end_of_run_leaves_nothing_to_garbage_collector(
     """Closing its coroutines must leak neither a real event loop nor the tasks started by ``finally`` blocks."""
     left: list[object] = []
     monkeypatch.setattr(sys, "unraisablehook", lambda unraisable: left.append(unraisable.object))
-    sites = Sites(107, draw_features(107))
+    sites = SimulatedSites(107, draw_features(107))
     ended: list[object] = []
     begun = asyncio.Event()
 

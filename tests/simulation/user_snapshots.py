@@ -18,7 +18,7 @@ from tests.simulation.arrays import SimulatedArray
 from tests.simulation.disks import list_numbers
 from tests.simulation.features import DATA
 from tests.simulation.recovery import read_image
-from tests.simulation.sites import Sites
+from tests.simulation.sites import SimulatedSites
 
 _MAX_COMMANDS = 12
 _MAX_SNAPSHOTS = 2
@@ -27,7 +27,7 @@ _MAX_SNAPSHOTS = 2
 class UserSnapshots:
     """The operator and the checker. Commands may overlap, because each runs in the background."""
 
-    def __init__(self, sites: Sites, seed: int) -> None:
+    def __init__(self, sites: SimulatedSites, seed: int) -> None:
         self._sites = sites
         self._random = Random(f"snapshots of {seed}")
         self._scope = "group" if DATA in sites.features.group else DATA

@@ -12,7 +12,7 @@ from tests.simulation.features import Features, draw_features, draw_quorum_featu
 from tests.simulation.promises import checking_promises
 from tests.simulation.quorum_cluster import QuorumCluster
 from tests.simulation.run import Result, run_until_violation, summarize_run, surroundings
-from tests.simulation.sites import Sites
+from tests.simulation.sites import SimulatedSites
 from tests.simulation.user_snapshots import UserSnapshots
 
 Script = Callable[[ActiveActiveCluster], Awaitable[None]]
@@ -33,7 +33,7 @@ def run_seed(
     ``features`` and ``script`` replace the features and the faults that the seed would select. With ``verbose``, the
     journal includes the arrays' and shims' INFO and WARNING log lines.
     """
-    sites = Sites(seed, features or draw_features(seed))
+    sites = SimulatedSites(seed, features or draw_features(seed))
     cluster = _make_cluster(sites)
     journal = sites.journal
     discarding = DiscardingHost(sites, seed) if sites.features.has_discards else None
@@ -65,7 +65,7 @@ def run_quorum_seed(seed: int, *, verbose: bool = False, digest: bool = False, t
     return run_seed(seed, features=draw_quorum_features(seed), verbose=verbose, digest=digest, tail=tail)
 
 
-def _make_cluster(sites: Sites) -> ActiveActiveCluster | ActivePassiveCluster | QuorumCluster:
+def _make_cluster(sites: SimulatedSites) -> ActiveActiveCluster | ActivePassiveCluster | QuorumCluster:
     if sites.features.has_cluster:
         return QuorumCluster(sites)
     return ActiveActiveCluster(sites) if sites.features.is_active_active else ActivePassiveCluster(sites)

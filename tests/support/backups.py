@@ -22,7 +22,7 @@ _CHUNK_BYTES = 1 << 20
 
 
 @dataclass
-class Installation:
+class SitesWithVault:
     sites: ManagedSites
     oslo: ManagedSite
     token: str
@@ -42,14 +42,14 @@ class Installation:
 
 
 @asynccontextmanager
-async def running_installation(directory: Path, keep: str = "400s") -> AsyncIterator[Installation]:
+async def running_installation(directory: Path, keep: str = "400s") -> AsyncIterator[SitesWithVault]:
     """Yield the sites, with the empty volumes ``db`` and ``log``, and a vault that has no backup yet."""
     oslo = ManagedSite(directory, "oslo")
     token = oslo.init_vault(keep)
     async with ManagedSites(directory) as sites, running(oslo):
         for name in ("db", "log"):
             await sites.berlin.manage("volume add", name=name, size=str(SIZE_BYTES), mode="active/active", group="shop")
-        yield Installation(sites, oslo, token)
+        yield SitesWithVault(sites, oslo, token)
 
 
 @asynccontextmanager

@@ -122,7 +122,7 @@ def sense_of(outcome: ScsiOutcome) -> tuple[int, int]:
     return outcome.sense[2] & 0xF, int.from_bytes(outcome.sense[12:14], "big")
 
 
-class PairOfArrays(TwoSites[ArrayUnderTest]):
+class HandWrittenSites(TwoSites[ArrayUnderTest]):
     """Two sites with the steps that most pair tests share."""
 
     def __init__(
@@ -165,13 +165,13 @@ class PairOfArrays(TwoSites[ArrayUnderTest]):
 
 
 @asynccontextmanager
-async def pair_of_arrays(directory: Path, *pairs: PairSpec, root: Path = ROOT) -> AsyncIterator[PairOfArrays]:
+async def pair_of_arrays(directory: Path, *pairs: PairSpec, root: Path = ROOT) -> AsyncIterator[HandWrittenSites]:
     """Run two arrays from the source checkout ``root`` for the duration of a ``with`` block."""
-    async with PairOfArrays(directory, pairs, root) as arrays:
+    async with HandWrittenSites(directory, pairs, root) as arrays:
         yield arrays
 
 
-class PairOfManagedVolumes(PairOfArrays):
+class PairOfManagedVolumes(HandWrittenSites):
     """Two hand-written arrays whose pairs come from ``volume add``, so that commands can change them.
 
     After the start, the pairs are in PAIR, with their P-VOLs at site A. A backend can only name a ``file``.

@@ -3,7 +3,7 @@
 import asyncio
 
 from tests.support.array_process import reload_by_signal
-from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays
+from tests.support.pair_of_arrays import ArrayUnderTest, HandWrittenSites
 
 VOLUME = '[[volumes]]\nname = "later"\nlun = 7\nsize = "{}MiB"\nfile = "later.vol"\n'
 PAIR = '[[pairs]]\nname = "later"\nvolume = "later"\n'
@@ -27,6 +27,6 @@ async def write(array: ArrayUnderTest, lun: int, lba: int, data: bytes) -> None:
     assert outcome.status == 0, outcome.sense.hex()
 
 
-async def both_linked(arrays: PairOfArrays) -> None:
+async def both_linked(arrays: HandWrittenSites) -> None:
     for array in (arrays.a, arrays.b):
         await array.until_linked(7)

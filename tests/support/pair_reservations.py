@@ -4,7 +4,7 @@ from storage_model.standards.scsi_persistent_reservation import FullStatus, deco
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.support.pair_of_arrays import (
     ArrayUnderTest,
-    PairOfArrays,
+    HandWrittenSites,
     sense_of,
 )
 
@@ -28,7 +28,7 @@ async def full_status(array: ArrayUnderTest, lun: int = 0) -> tuple[int, list[Fu
     return int.from_bytes(data[:4], "big"), sorted(decode_full_status(data), key=lambda status: status.key)
 
 
-async def equal_tables(arrays: PairOfArrays, lun: int = 0) -> tuple[int, set[tuple[int, bool]]]:
+async def equal_tables(arrays: HandWrittenSites, lun: int = 0) -> tuple[int, set[tuple[int, bool]]]:
     """Assert that both arrays agree, and return PRGENERATION and the set of (key, is holder)."""
     found = []
     for array in (arrays.a, arrays.b):

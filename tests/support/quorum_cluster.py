@@ -10,7 +10,7 @@ from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
-from tests.support.pair_of_arrays import PairOfArrays, pair_of_arrays
+from tests.support.pair_of_arrays import HandWrittenSites, pair_of_arrays
 from tests.support.shims import RESERVE_6, ShimUnderTest, shim
 
 DEADLINE = 1.5
@@ -22,7 +22,7 @@ DATA = 1
 class Cluster:
     """Two sites, each with an array, a shim and one host."""
 
-    arrays: PairOfArrays
+    arrays: HandWrittenSites
     shim_a: ShimUnderTest
     shim_b: ShimUnderTest
     host_a: IscsiSession

@@ -40,7 +40,7 @@ from tests.upgrade.frozen import (
     WITNESS_PORT,
     Expected,
     FrozenVersion,
-    Installation,
+    UpgradeSites,
     installation_in,
     run_tar,
 )
@@ -89,7 +89,7 @@ def _generating_test_keys() -> Iterator[None]:
         yield
 
 
-async def _set_up(sites: Installation) -> None:
+async def _set_up(sites: UpgradeSites) -> None:
     token = witness_service.WitnessDirectory(sites.directory / sites.witness.name).prepare("127.0.0.1", WITNESS_PORT)
     await sites.witness.start()
     witness = await asyncio.to_thread(resolve_token, token)
@@ -100,11 +100,11 @@ async def _set_up(sites: Installation) -> None:
     await sites.until_healthy()
 
 
-async def _write(sites: Installation, lun: int, regions: range, label: str) -> None:
+async def _write(sites: UpgradeSites, lun: int, regions: range, label: str) -> None:
     assert await sites.node.write(sites.berlin, lun, regions, label) == GOOD
 
 
-async def _populate(sites: Installation) -> Expected:
+async def _populate(sites: UpgradeSites) -> Expected:
     """Create the state. If a new format stores a new kind of state, create some here, and check it in the tests."""
     berlin = sites.berlin
     paris = sites.paris

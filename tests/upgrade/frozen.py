@@ -121,7 +121,7 @@ class Witness(Program):
         return self
 
 
-class Installation:
+class UpgradeSites:
     """The sites and the witness on their fixed ports, and the host ``node``, which may use both volumes."""
 
     def __init__(self, directory: Path) -> None:
@@ -188,7 +188,7 @@ class Installation:
 
 
 @asynccontextmanager
-async def installation_in(directory: Path) -> AsyncIterator[Installation]:
+async def installation_in(directory: Path) -> AsyncIterator[UpgradeSites]:
     """Yield an installation that is not running yet, once no other process uses the fixed ports."""
     with socket.socket(socket.AF_UNIX) as lock:
 
@@ -202,7 +202,7 @@ async def installation_in(directory: Path) -> AsyncIterator[Installation]:
             return True
 
         await wait_until(try_lock, within=600, interval=0.2, what="the end of another upgrade test")
-        installation = Installation(directory)
+        installation = UpgradeSites(directory)
         try:
             yield installation
         finally:

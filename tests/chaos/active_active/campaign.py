@@ -22,7 +22,7 @@ from target.testing.harness.waiting import wait_until
 from tests.chaos.active_active import pausable_array
 from tests.chaos.active_active.history import Operation, around, first_impossible
 from tests.chaos.active_active.hosts import BLOCKS, Host
-from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays
+from tests.support.pair_of_arrays import ArrayUnderTest, HandWrittenSites
 
 HOSTS_PER_SITE = 5
 HEALING_SECONDS = 40.0
@@ -50,7 +50,7 @@ class Campaign:
         self._random = random
         self._log = log
         self.witness = witness
-        self.arrays: PairOfArrays
+        self.arrays: HandWrittenSites
         self.histories: list[list[Operation]] = [[] for _ in range(BLOCKS)]
         self.hosts: list[Host] = []
         self.faults: dict[str, Callable[[float], Awaitable[None]]] = {
@@ -78,7 +78,7 @@ class Campaign:
         await self.witness.start()
         await self.witness.back_up()
         spec = PairSpec("data0", size="1MiB", active_active=True, leased=self._leased)
-        self.arrays = PairOfArrays(self._directory, (spec,), witnesses=self.witness.urls)
+        self.arrays = HandWrittenSites(self._directory, (spec,), witnesses=self.witness.urls)
         self.arrays.a.module = self.arrays.b.module = pausable_array.__name__
         await self.arrays.start()
         await self.arrays.create()

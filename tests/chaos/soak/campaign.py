@@ -17,7 +17,7 @@ from tests.chaos.pairs.journal import Journal
 from tests.chaos.pairs.ownership_history import Answer, OwnershipHistory, Request
 from tests.chaos.soak.faults import FAULTS, Fault
 from tests.chaos.soak.hosts import QuorumHost, WriterLog
-from tests.chaos.soak.installation import SITES, VAULT, VOLUME_MIB, VOLUMES, CommandFailed, Installation
+from tests.chaos.soak.installation import SITES, VAULT, VOLUME_MIB, VOLUMES, CommandFailed, SoakMachines
 from tests.chaos.soak.procedures import PROCEDURES, Procedure
 from tests.chaos.soak.resources import ResourceHistory, measure
 from tests.system.linux.guest_files import guest_files
@@ -48,7 +48,7 @@ class Soak:
         self._seconds = seconds
         self._random = Random(seed)
         self._cleanup = AsyncExitStack()
-        self._installation = Installation(directory, self.journal, self._cleanup)
+        self._installation = SoakMachines(directory, self.journal, self._cleanup)
         self._recorder = OwnershipRecorder(OwnershipHistory(), self.journal)
         self._resources = ResourceHistory(directory / "resources.csv")
         self._writers: list[WriterLog] = []

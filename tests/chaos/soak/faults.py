@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import NamedTuple
 
-from tests.chaos.soak.installation import ADDRESSES, HOSTS, SITES, VAULT, Installation
+from tests.chaos.soak.installation import ADDRESSES, HOSTS, SITES, VAULT, SoakMachines
 
 _UNUSED_MAC_ADDRESS = "52:54:00:00:00:ff"
 
@@ -13,7 +13,7 @@ _UNUSED_MAC_ADDRESS = "52:54:00:00:00:ff"
 class Fault(NamedTuple):
     """A kind of fault, and one machine that it can hit."""
 
-    inject: Callable[[Installation, str], AbstractAsyncContextManager[None]]
+    inject: Callable[[SoakMachines, str], AbstractAsyncContextManager[None]]
     machine: str
     is_restart: bool = False
     """Whether a process ends, which resets its use of memory, threads and descriptors."""
@@ -23,34 +23,34 @@ class Fault(NamedTuple):
 
 
 @asynccontextmanager
-async def kill_array(installation: Installation, site: str) -> AsyncIterator[None]:
+async def kill_array(installation: SoakMachines, site: str) -> AsyncIterator[None]:
     await installation.arrays[site].array.kill()
     yield
     await installation.arrays[site].array.start()
 
 
 @asynccontextmanager
-async def stop_array(installation: Installation, site: str) -> AsyncIterator[None]:
+async def stop_array(installation: SoakMachines, site: str) -> AsyncIterator[None]:
     await installation.arrays[site].array.stop()
     yield
     await installation.arrays[site].array.start()
 
 
 @asynccontextmanager
-async def kill_witness(installation: Installation, _: str) -> AsyncIterator[None]:
+async def kill_witness(installation: SoakMachines, _: str) -> AsyncIterator[None]:
     await installation.witness.kill()
     yield
     await installation.start_witness()
 
 
 @asynccontextmanager
-async def kill_shim(installation: Installation, host: str) -> AsyncIterator[None]:
+async def kill_shim(installation: SoakMachines, host: str) -> AsyncIterator[None]:
     await installation.hosts[host].guest.run("soak_probe.sh", {"KILL": "yes"})
     yield
 
 
 @asynccontextmanager
-async def freeze_process(installation: Installation, machine: str) -> AsyncIterator[None]:
+async def freeze_process(installation: SoakMachines, machine: str) -> AsyncIterator[None]:
     process = installation.witness if machine == "witness" else installation.arrays[machine].array.process
     process.send_signal(signal.SIGSTOP)
     yield
@@ -58,14 +58,14 @@ async def freeze_process(installation: Installation, machine: str) -> AsyncItera
 
 
 @asynccontextmanager
-async def isolate_machine(installation: Installation, site: str) -> AsyncIterator[None]:
+async def isolate_machine(installation: SoakMachines, site: str) -> AsyncIterator[None]:
     await installation.network.run("ip", "link", "set", site, "nomaster")
     yield
     await installation.network.run("ip", "link", "set", site, "master", "br0")
 
 
 @asynccontextmanager
-async def cut_link(installation: Installation, site: str) -> AsyncIterator[None]:
+async def cut_link(installation: SoakMachines, site: str) -> AsyncIterator[None]:
     """Silently drop the packets from ``site`` to its peer. Both still reach the witness and the hosts."""
     (peer,) = (ADDRESSES[each] for each in SITES if each != site)
     namespace = installation.arrays[site].namespace
@@ -75,13 +75,13 @@ async def cut_link(installation: Installation, site: str) -> AsyncIterator[None]
 
 
 @asynccontextmanager
-async def reset_connections(installation: Installation, site: str) -> AsyncIterator[None]:
+async def reset_connections(installation: SoakMachines, site: str) -> AsyncIterator[None]:
     await installation.arrays[site].namespace.run("ss", "--kill", "--tcp", "state", "established")
     yield
 
 
 @asynccontextmanager
-async def pull_cable(installation: Installation, host: str) -> AsyncIterator[None]:
+async def pull_cable(installation: SoakMachines, host: str) -> AsyncIterator[None]:
     await installation.network.pull_cable(installation.hosts[host].guest.number)
     yield
     await installation.network.plug_cable(installation.hosts[host].guest.number)

@@ -31,7 +31,7 @@ class CommandFailed(PairvolError):
     """A ``pairvol`` command has ended with an exit status other than 0."""
 
 
-class Installation:
+class SoakMachines:
     """Two sites, a witness, a vault and two Linux hosts on one bridge. ``cleanup`` stops them."""
 
     def __init__(self, directory: Path, journal: Journal, cleanup: AsyncExitStack) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from target.events.history import MAX_EVENTS
-from tests.chaos.soak.installation import Installation
+from tests.chaos.soak.installation import SoakMachines
 
 GROWTH_LIMITS = {"memory MiB": 8, "threads": 4, "descriptors": 8, "files": 64, "metadata MiB": 0.5, "data MiB": 768}
 """The growth that is tolerated in the second half of a run.
@@ -65,7 +65,7 @@ class ResourceHistory:
                 yield Trend(machine, quantity, statistics.median(first), statistics.median(last))
 
 
-async def measure(installation: Installation) -> dict[str, dict[str, float]]:
+async def measure(installation: SoakMachines) -> dict[str, dict[str, float]]:
     """Return the current value of each quantity, by machine."""
     (witness_state,) = (path for path in installation.directory.glob("witness-*") if path.is_dir())
     values = {"witness": _measure_process(installation.witness.pid) | _measure_directory(witness_state)}

@@ -11,7 +11,7 @@ from storage_model.pair.states import Arbiter, PairRole, PairState
 from storage_model.standards.scsi_task import ScsiStatus
 from target.testing.harness.waiting import wait_until
 from tests.support.cli import cli
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, sense_of, until_protected
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, HandWrittenSites, sense_of, until_protected
 from tests.support.witnesses import each_witness  # noqa: F401 - a fixture
 
 DEADLINE = 60.0
@@ -19,9 +19,9 @@ FROM_A, FROM_B, AFTER, FENCED = (text.ljust(BLOCK) for text in (b"from a", b"fro
 
 
 @pytest.fixture
-async def arrays(witness: WitnessProcess, tmp_path: Path) -> AsyncIterator[PairOfArrays]:
+async def arrays(witness: WitnessProcess, tmp_path: Path) -> AsyncIterator[HandWrittenSites]:
     """A failover-ready pair with the P-VOL at array A. Blocks 0 and 1 were written through arrays A and B."""
-    arrays = PairOfArrays(tmp_path, (PairSpec("data0", size="1MiB", active_active=True),), witnesses=witness.urls)
+    arrays = HandWrittenSites(tmp_path, (PairSpec("data0", size="1MiB", active_active=True),), witnesses=witness.urls)
     async with arrays:
         await arrays.create()
         await until_failover_ready(arrays)
@@ -30,7 +30,7 @@ async def arrays(witness: WitnessProcess, tmp_path: Path) -> AsyncIterator[PairO
         yield arrays
 
 
-async def until_failover_ready(arrays: PairOfArrays) -> None:
+async def until_failover_ready(arrays: HandWrittenSites) -> None:
     async def is_ready() -> bool:
         statuses = [await array.status(0) for array in (arrays.a, arrays.b)]
         return all(status.state is PairState.PAIR and status.arbiter is Arbiter.WITNESS for status in statuses)
@@ -38,7 +38,7 @@ async def until_failover_ready(arrays: PairOfArrays) -> None:
     await wait_until(is_ready, within=DEADLINE, what="PAIR, with the witness as the arbiter")
 
 
-async def assert_resynchronized(arrays: PairOfArrays) -> None:
+async def assert_resynchronized(arrays: HandWrittenSites) -> None:
     await until_failover_ready(arrays)
     for array in (arrays.a, arrays.b):
         assert bytes((await array.read(0, 0, 4)).data_in) == FROM_A + FROM_B + AFTER + bytes(BLOCK)
@@ -58,7 +58,7 @@ async def assert_has_taken_over(array: ArrayUnderTest) -> None:
     assert bytes((await array.read(0, 0, 3)).data_in) == FROM_A + FROM_B + AFTER
 
 
-async def test_s_vol_takes_over_after_kill_9_of_the_p_vol_array(arrays: PairOfArrays) -> None:
+async def test_s_vol_takes_over_after_kill_9_of_the_p_vol_array(arrays: HandWrittenSites) -> None:
     await arrays.a.kill()
     await assert_has_taken_over(arrays.b)
     await arrays.a.start()
@@ -66,7 +66,7 @@ async def test_s_vol_takes_over_after_kill_9_of_the_p_vol_array(arrays: PairOfAr
 
 
 @pytest.mark.parametrize("site", ["a", "b"])
-async def test_swap_at_either_site_moves_the_p_vol_and_with_it_the_winner(arrays: PairOfArrays, site: str) -> None:
+async def test_swap_at_either_site_moves_the_p_vol_and_with_it_the_winner(arrays: HandWrittenSites, site: str) -> None:
     serial = (await arrays.b.status(0)).serial
     done = await cli(getattr(arrays, site).address[1], "pair", "swap", "data0", "--to", serial)
     assert done.status == 0, done
@@ -76,7 +76,7 @@ async def test_swap_at_either_site_moves_the_p_vol_and_with_it_the_winner(arrays
     assert (await arrays.a.write(0, 3, FENCED)).status == ScsiStatus.CHECK_CONDITION
 
 
-async def test_only_one_array_accepts_writes_after_the_link_is_cut(arrays: PairOfArrays) -> None:
+async def test_only_one_array_accepts_writes_after_the_link_is_cut(arrays: HandWrittenSites) -> None:
     await arrays.cut()
 
     async def standalone() -> list[ArrayUnderTest]:

@@ -17,7 +17,7 @@ from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.standards.scsi_task import ScsiStatus
 from target.testing.harness.waiting import wait_until
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, HandWrittenSites
 
 MIB = 1 << 20
 LINK_BYTES_PER_SECOND = 5e6
@@ -32,7 +32,7 @@ MIN_SHARE = 0.15
 class Hosts:
     """One host per site that keeps ``QUEUE_DEPTH`` writes of 1 MiB in flight. BUSY counts as a failure."""
 
-    def __init__(self, arrays: PairOfArrays) -> None:
+    def __init__(self, arrays: HandWrittenSites) -> None:
         self.written: Counter[str] = Counter()
         self.failures: list[str] = []
         self._data = os.urandom(MIB)
@@ -50,7 +50,7 @@ class Hosts:
         self.failures.append(f"site {array.site}: status {outcome.status:02X}h, sense {outcome.sense.hex()}")
 
 
-async def start_resync(arrays: PairOfArrays) -> None:
+async def start_resync(arrays: HandWrittenSites) -> None:
     await arrays.create()
     await wait_until(lambda: is_failover_ready(arrays), within=60, what="an arbiter")
     await arrays.a.control(0, PairOut.SPLIT)
@@ -62,11 +62,11 @@ async def start_resync(arrays: PairOfArrays) -> None:
     await arrays.b.until(0, PairState.COPY)
 
 
-async def is_failover_ready(arrays: PairOfArrays) -> bool:
+async def is_failover_ready(arrays: HandWrittenSites) -> bool:
     return bool((await arrays.a.status(0)).arbiter)
 
 
-async def measure_shares(arrays: PairOfArrays, hosts: Hosts) -> dict[str, float]:
+async def measure_shares(arrays: HandWrittenSites, hosts: Hosts) -> dict[str, float]:
     begun = time.monotonic()
     dirty = (await arrays.a.status(0)).differing_bytes
     written = hosts.written.copy()
@@ -81,7 +81,7 @@ async def test_both_sites_and_the_resync_share_a_full_link_and_a_split_completes
     async with WitnessProcess(tmp_path) as witness:
         await witness.until_serving()
         spec = PairSpec("data0", size=f"{VOLUME_MIB}MiB", active_active=True)
-        async with PairOfArrays(tmp_path, (spec,), witnesses=witness.urls) as arrays:
+        async with HandWrittenSites(tmp_path, (spec,), witnesses=witness.urls) as arrays:
             await start_resync(arrays)
             hosts = Hosts(arrays)
             try:

@@ -18,7 +18,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.replication.witness.store import WitnessEndpoint
 from target.testing.harness.waiting import wait_until
 from tests.support.link_certificates import Authority
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, until_protected
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, HandWrittenSites, until_protected
 from tests.support.witnesses import enable_authentication
 
 LUNS = range(256)
@@ -29,7 +29,7 @@ DEADLINE_SECONDS = 15.0
 
 
 @pytest.fixture
-async def arrays(tmp_path: Path, require_tool: Callable[[str], str]) -> AsyncIterator[PairOfArrays]:
+async def arrays(tmp_path: Path, require_tool: Callable[[str], str]) -> AsyncIterator[HandWrittenSites]:
     require_tool("etcd")
     files = Authority(tmp_path).issue("etcd", IPv4Address("127.0.0.1"))
     password_file = tmp_path / "password"
@@ -39,7 +39,7 @@ async def arrays(tmp_path: Path, require_tool: Callable[[str], str]) -> AsyncIte
     async with EtcdProcess(tmp_path, *options, tls=True) as etcd:
         endpoint = WitnessEndpoint("127.0.0.1", etcd.port, tls=True)
         await enable_authentication(endpoint, ssl.create_default_context(cafile=files.ca), PASSWORD)
-        arrays = PairOfArrays(tmp_path, [PairSpec(f"data{lun}", size="1MiB", active_active=True) for lun in LUNS])
+        arrays = HandWrittenSites(tmp_path, [PairSpec(f"data{lun}", size="1MiB", active_active=True) for lun in LUNS])
         witness = section(
             "[witness]", endpoints=[endpoint.url], ca_file=files.ca, user="pairvol", password_file=password_file
         )
@@ -58,7 +58,7 @@ async def until_written(array: ArrayUnderTest, lun: int) -> None:
     await wait_until(is_written, within=60, interval=0.1, what=f"a write to LUN {lun}")
 
 
-async def test_256_pairs_accept_writes_soon_after_the_p_vol_array_is_killed(arrays: PairOfArrays) -> None:
+async def test_256_pairs_accept_writes_soon_after_the_p_vol_array_is_killed(arrays: HandWrittenSites) -> None:
     for first in LUNS[::CREATED_TOGETHER]:
         luns = range(first, first + CREATED_TOGETHER)
         await asyncio.gather(*(arrays.a.control(lun, PairOut.CREATE, PairOption.NO_COPY) for lun in luns))

@@ -8,7 +8,7 @@ from scripts.harness.configuration import PairSpec
 from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import Arbiter
 from target.testing.harness.waiting import wait_until
-from tests.support.pair_of_arrays import BLOCK, PairOfArrays
+from tests.support.pair_of_arrays import BLOCK, HandWrittenSites
 
 
 @pytest.mark.slow
@@ -19,7 +19,9 @@ async def test_different_witnesses_make_the_p_vol_the_arbiter(tmp_path: Path) ->
     one, other = witnesses = [WitnessProcess(directory) for directory in directories]
     for witness in witnesses:
         await witness.start()
-    arrays = PairOfArrays(tmp_path, (PairSpec("data0", active_active=True),), witnesses=(one.urls[0], other.urls[1]))
+    arrays = HandWrittenSites(
+        tmp_path, (PairSpec("data0", active_active=True),), witnesses=(one.urls[0], other.urls[1])
+    )
     try:
         await arrays.start()
         await arrays.create()

@@ -23,7 +23,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.state.metadata_store import MetadataStore
 from target.testing.harness.waiting import wait_until
 from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, sense_of, write_cdb
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, HandWrittenSites, sense_of, write_cdb
 
 LIMIT_SECONDS = {"full": 5.0, "failing": 5.0, "frozen": 15.0}
 _REGION_BLOCKS = 128
@@ -125,7 +125,7 @@ async def test_hosts_at_the_healthy_site_write_and_fence(
     place_on_disk(disk, tmp_path / f"state-{site}", content)
     async with WitnessProcess(tmp_path) as witness:
         address = f"http://127.0.0.1:{witness.port}"
-        arrays = PairOfArrays(tmp_path, (PairSpec("data0", active_active=True),), witnesses=(address, address))
+        arrays = HandWrittenSites(tmp_path, (PairSpec("data0", active_active=True),), witnesses=(address, address))
         good = arrays.b if site == "a" else arrays.a
 
         async def is_failover_ready() -> bool:

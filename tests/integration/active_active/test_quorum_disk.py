@@ -10,7 +10,7 @@ from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import Arbiter
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from target.testing.harness.waiting import wait_until
-from tests.support.pair_of_arrays import BLOCK, PairOfArrays, write_cdb
+from tests.support.pair_of_arrays import BLOCK, HandWrittenSites, write_cdb
 from tests.support.shims import GOOD, RESERVATION_CONFLICT, RESERVE_6, shim
 
 DEADLINE = 60.0
@@ -30,7 +30,7 @@ async def witness(tmp_path: Path) -> AsyncIterator[WitnessProcess]:
 
 @pytest.mark.slow
 async def test_all_volumes_continue_at_the_site_of_the_quorum_owner(witness: WitnessProcess, tmp_path: Path) -> None:
-    arrays = PairOfArrays(tmp_path, PAIRS, witnesses=witness.urls)
+    arrays = HandWrittenSites(tmp_path, PAIRS, witnesses=witness.urls)
 
     async def is_ready() -> bool:
         statuses = [await array.status(lun) for array in (arrays.a, arrays.b) for lun in range(len(PAIRS))]

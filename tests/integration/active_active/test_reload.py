@@ -12,18 +12,18 @@ from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import Arbiter, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from target.testing.harness.waiting import wait_until
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, HandWrittenSites
 from tests.support.pair_reload import PAIR, VOLUME, both_linked, reload, write
 
 ACTIVE_ACTIVE = "active_active = true\n"
 
 
 @pytest.fixture
-async def arrays(tmp_path: Path) -> AsyncIterator[PairOfArrays]:
+async def arrays(tmp_path: Path) -> AsyncIterator[HandWrittenSites]:
     """Two arrays with a witness and one pair that is not active/active."""
     witness = WitnessProcess(tmp_path)
     await witness.start()
-    arrays = PairOfArrays(tmp_path, (PairSpec("first"),), witnesses=witness.urls)
+    arrays = HandWrittenSites(tmp_path, (PairSpec("first"),), witnesses=witness.urls)
     try:
         await arrays.start()
         await arrays.create()
@@ -33,12 +33,12 @@ async def arrays(tmp_path: Path) -> AsyncIterator[PairOfArrays]:
         await witness.stop()
 
 
-async def reload_both(arrays: PairOfArrays, *sections: str) -> None:
+async def reload_both(arrays: HandWrittenSites, *sections: str) -> None:
     for array in (arrays.a, arrays.b):
         assert "configuration reloaded" in await reload(array, *sections)
 
 
-async def until_failover_ready(arrays: PairOfArrays) -> None:
+async def until_failover_ready(arrays: HandWrittenSites) -> None:
     async def agreed() -> bool:
         return all([(await array.status(7)).arbiter is Arbiter.WITNESS for array in (arrays.a, arrays.b)])
 
@@ -64,7 +64,7 @@ async def hosts_write(*arrays: ArrayUnderTest) -> AsyncIterator[None]:
         await asyncio.gather(*tasks)
 
 
-async def test_reload_adds_and_removes_an_active_active_pair(arrays: PairOfArrays) -> None:
+async def test_reload_adds_and_removes_an_active_active_pair(arrays: HandWrittenSites) -> None:
     a = arrays.a
     b = arrays.b
     await reload_both(arrays, VOLUME.format(2))
@@ -84,7 +84,7 @@ async def test_reload_adds_and_removes_an_active_active_pair(arrays: PairOfArray
 
 
 @pytest.mark.slow
-async def test_active_active_setting_changes_only_while_the_pair_is_deleted(arrays: PairOfArrays) -> None:
+async def test_active_active_setting_changes_only_while_the_pair_is_deleted(arrays: HandWrittenSites) -> None:
     """The arrays reload one after the other, so the replicas of an existing pair would disagree in between."""
     a = arrays.a
     b = arrays.b

@@ -12,7 +12,7 @@ from storage_model.pair.states import Arbiter, PairRole, PairState
 from storage_model.standards.scsi_task import ScsiStatus
 from target.testing.harness.waiting import wait_until
 from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
-from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, sense_of
+from tests.support.pair_of_arrays import ArrayUnderTest, HandWrittenSites, sense_of
 
 WITHIN_SECONDS = 12.0
 """Limit for the failover, which takes 6 to 7 s. The margin allows for a busy CPU."""
@@ -42,7 +42,7 @@ async def test_stalled_volume_disk_fails_over_to_the_other_replica(
     state.mkdir()
     (disk / "data0.vol").write_bytes(bytes(4 << 20))
     (state / "data0.vol").symlink_to(disk / "data0.vol")
-    async with PairOfArrays(tmp_path, (PairSpec("data0", active_active=True),)) as arrays:
+    async with HandWrittenSites(tmp_path, (PairSpec("data0", active_active=True),)) as arrays:
         await arrays.create()
 
         async def has_arbiter() -> bool:

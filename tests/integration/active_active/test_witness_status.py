@@ -20,7 +20,7 @@ from target.replication.witness.store import NoWitness, WitnessEndpoint
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.cli import cli
-from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays
+from tests.support.pair_of_arrays import ArrayUnderTest, HandWrittenSites
 
 FORCED_TAKEOVER = "cci", "horctakeover", "data0", "--force", "--yes-i-know", "data0"
 
@@ -28,8 +28,8 @@ FORCED_TAKEOVER = "cci", "horctakeover", "data0", "--force", "--yes-i-know", "da
 @asynccontextmanager
 async def active_active(
     directory: Path, witnesses: tuple[str, str], arbiter: Arbiter, *b_options: str
-) -> AsyncIterator[PairOfArrays]:
-    arrays = PairOfArrays(directory, (PairSpec("data0", size="1MiB", active_active=True),), witnesses=witnesses)
+) -> AsyncIterator[HandWrittenSites]:
+    arrays = HandWrittenSites(directory, (PairSpec("data0", size="1MiB", active_active=True),), witnesses=witnesses)
     arrays.b.arguments += b_options
 
     async def agreed() -> bool:

@@ -13,7 +13,7 @@ from tests.support.backups import (
     RARELY,
     SECONDS,
     SIZE_BYTES,
-    Installation,
+    SitesWithVault,
     read_all,
     running_installation,
     scribble,
@@ -25,12 +25,12 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-async def installation(tmp_path: Path) -> AsyncIterator[Installation]:
+async def installation(tmp_path: Path) -> AsyncIterator[SitesWithVault]:
     async with running_installation(tmp_path) as started:
         yield started
 
 
-async def test_volume_that_leaves_its_group_is_announced_and_not_restored(installation: Installation) -> None:
+async def test_volume_that_leaves_its_group_is_announced_and_not_restored(installation: SitesWithVault) -> None:
     berlin = installation.sites.berlin
     paris = installation.sites.paris
     _ = await installation.add_backup()
@@ -49,7 +49,7 @@ async def test_volume_that_leaves_its_group_is_announced_and_not_restored(instal
         await paris.manage("backup restore", name="log", force=True)
 
 
-async def test_schedule_stays_with_the_data_and_ends_with_a_removed_site(installation: Installation) -> None:
+async def test_schedule_stays_with_the_data_and_ends_with_a_removed_site(installation: SitesWithVault) -> None:
     berlin = installation.sites.berlin
     paris = installation.sites.paris
     await paris.manage("volume add", name="own", size="1M")
@@ -66,7 +66,7 @@ async def test_schedule_stays_with_the_data_and_ends_with_a_removed_site(install
     assert [each["name"] for each in (await berlin.manage("backup list"))["schedules"]] == ["db"]
 
 
-async def test_sanitize_reaches_the_next_point_and_no_earlier_one(installation: Installation) -> None:
+async def test_sanitize_reaches_the_next_point_and_no_earlier_one(installation: SitesWithVault) -> None:
     berlin = installation.sites.berlin
     await berlin.manage("volume add", name="own", size=str(SIZE_BYTES))
     await scribble(berlin, "own", 0, SIZE_BYTES)
@@ -80,7 +80,7 @@ async def test_sanitize_reaches_the_next_point_and_no_earlier_one(installation: 
     assert await read_all(berlin, "own", "new") == [*data, bytes(SIZE_BYTES)]
 
 
-async def test_command_for_a_member_names_the_backup_of_its_group(installation: Installation) -> None:
+async def test_command_for_a_member_names_the_backup_of_its_group(installation: SitesWithVault) -> None:
     berlin = installation.sites.berlin
     oslo = installation.oslo
     await installation.add_backup()
@@ -93,7 +93,7 @@ async def test_command_for_a_member_names_the_backup_of_its_group(installation: 
         await oslo.manage("backup run", name="shop")
 
 
-async def test_backup_of_a_vault_to_itself_needs_force_and_is_listed_once(installation: Installation) -> None:
+async def test_backup_of_a_vault_to_itself_needs_force_and_is_listed_once(installation: SitesWithVault) -> None:
     oslo = installation.oslo
     await oslo.manage("volume add", name="own", size="1M")
     with pytest.raises(UserError, match="oslo is its own vault"):
@@ -110,7 +110,7 @@ async def small_vault(tmp_path: Path, require_root: None) -> AsyncIterator[None]
 
 
 @pytest.mark.usefixtures("require_root")
-async def test_slow_transfer_leaves_the_space_to_older_snapshots(installation: Installation, tmp_path: Path) -> None:
+async def test_slow_transfer_leaves_the_space_to_older_snapshots(installation: SitesWithVault, tmp_path: Path) -> None:
     berlin = installation.sites.berlin
     size_bytes = 64 << 20  # a transfer reads 32 MiB ahead, and its snapshot preserves only the rest
     space_bytes = 2 * size_bytes + (16 << 20)  # so the volume and one snapshot fit, and that rest does not
@@ -134,7 +134,7 @@ async def test_slow_transfer_leaves_the_space_to_older_snapshots(installation: I
         assert await read_all(berlin, "big") == data
 
 
-async def test_transfer_that_does_not_fit_returns_its_space(small_vault: None, installation: Installation) -> None:
+async def test_transfer_that_does_not_fit_returns_its_space(small_vault: None, installation: SitesWithVault) -> None:
     berlin = installation.sites.berlin
     await berlin.manage("volume add", name="big", size="32M")
     await scribble(berlin, "big", 0, SIZE_BYTES)
@@ -154,7 +154,7 @@ async def test_transfer_that_does_not_fit_returns_its_space(small_vault: None, i
     assert await read_all(berlin, "old", "new") == data + await read_all(berlin, "big")
 
 
-async def test_run_at_the_secondary_waits_for_a_long_transfer_without_a_lock(installation: Installation) -> None:
+async def test_run_at_the_secondary_waits_for_a_long_transfer_without_a_lock(installation: SitesWithVault) -> None:
     berlin = installation.sites.berlin
     paris = installation.sites.paris
     await installation.add_backup(rate="768K")  # the transfer outlasts the timeout of a query
@@ -167,7 +167,7 @@ async def test_run_at_the_secondary_waits_for_a_long_transfer_without_a_lock(ins
     assert (point["site"], point["sent_bytes"]) == ("berlin", SIZE_BYTES)
 
 
-async def test_schedules_end_with_the_removal_of_their_last_volume(installation: Installation) -> None:
+async def test_schedules_end_with_the_removal_of_their_last_volume(installation: SitesWithVault) -> None:
     berlin = installation.sites.berlin
     paris = installation.sites.paris
     for site in (berlin, paris):
@@ -188,7 +188,7 @@ async def test_schedules_end_with_the_removal_of_their_last_volume(installation:
             assert {each["name"] for each in (await berlin.manage(command))["schedules"]} == left
 
 
-async def test_backup_outlasts_a_removal_that_the_serving_site_has_not_confirmed(installation: Installation) -> None:
+async def test_backup_outlasts_a_removal_that_the_serving_site_has_not_confirmed(installation: SitesWithVault) -> None:
     berlin = installation.sites.berlin
     paris = installation.sites.paris
     await berlin.manage("volume add", name="ap", size="1M", mode="active/passive")

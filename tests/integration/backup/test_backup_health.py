@@ -18,7 +18,7 @@ from tests.support.backups import (
     RARELY,
     SECONDS,
     SIZE_BYTES,
-    Installation,
+    SitesWithVault,
     find_volume,
     flip_bit,
     read_all,
@@ -30,7 +30,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-async def installation(tmp_path: Path) -> AsyncIterator[Installation]:
+async def installation(tmp_path: Path) -> AsyncIterator[SitesWithVault]:
     async with running_installation(tmp_path) as started:
         yield started
 
@@ -53,7 +53,7 @@ async def follow_advice(health: Health, site: ManagedSite) -> None:
     await wait_for_findings(site)
 
 
-async def test_all_sites_show_progress_and_age_and_failures_clear(installation: Installation) -> None:
+async def test_all_sites_show_progress_and_age_and_failures_clear(installation: SitesWithVault) -> None:
     berlin = installation.sites.berlin
     paris = installation.sites.paris
     oslo = installation.oslo
@@ -90,7 +90,7 @@ async def test_all_sites_show_progress_and_age_and_failures_clear(installation: 
     assert not (await wait_for_findings(oslo)).schedules
 
 
-async def test_damage_is_reported_until_the_source_has_repaired_it(installation: Installation) -> None:
+async def test_damage_is_reported_until_the_source_has_repaired_it(installation: SitesWithVault) -> None:
     berlin = installation.sites.berlin
     oslo = installation.oslo
     await scribble(berlin, "db")
@@ -113,7 +113,7 @@ async def test_damage_is_reported_until_the_source_has_repaired_it(installation:
 
 @pytest.mark.parametrize("name", ["berlin", "paris"])
 async def test_site_knows_damage_after_its_verify_and_the_repair_after_its_run(
-    installation: Installation, name: str
+    installation: SitesWithVault, name: str
 ) -> None:
     site = installation.sites[name]
 
@@ -129,7 +129,7 @@ async def test_site_knows_damage_after_its_verify_and_the_repair_after_its_run(
     assert not await get_damaged_point()
 
 
-async def test_rehearsal_prints_the_urls_of_its_volumes_and_asks_for_no_backup(installation: Installation) -> None:
+async def test_rehearsal_prints_the_urls_of_its_volumes_and_asks_for_no_backup(installation: SitesWithVault) -> None:
     _ = await installation.add_backup()
     output = (await installation.oslo.cli("backup", "promote", "shop", "--as", "drill")).output
     luns = re.findall(r"volume \S+: LUN (\d+)", output)
@@ -138,7 +138,7 @@ async def test_rehearsal_prints_the_urls_of_its_volumes_and_asks_for_no_backup(i
     assert "pairvol backup add" not in output
 
 
-async def test_promoted_volumes_are_at_risk_until_the_operator_declines_a_backup(installation: Installation) -> None:
+async def test_promoted_volumes_are_at_risk_until_the_operator_declines_a_backup(installation: SitesWithVault) -> None:
     oslo = installation.oslo
     _ = await installation.add_backup()
     await oslo.manage("backup promote", name="shop", new_name="drill")
@@ -153,7 +153,7 @@ async def test_promoted_volumes_are_at_risk_until_the_operator_declines_a_backup
     await wait_for_findings(oslo)
 
 
-async def test_promoted_vault_returns_to_two_protected_sites(installation: Installation, tmp_path: Path) -> None:
+async def test_promoted_vault_returns_to_two_protected_sites(installation: SitesWithVault, tmp_path: Path) -> None:
     """The five steps of "Return to two sites after a promotion" in losing-both-sites.md."""
     sites = installation.sites
     oslo = installation.oslo

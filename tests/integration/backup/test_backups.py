@@ -17,7 +17,7 @@ from tests.support.backups import (
     RARELY,
     SECONDS,
     SIZE_BYTES,
-    Installation,
+    SitesWithVault,
     find_volume,
     read_all,
     running_installation,
@@ -27,7 +27,7 @@ from tests.support.backups import (
 
 
 @pytest.fixture
-async def installation(tmp_path: Path) -> AsyncIterator[Installation]:
+async def installation(tmp_path: Path) -> AsyncIterator[SitesWithVault]:
     async with running_installation(tmp_path) as started:
         yield started
 
@@ -39,7 +39,7 @@ async def wait_for_snapshots(site: ManagedSite, *names: str) -> None:
     await wait_until(has_them, within=SECONDS, what=f"the snapshots {names}")
 
 
-async def test_only_changes_are_sent_and_each_point_is_restored_as_new_volumes(installation: Installation) -> None:
+async def test_only_changes_are_sent_and_each_point_is_restored_as_new_volumes(installation: SitesWithVault) -> None:
     berlin = installation.sites.berlin
     paris = installation.sites.paris
     await scribble(berlin, "db", 0, 20 * REGION_BYTES)
@@ -64,7 +64,7 @@ async def test_only_changes_are_sent_and_each_point_is_restored_as_new_volumes(i
 
 @pytest.mark.slow
 @pytest.mark.parametrize("site", ["berlin", "paris"])
-async def test_restore_in_place_changes_both_sites_and_keeps_snapshots(installation: Installation, site: str) -> None:
+async def test_restore_in_place_changes_both_sites_and_keeps_snapshots(installation: SitesWithVault, site: str) -> None:
     sites = installation.sites
     await scribble(sites.berlin, "db", 0, 3 * REGION_BYTES)
     backed_up = await read_all(sites.berlin, "db", "log")
@@ -91,7 +91,7 @@ async def test_restore_in_place_changes_both_sites_and_keeps_snapshots(installat
 
 @pytest.mark.slow
 async def test_vault_and_new_installation_serve_the_data_of_lost_sites(
-    installation: Installation, tmp_path: Path
+    installation: SitesWithVault, tmp_path: Path
 ) -> None:
     sites = installation.sites
     oslo = installation.oslo
@@ -117,7 +117,7 @@ async def test_vault_and_new_installation_serve_the_data_of_lost_sites(
 
 
 @pytest.mark.slow
-async def test_failover_during_a_transfer_continues_it_from_the_other_site(installation: Installation) -> None:
+async def test_failover_during_a_transfer_continues_it_from_the_other_site(installation: SitesWithVault) -> None:
     berlin = installation.sites.berlin
     paris = installation.sites.paris
     for name in ("db", "log"):
@@ -139,7 +139,9 @@ async def test_failover_during_a_transfer_continues_it_from_the_other_site(insta
 
 
 @pytest.mark.slow
-async def test_first_backup_after_restart_and_swap_is_incremental_and_second_is_not(installation: Installation) -> None:
+async def test_first_backup_after_restart_and_swap_is_incremental_and_second_is_not(
+    installation: SitesWithVault,
+) -> None:
     berlin = installation.sites.berlin
     paris = installation.sites.paris
     for name in ("db", "log"):
@@ -159,7 +161,7 @@ async def test_first_backup_after_restart_and_swap_is_incremental_and_second_is_
 
 
 @pytest.mark.slow
-async def test_backups_follow_growth_departure_and_replacement_of_volumes(installation: Installation) -> None:
+async def test_backups_follow_growth_departure_and_replacement_of_volumes(installation: SitesWithVault) -> None:
     berlin = installation.sites.berlin
     await scribble(berlin, "log", 0, SIZE_BYTES)
     before = await read_all(berlin, "db", "log")
@@ -183,7 +185,7 @@ async def test_backups_follow_growth_departure_and_replacement_of_volumes(instal
     assert await read_all(berlin, "old-db", "old-log") == before
 
 
-async def test_wrong_input_gets_a_fix_and_a_rotation_revokes_the_token(installation: Installation) -> None:
+async def test_wrong_input_gets_a_fix_and_a_rotation_revokes_the_token(installation: SitesWithVault) -> None:
     berlin = installation.sites.berlin
     oslo = installation.oslo
     token = installation.token
@@ -217,7 +219,7 @@ async def test_wrong_input_gets_a_fix_and_a_rotation_revokes_the_token(installat
 
 
 @pytest.mark.slow
-async def test_schedule_follows_a_failover_and_deletes_only_its_own_snapshots(installation: Installation) -> None:
+async def test_schedule_follows_a_failover_and_deletes_only_its_own_snapshots(installation: SitesWithVault) -> None:
     berlin = installation.sites.berlin
     paris = installation.sites.paris
     seen: set[tuple[str, str]] = set()
@@ -245,7 +247,7 @@ async def test_schedule_follows_a_failover_and_deletes_only_its_own_snapshots(in
 
 
 @pytest.mark.slow
-async def test_restarted_primary_sends_no_stale_point_before_its_tiebreak(installation: Installation) -> None:
+async def test_restarted_primary_sends_no_stale_point_before_its_tiebreak(installation: SitesWithVault) -> None:
     sites = installation.sites
     await installation.add_backup()
     await sites.berlin.kill()

@@ -19,7 +19,7 @@ from tests.matrix.installation import run_tool
 from tests.support.backups import (
     SECONDS,
     SIZE_BYTES,
-    Installation,
+    SitesWithVault,
     find_volume,
     read_all,
     running_installation,
@@ -31,7 +31,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-async def installation(tmp_path: Path) -> AsyncIterator[Installation]:
+async def installation(tmp_path: Path) -> AsyncIterator[SitesWithVault]:
     async with running_installation(tmp_path) as started:
         yield started
 
@@ -62,7 +62,7 @@ async def wait_for_finding(site: ManagedSite, kind: Kind, detail: str = "") -> N
     await wait_until(find, within=SECONDS, what=f"{kind} {detail}")
 
 
-async def test_interrupted_restore_resumes_unless_it_is_cancelled(installation: Installation) -> None:
+async def test_interrupted_restore_resumes_unless_it_is_cancelled(installation: SitesWithVault) -> None:
     berlin = installation.sites.berlin
     oslo = installation.oslo
     token = VaultToken.decode(installation.token)
@@ -109,7 +109,7 @@ async def test_interrupted_restore_resumes_unless_it_is_cancelled(installation: 
     assert await read_all(berlin, "copy-log") == data[1:]
 
 
-async def test_removed_volume_is_restored_alone_or_with_its_group(installation: Installation) -> None:
+async def test_removed_volume_is_restored_alone_or_with_its_group(installation: SitesWithVault) -> None:
     berlin = installation.sites.berlin
     paris = installation.sites.paris
     await scribble(berlin, "log")
@@ -134,7 +134,7 @@ async def test_removed_volume_is_restored_alone_or_with_its_group(installation: 
 
 
 async def test_vault_without_room_serves_a_point_and_copies_it_later(
-    small_vault: None, installation: Installation
+    small_vault: None, installation: SitesWithVault
 ) -> None:
     berlin = installation.sites.berlin
     oslo = installation.oslo
@@ -168,7 +168,7 @@ async def test_vault_without_room_serves_a_point_and_copies_it_later(
     assert [(oslo.state / "drill.img").read_bytes()] == backed_up
 
 
-async def test_restore_keeps_automatic_failover_and_adds_no_second_quorum_disk(installation: Installation) -> None:
+async def test_restore_keeps_automatic_failover_and_adds_no_second_quorum_disk(installation: SitesWithVault) -> None:
     berlin = installation.sites.berlin
     settings = {"size": "1M", "mode": "active/passive", "group": "cluster"}
     await berlin.manage("volume add", name="vote", quorum=True, **settings)
@@ -185,7 +185,7 @@ async def test_restore_keeps_automatic_failover_and_adds_no_second_quorum_disk(i
     assert restored["replicate_commands"] == ["pairvol volume set vote --active-passive --group vote --auto-failover"]
 
 
-async def test_promotion_keeps_its_settings_and_its_point(installation: Installation) -> None:
+async def test_promotion_keeps_its_settings_and_its_point(installation: SitesWithVault) -> None:
     berlin = installation.sites.berlin
     oslo = installation.oslo
     settings = {"mode": "active/active", "group": "shop", "block": 4096, "physical": 8192, "full": True, "quorum": True}
@@ -214,7 +214,7 @@ async def test_promotion_keeps_its_settings_and_its_point(installation: Installa
     assert not list(oslo.state.glob("*.regions"))
 
 
-async def test_flattened_volume_that_is_empty_after_a_crash_stays_offline(installation: Installation) -> None:
+async def test_flattened_volume_that_is_empty_after_a_crash_stays_offline(installation: SitesWithVault) -> None:
     oslo = installation.oslo
     await scribble(installation.sites.berlin, "db", 0, SIZE_BYTES)
     await installation.add_backup()
@@ -226,7 +226,7 @@ async def test_flattened_volume_that_is_empty_after_a_crash_stays_offline(instal
     assert "is empty" in (await oslo.cli("health")).output
 
 
-async def test_damaged_region_is_unreadable_until_zeros_are_accepted(installation: Installation) -> None:
+async def test_damaged_region_is_unreadable_until_zeros_are_accepted(installation: SitesWithVault) -> None:
     berlin = installation.sites.berlin
     oslo = installation.oslo
     await scribble(berlin, "db", 0, SIZE_BYTES)

@@ -11,13 +11,13 @@ from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from storage_model.errors import UserError
 from target.testing.harness.processes import running
 from target.testing.harness.waiting import wait_until
-from tests.support.backups import RARELY, SECONDS, SIZE_BYTES, Installation, read_all, running_installation, scribble
+from tests.support.backups import RARELY, SECONDS, SIZE_BYTES, SitesWithVault, read_all, running_installation, scribble
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-async def installation(tmp_path: Path) -> AsyncIterator[Installation]:
+async def installation(tmp_path: Path) -> AsyncIterator[SitesWithVault]:
     async with running_installation(tmp_path) as started:
         yield started
 
@@ -31,7 +31,7 @@ async def wait_for_status(site: ManagedSite, field: str) -> None:
     await wait_until(is_set, within=SECONDS, what=f"{field} at {site.site}")
 
 
-async def test_name_of_another_installations_backup_needs_force(installation: Installation, tmp_path: Path) -> None:
+async def test_name_of_another_installations_backup_needs_force(installation: SitesWithVault, tmp_path: Path) -> None:
     berlin = installation.sites.berlin
     rome = ManagedSite(tmp_path, "rome")
     await scribble(berlin, "db", 0, SIZE_BYTES)
@@ -45,7 +45,7 @@ async def test_name_of_another_installations_backup_needs_force(installation: In
                 await rome.manage("backup add", name="shop", token=installation.token)
 
 
-async def test_new_volume_inherits_the_backup_of_an_emptied_group_only_with_force(installation: Installation) -> None:
+async def test_new_volume_inherits_the_backup_of_an_emptied_group_only_with_force(installation: SitesWithVault) -> None:
     berlin = installation.sites.berlin
     _ = await installation.add_backup()
     await berlin.manage("volume add", name="own", size="1M")
@@ -66,7 +66,7 @@ async def test_new_volume_inherits_the_backup_of_an_emptied_group_only_with_forc
 
 
 @pytest.fixture
-async def active_passive(installation: Installation) -> ManagedSites:
+async def active_passive(installation: SitesWithVault) -> ManagedSites:
     """The sites with the volume ``ap``, which berlin has backed up."""
     await installation.sites.berlin.manage("volume add", name="ap", size="1M", mode="active/passive")
     await installation.add_backup("ap")
@@ -80,7 +80,7 @@ async def list_newer(site: ManagedSite) -> list[str]:
 
 
 async def test_point_of_a_superseded_primary_is_not_latest_until_the_vault_releases_the_other(
-    installation: Installation, active_passive: ManagedSites
+    installation: SitesWithVault, active_passive: ManagedSites
 ) -> None:
     berlin = active_passive.berlin
     paris = active_passive.paris
@@ -108,7 +108,7 @@ async def test_point_of_a_superseded_primary_is_not_latest_until_the_vault_relea
 
 
 async def test_stale_takeover_names_the_newer_point_and_its_restore_ends_the_break(
-    installation: Installation, active_passive: ManagedSites
+    installation: SitesWithVault, active_passive: ManagedSites
 ) -> None:
     berlin = active_passive.berlin
     paris = active_passive.paris
@@ -153,7 +153,9 @@ async def test_restart_swap_and_growth_continue_the_history(active_passive: Mana
     assert len({each["provenance"]["line"] for each in points}) == 1 and not any(each["unresolved"] for each in points)
 
 
-async def test_second_source_has_its_own_backups_and_can_be_revoked(installation: Installation, tmp_path: Path) -> None:
+async def test_second_source_has_its_own_backups_and_can_be_revoked(
+    installation: SitesWithVault, tmp_path: Path
+) -> None:
     oslo = installation.oslo
     rome = ManagedSite(tmp_path, "rome")
     first = await installation.add_backup()
@@ -175,7 +177,7 @@ async def test_second_source_has_its_own_backups_and_can_be_revoked(installation
 
 
 async def test_second_vault_replaces_the_first_only_with_a_confirmation(
-    installation: Installation, tmp_path: Path
+    installation: SitesWithVault, tmp_path: Path
 ) -> None:
     berlin = installation.sites.berlin
     rome = ManagedSite(tmp_path, "rome")
@@ -191,7 +193,7 @@ async def test_second_vault_replaces_the_first_only_with_a_confirmation(
 
 
 async def test_restore_of_a_removed_volume_continues_its_backups_without_an_operator(
-    installation: Installation,
+    installation: SitesWithVault,
 ) -> None:
     berlin = installation.sites.berlin
     await berlin.manage("volume add", name="own", size="1M")
@@ -210,7 +212,7 @@ async def test_restore_of_a_removed_volume_continues_its_backups_without_an_oper
         await installation.oslo.manage("volume add", name="thief", file=str(pack), size="1M", force=True)
 
 
-async def test_backups_continue_after_the_primary_has_shut_down(installation: Installation) -> None:
+async def test_backups_continue_after_the_primary_has_shut_down(installation: SitesWithVault) -> None:
     berlin = installation.sites.berlin
     paris = installation.sites.paris
     await installation.add_backup("shop")

@@ -19,7 +19,7 @@ from tests.support.cli import cli
 from tests.support.link_certificates import Authority
 from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
 from tests.support.management import manage
-from tests.support.pair_of_arrays import PairOfArrays, write_cdb
+from tests.support.pair_of_arrays import HandWrittenSites, write_cdb
 
 pytestmark = pytest.mark.slow
 
@@ -39,7 +39,7 @@ async def until_health(port: int, exit_status: int, *patterns: str) -> None:
 
 async def test_health_follows_the_loss_of_the_witness_and_of_a_site(tmp_path: Path) -> None:
     async with WitnessProcess(tmp_path) as witness:
-        arrays = PairOfArrays(tmp_path, [PairSpec("db", active_active=True, group="shop")], witnesses=witness.urls)
+        arrays = HandWrittenSites(tmp_path, [PairSpec("db", active_active=True, group="shop")], witnesses=witness.urls)
         arrays.name_sites()
         berlin = arrays.a
         paris = arrays.b
@@ -68,7 +68,7 @@ async def test_health_follows_the_loss_of_the_witness_and_of_a_site(tmp_path: Pa
 
 
 async def test_names_that_a_reload_sets_appear_in_the_messages_of_the_running_link_and_pairs(tmp_path: Path) -> None:
-    async with PairOfArrays(tmp_path, [PairSpec("db")]) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("db")]) as arrays:
         await arrays.create()
         arrays.name_sites()
         await manage(arrays.a.state, "config reload")
@@ -82,7 +82,7 @@ async def test_names_that_a_reload_sets_appear_in_the_messages_of_the_running_li
 
 
 async def test_either_site_reports_an_offline_volume_and_an_expiring_certificate(tmp_path: Path) -> None:
-    arrays = PairOfArrays(tmp_path, [PairSpec("db")])
+    arrays = HandWrittenSites(tmp_path, [PairSpec("db")])
     authority = Authority(tmp_path)
     arrays.name_sites()
     for array, serial, days in ((arrays.a, "30095", 365), (arrays.b, "30096", 10)):

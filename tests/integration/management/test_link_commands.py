@@ -29,7 +29,7 @@ from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.link_certificates import Authority
 from tests.support.management import local_cli, manage
-from tests.support.pair_of_arrays import BLOCK, PairOfArrays, pair_of_arrays, write_cdb
+from tests.support.pair_of_arrays import BLOCK, HandWrittenSites, pair_of_arrays, write_cdb
 
 ALL_CRASH_POINTS = bool(os.environ.get("PAIRVOL_ALL_CRASH_POINTS"))
 
@@ -205,7 +205,7 @@ async def test_refused_commands_change_nothing(
 async def test_hand_written_link_and_witness_are_not_changed(
     tmp_path: Path, witnesses: tuple[WitnessProcess, WitnessProcess]
 ) -> None:
-    arrays = PairOfArrays(tmp_path, (PairSpec("db"),), witnesses=("", witnesses[0].direct_url))
+    arrays = HandWrittenSites(tmp_path, (PairSpec("db"),), witnesses=("", witnesses[0].direct_url))
     authority = Authority(tmp_path)
     both = arrays.a, arrays.b
     for array in both:

@@ -18,7 +18,7 @@ from storage_model.protocol.pair_status import StatusFlag, VerifyState
 from target.testing.harness.processes import ProcessResult
 from target.testing.harness.waiting import wait_until
 from tests.support.management import local_cli, manage
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, HandWrittenSites
 
 pytestmark = pytest.mark.slow
 
@@ -29,7 +29,7 @@ SITES = tuple(FIRST_LBA)
 NEEDS_CONFIRMATION = "; to accept that, repeat it with --accept data:"
 
 
-class Sites(PairOfArrays):
+class Sites(HandWrittenSites):
     """The active/passive volumes db and log in the group db, with their primary at berlin."""
 
     def __init__(self, directory: Path) -> None:

@@ -12,7 +12,7 @@ from storage_model.pair.states import FenceLevel, PairRole
 from storage_model.standards.scsi_task import ScsiStatus
 from target.testing.harness.waiting import wait_until
 from tests.support.management import local_cli
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, until_protected
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, HandWrittenSites, until_protected
 from tests.support.pair_reservations import REGISTER, equal_tables
 
 _FLUSH = bytes.fromhex("35000000000000000000")
@@ -21,8 +21,8 @@ _QUEUE_DEPTH = 2
 
 
 @pytest.fixture
-async def arrays(tmp_path: Path) -> AsyncIterator[PairOfArrays]:
-    async with WitnessProcess(tmp_path) as witness, PairOfArrays(tmp_path, [], witnesses=witness.urls) as arrays:
+async def arrays(tmp_path: Path) -> AsyncIterator[HandWrittenSites]:
+    async with WitnessProcess(tmp_path) as witness, HandWrittenSites(tmp_path, [], witnesses=witness.urls) as arrays:
         await wait_until(lambda: "is up" in arrays.a.log and "is up" in arrays.b.log, what="the link")
         yield arrays
 
@@ -56,7 +56,7 @@ async def failing_no_command(arrays: Sequence[ArrayUnderTest], luns: Sequence[in
     assert failures == []
 
 
-async def test_active_active_volume_changes_its_settings_without_a_copy(arrays: PairOfArrays) -> None:
+async def test_active_active_volume_changes_its_settings_without_a_copy(arrays: HandWrittenSites) -> None:
     a = arrays.a
     b = arrays.b
     assert "can read stale data" in await run(a, "volume add db 4M --active-active --reads lease", status=2)
@@ -79,7 +79,7 @@ async def test_active_active_volume_changes_its_settings_without_a_copy(arrays: 
     assert "suspended" not in a.log[logged:] and "copying" not in a.log[logged:]
 
 
-async def test_active_active_volume_does_not_move_to_a_split_group(arrays: PairOfArrays) -> None:
+async def test_active_active_volume_does_not_move_to_a_split_group(arrays: HandWrittenSites) -> None:
     a = arrays.a
     await run(a, "volume add db 4M --active-active")
     await run(a, "volume add log 4M --active-active --group shop")
@@ -88,7 +88,7 @@ async def test_active_active_volume_does_not_move_to_a_split_group(arrays: PairO
     assert (await a.status(0)).group_name == "db"
 
 
-async def test_active_passive_volume_changes_its_settings_only_in_sync(arrays: PairOfArrays) -> None:
+async def test_active_passive_volume_changes_its_settings_only_in_sync(arrays: HandWrittenSites) -> None:
     a = arrays.a
     b = arrays.b
     await run(a, "volume add db 4M --active-passive")
@@ -104,7 +104,7 @@ async def test_active_passive_volume_changes_its_settings_only_in_sync(arrays: P
 
 
 @pytest.mark.slow
-async def test_move_of_an_active_active_primary_starts_with_a_planned_swap(arrays: PairOfArrays) -> None:
+async def test_move_of_an_active_active_primary_starts_with_a_planned_swap(arrays: HandWrittenSites) -> None:
     """Unlike a handover, the swap holds the commands of the peer's hosts."""
     a = arrays.a
     b = arrays.b

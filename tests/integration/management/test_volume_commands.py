@@ -23,7 +23,7 @@ from target.replication.resync.data_scan import MAX_SCAN_BYTES
 from target.state.site_files import SiteFiles
 from target.testing.harness.waiting import wait_until
 from tests.support.management import local_cli, manage
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, until_protected
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, HandWrittenSites, pair_of_arrays, until_protected
 from tests.support.pair_reservations import REGISTER, equal_tables
 from tests.support.site_records import mark_pending, store_pending
 
@@ -34,8 +34,8 @@ DATA = b"d" * BLOCK
 
 
 @pytest.fixture
-async def arrays(tmp_path: Path) -> AsyncIterator[PairOfArrays]:
-    async with WitnessProcess(tmp_path) as witness, PairOfArrays(tmp_path, [], witnesses=witness.urls) as arrays:
+async def arrays(tmp_path: Path) -> AsyncIterator[HandWrittenSites]:
+    async with WitnessProcess(tmp_path) as witness, HandWrittenSites(tmp_path, [], witnesses=witness.urls) as arrays:
         await wait_until(lambda: "is up" in arrays.a.log and "is up" in arrays.b.log, what="the link")
         yield arrays
 
@@ -63,7 +63,7 @@ async def register(array: ArrayUnderTest, lun: int, old: int, new: int) -> None:
 
 
 @pytest.mark.slow
-async def test_volume_joins_and_leaves_a_reserved_group_without_disturbing_it(arrays: PairOfArrays) -> None:
+async def test_volume_joins_and_leaves_a_reserved_group_without_disturbing_it(arrays: HandWrittenSites) -> None:
     a = arrays.a
     b = arrays.b
     added = await local_cli(b.state, "volume", "add", "db", "4M", "--active-active", "--group", "shop")
@@ -108,7 +108,7 @@ async def test_volume_joins_and_leaves_a_reserved_group_without_disturbing_it(ar
 
 @pytest.mark.slow
 async def test_store_that_is_too_large_to_check_is_overwritten_only_by_force(
-    arrays: PairOfArrays, tmp_path: Path
+    arrays: HandWrittenSites, tmp_path: Path
 ) -> None:
     size_bytes = MAX_SCAN_BYTES + (1 << 20)
     (tmp_path / "big.img").write_bytes(bytes(size_bytes))
@@ -122,7 +122,7 @@ async def test_store_that_is_too_large_to_check_is_overwritten_only_by_force(
 
 @pytest.mark.slow
 async def test_local_volume_is_paired_with_its_data_and_a_refusal_changes_nothing(
-    arrays: PairOfArrays, tmp_path: Path
+    arrays: HandWrittenSites, tmp_path: Path
 ) -> None:
     a = arrays.a
     b = arrays.b
@@ -177,7 +177,7 @@ async def test_local_volume_is_paired_with_its_data_and_a_refusal_changes_nothin
 
 
 @pytest.mark.slow
-async def test_unfinished_addition_is_hidden_and_reported_until_the_peer_is_back(arrays: PairOfArrays) -> None:
+async def test_unfinished_addition_is_hidden_and_reported_until_the_peer_is_back(arrays: HandWrittenSites) -> None:
     a = arrays.a
     b = arrays.b
     await add(a, "db", mode="active/passive")
@@ -222,7 +222,7 @@ async def test_hand_written_pair_is_handed_over_with_its_data_and_its_wwid(tmp_p
 
 
 @pytest.mark.slow
-async def test_repeating_the_command_after_a_kill_completes_it(arrays: PairOfArrays) -> None:
+async def test_repeating_the_command_after_a_kill_completes_it(arrays: HandWrittenSites) -> None:
     a = arrays.a
     b = arrays.b
     await add(a, "db", **SHOP)
@@ -261,7 +261,7 @@ async def test_repeating_the_command_after_a_kill_completes_it(arrays: PairOfArr
 
 
 @pytest.mark.slow
-async def test_concurrent_adds_from_both_sites_do_not_stall_another_volume(arrays: PairOfArrays) -> None:
+async def test_concurrent_adds_from_both_sites_do_not_stall_another_volume(arrays: HandWrittenSites) -> None:
     a = arrays.a
     b = arrays.b
     await add(a, "db", **SHOP)
@@ -288,7 +288,7 @@ async def test_concurrent_adds_from_both_sites_do_not_stall_another_volume(array
 
 
 @pytest.mark.slow
-async def test_volume_whose_removal_was_interrupted_is_not_added_again(arrays: PairOfArrays) -> None:
+async def test_volume_whose_removal_was_interrupted_is_not_added_again(arrays: HandWrittenSites) -> None:
     """Its store may be half erased."""
     await add(arrays.a, "solo", mode="local")
     await mark_pending(arrays.a, "solo", Pending.REMOVE)

@@ -25,7 +25,7 @@ from tests.support.management import local_cli, manage
 from tests.support.pair_of_arrays import (
     BLOCK,
     ArrayUnderTest,
-    PairOfArrays,
+    HandWrittenSites,
     PairOfManagedVolumes,
     pair_of_arrays,
     until_protected,
@@ -42,7 +42,7 @@ READ_CAPACITY_16 = bytes.fromhex("9e10 0000000000000000 00000020 0000")
 
 
 @pytest.fixture
-async def arrays(tmp_path: Path) -> AsyncIterator[PairOfArrays]:
+async def arrays(tmp_path: Path) -> AsyncIterator[HandWrittenSites]:
     """The active/active pair db of 4 MiB at LUN 0."""
     async with (
         WitnessProcess(tmp_path) as witness,
@@ -60,7 +60,7 @@ async def capacity(array: ArrayUnderTest, lun: int = 0) -> int:
     return (int.from_bytes((await array.execute(lun, READ_CAPACITY_16, b"", 32)).data_in[:8]) + 1) * BLOCK
 
 
-async def test_volume_grows_at_both_sites_and_bad_input_changes_nothing(arrays: PairOfArrays) -> None:
+async def test_volume_grows_at_both_sites_and_bad_input_changes_nothing(arrays: HandWrittenSites) -> None:
     a = arrays.a
     b = arrays.b
     record = SiteFiles(a.state).load_record()
@@ -144,7 +144,7 @@ async def test_pair_follows_its_enlarged_device_and_discards_old_content_of_the_
         assert image.read_bytes() == a.file("db") == bytes(12 * MIB)
 
 
-async def test_repeating_the_command_after_a_kill_completes_it(arrays: PairOfArrays) -> None:
+async def test_repeating_the_command_after_a_kill_completes_it(arrays: HandWrittenSites) -> None:
     sites = (arrays.a, arrays.b)
     draw = random.Random()
     started = time.monotonic()
@@ -171,7 +171,7 @@ async def test_repeating_the_command_after_a_kill_completes_it(arrays: PairOfArr
     assert "internal error" not in arrays.a.log + arrays.b.log
 
 
-async def test_thin_pairs_of_10_tib_are_grown_and_created_without_a_long_pause(arrays: PairOfArrays) -> None:
+async def test_thin_pairs_of_10_tib_are_grown_and_created_without_a_long_pause(arrays: HandWrittenSites) -> None:
     a = arrays.a
     b = arrays.b
 

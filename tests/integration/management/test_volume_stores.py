@@ -17,15 +17,15 @@ from target.configuration.volumes import MAX_NAME_LENGTH
 from target.state.site_files import SiteFiles
 from target.testing.harness.waiting import wait_until
 from tests.support.management import local_cli, manage
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, HandWrittenSites
 
 DATA = b"d" * BLOCK
 MIB = 1 << 20
 
 
 @pytest.fixture
-async def arrays(tmp_path: Path) -> AsyncIterator[PairOfArrays]:
-    async with PairOfArrays(tmp_path, []) as arrays:
+async def arrays(tmp_path: Path) -> AsyncIterator[HandWrittenSites]:
+    async with HandWrittenSites(tmp_path, []) as arrays:
         await wait_until(lambda: "is up" in arrays.a.log and "is up" in arrays.b.log, what="the link")
         yield arrays
 
@@ -39,7 +39,7 @@ async def list_usage(array: ArrayUnderTest) -> dict[str, int | None]:
 
 
 @pytest.mark.slow
-async def test_each_kind_of_local_store_is_served_after_a_restart(arrays: PairOfArrays, tmp_path: Path) -> None:
+async def test_each_kind_of_local_store_is_served_after_a_restart(arrays: HandWrittenSites, tmp_path: Path) -> None:
     a = arrays.a
     image = tmp_path / "install.iso"
     image.write_bytes(DATA.ljust(MIB, b"x"))
@@ -71,7 +71,9 @@ async def test_each_kind_of_local_store_is_served_after_a_restart(arrays: PairOf
 
 
 @pytest.mark.slow
-async def test_file_is_replicated_without_a_size_under_the_longest_names(arrays: PairOfArrays, tmp_path: Path) -> None:
+async def test_file_is_replicated_without_a_size_under_the_longest_names(
+    arrays: HandWrittenSites, tmp_path: Path
+) -> None:
     a = arrays.a
     b = arrays.b
     image = tmp_path / "old.img"
@@ -108,7 +110,7 @@ async def test_file_is_replicated_without_a_size_under_the_longest_names(arrays:
     assert list(await list_usage(a)) == list(await list_usage(b)) == [name]
 
 
-async def test_erase_leaves_a_file_alone_that_has_replaced_that_of_the_volume(arrays: PairOfArrays) -> None:
+async def test_erase_leaves_a_file_alone_that_has_replaced_that_of_the_volume(arrays: HandWrittenSites) -> None:
     await add(arrays.a, "old", "1M")
     (path := arrays.a.state / "old.img").unlink()
     path.write_bytes(DATA)
@@ -117,7 +119,9 @@ async def test_erase_leaves_a_file_alone_that_has_replaced_that_of_the_volume(ar
     assert path.read_bytes() == DATA
 
 
-async def test_array_starts_if_its_only_volume_is_lost_and_can_remove_it(arrays: PairOfArrays, tmp_path: Path) -> None:
+async def test_array_starts_if_its_only_volume_is_lost_and_can_remove_it(
+    arrays: HandWrittenSites, tmp_path: Path
+) -> None:
     (disk := tmp_path / "disk").mkdir()
     await add(arrays.a, "only", "1M", file=str(disk / "only.img"))
     await arrays.a.stop()
@@ -126,7 +130,7 @@ async def test_array_starts_if_its_only_volume_is_lost_and_can_remove_it(arrays:
     assert (await manage(arrays.a.state, "volume remove", name="only", force=True))["is_changed"]
 
 
-async def test_array_starts_after_a_stop_during_the_addition_of_an_unusable_store(arrays: PairOfArrays) -> None:
+async def test_array_starts_after_a_stop_during_the_addition_of_an_unusable_store(arrays: HandWrittenSites) -> None:
     await add(arrays.a, "good", "1M")
     await arrays.a.stop()
     files = SiteFiles(arrays.a.state)

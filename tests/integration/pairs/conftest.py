@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.configuration import PairSpec
-from tests.support.pair_of_arrays import PairOfArrays, pair_of_arrays
+from tests.support.pair_of_arrays import HandWrittenSites, pair_of_arrays
 
 
 @pytest.fixture
-async def arrays(tmp_path: Path) -> AsyncIterator[PairOfArrays]:
+async def arrays(tmp_path: Path) -> AsyncIterator[HandWrittenSites]:
     """Two connected arrays with the pair data in SMPL."""
     async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
         yield arrays

@@ -10,7 +10,7 @@ from storage_model.standards.scsi_target_port_groups import (
     set_target_port_groups,
 )
 from target.testing.harness.waiting import wait_until
-from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, sense_of
+from tests.support.pair_of_arrays import ArrayUnderTest, HandWrittenSites, sense_of
 
 REPORT = bytes.fromhex("a30a00000000000010000000")
 TEST_UNIT_READY = bytes(6)
@@ -28,7 +28,7 @@ async def reported(array: ArrayUnderTest) -> dict[int, AccessState]:
     return {group.group: group.state for group in decode_target_port_groups(outcome.data_in)}
 
 
-async def both_report(arrays: PairOfArrays, at_a: AccessState, at_b: AccessState) -> None:
+async def both_report(arrays: HandWrittenSites, at_a: AccessState, at_b: AccessState) -> None:
     """Wait until both arrays report ``at_a`` for array A's port group and ``at_b`` for array B's."""
 
     async def alike() -> bool:
@@ -38,7 +38,7 @@ async def both_report(arrays: PairOfArrays, at_a: AccessState, at_b: AccessState
 
 
 @pytest.mark.slow
-async def test_both_arrays_report_which_port_group_is_optimized(arrays: PairOfArrays) -> None:
+async def test_both_arrays_report_which_port_group_is_optimized(arrays: HandWrittenSites) -> None:
     await arrays.create()
     assert (await reported(arrays.a), await reported(arrays.b)) == ({1: OPTIMIZED}, {1: NON_OPTIMIZED})
     for array in (arrays.a, arrays.b):
@@ -68,7 +68,7 @@ async def test_both_arrays_report_which_port_group_is_optimized(arrays: PairOfAr
     await both_report(arrays, NON_OPTIMIZED, STANDBY)
 
 
-async def test_s_vol_is_not_ready_between_loss_of_the_peer_and_takeover(arrays: PairOfArrays) -> None:
+async def test_s_vol_is_not_ready_between_loss_of_the_peer_and_takeover(arrays: HandWrittenSites) -> None:
     """Otherwise multipath software would treat the path to the S-VOL as usable indefinitely."""
     await arrays.create()
     await arrays.b.until(0, PairState.PAIR)

@@ -19,7 +19,7 @@ from target.faults.proxy import CutMode
 from target.management.pair_control.takeover import TakeoverResult
 from target.testing.harness.waiting import wait_until
 from tests.support.cli import cli
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, HandWrittenSites, pair_of_arrays
 
 PAIRS = 16
 GROUP = PairOption.GROUP
@@ -33,18 +33,18 @@ async def statuses(array: ArrayUnderTest) -> list[PairStatus]:
     return [await array.status(lun) for lun in range(PAIRS)]
 
 
-async def create(arrays: PairOfArrays) -> None:
+async def create(arrays: HandWrittenSites) -> None:
     await arrays.a.control(0, PairOut.CREATE, GROUP)
     await mirroring(arrays)
 
 
-async def mirroring(arrays: PairOfArrays) -> None:
+async def mirroring(arrays: HandWrittenSites) -> None:
     for lun in range(PAIRS):
         for array in (arrays.a, arrays.b):
             await array.until(lun, PairState.PAIR)
 
 
-async def settled(arrays: PairOfArrays) -> PairRole:
+async def settled(arrays: HandWrittenSites) -> PairRole:
     """Wait until the arrays agree and no change is in doubt, then return the common role of array A's volumes."""
 
     async def agreed_snapshot() -> list[list[PairStatus]] | None:

@@ -22,7 +22,7 @@ from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
 from target.testing.harness.waiting import wait_until
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, write_cdb
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, HandWrittenSites, pair_of_arrays, write_cdb
 
 WORKERS = 8
 BLOCKS_EACH = 512
@@ -78,7 +78,7 @@ async def read_all(array: ArrayUnderTest) -> bytes:
     return bytes(content)
 
 
-async def one_crash(arrays: PairOfArrays, victim: ArrayUnderTest, writer: Writer) -> None:
+async def one_crash(arrays: HandWrittenSites, victim: ArrayUnderTest, writer: Writer) -> None:
     """Kill ``victim`` with writes in flight, restart it, and check every block on both arrays."""
     session = await arrays.a.connect("iqn.2026-11.org.pairvol:writer")
     await session.execute(0, bytes(6))

@@ -17,7 +17,7 @@ from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOut
 from target.faults.proxy import CutMode
-from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, pair_of_arrays
+from tests.support.pair_of_arrays import ArrayUnderTest, HandWrittenSites, pair_of_arrays
 
 RESYNC = PairOut.RESYNC
 SWAP = PairOut.SWAP_RESYNC
@@ -64,7 +64,7 @@ async def pair_in_state(directory: Path, role: str, state: str) -> AsyncIterator
         yield own
 
 
-async def hold_in_copy(arrays: PairOfArrays) -> None:
+async def hold_in_copy(arrays: HandWrittenSites) -> None:
     """Start an initial copy and silently cut the link, so that the pair stays in COPY until the link times out."""
     for lba in range(0, 16 << 11, 2048):
         await arrays.a.write(0, lba, bytes([lba >> 11 | 1]) * (1 << 20))

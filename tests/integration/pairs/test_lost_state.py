@@ -14,7 +14,7 @@ from storage_model.protocol.pair_cdb import PairOption, PairOut
 from target.faults.proxy import CutMode
 from target.testing.harness.waiting import wait_until
 from tests.support.cli import cli
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, sense_of
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, HandWrittenSites, pair_of_arrays, sense_of
 from tests.support.pair_reload import PAIR, VOLUME, both_linked, reload
 from tests.support.pair_reservations import equal_tables, read_wwid, register_and_reserve
 
@@ -170,7 +170,7 @@ async def test_witness_reveals_a_rebuilt_array_whose_pairs_are_added_by_reloads(
     sections = VOLUME.format(2), PAIR, "active_active = true\n"
     async with WitnessProcess(tmp_path) as witness:
         await witness.until_serving()
-        async with PairOfArrays(tmp_path, (DATA,), witnesses=witness.urls) as arrays:
+        async with HandWrittenSites(tmp_path, (DATA,), witnesses=witness.urls) as arrays:
             a = arrays.a
             for array in (a, arrays.b):
                 await reload(array, *sections)

@@ -10,7 +10,7 @@ from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.pair.timeouts import RECONNECT_GRACE_SECONDS
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from target.testing.harness.waiting import wait_until
-from tests.support.pair_of_arrays import BLOCK, PairOfArrays, pair_of_arrays, sense_of
+from tests.support.pair_of_arrays import BLOCK, HandWrittenSites, pair_of_arrays, sense_of
 
 IN_TRANSITION = (0x2, 0x040A)
 WRITE_PROTECTED = (0x7, 0x2700)
@@ -20,7 +20,7 @@ def block(text: str) -> bytes:
     return text.encode().ljust(BLOCK, b".")
 
 
-async def test_writes_before_and_after_creation_reach_the_s_vol(arrays: PairOfArrays) -> None:
+async def test_writes_before_and_after_creation_reach_the_s_vol(arrays: HandWrittenSites) -> None:
     await arrays.a.write(0, 3, block("before"))
     await arrays.create()
     assert (await arrays.a.write(0, 9, block("after"))).status == 0
@@ -30,14 +30,14 @@ async def test_writes_before_and_after_creation_reach_the_s_vol(arrays: PairOfAr
     assert (await arrays.b.read(0, 9)).data_in == block("after")
 
 
-async def test_s_vol_refuses_writes(arrays: PairOfArrays) -> None:
+async def test_s_vol_refuses_writes(arrays: HandWrittenSites) -> None:
     await arrays.create()
     assert sense_of(await arrays.b.write(0, 0, block("no"))) == WRITE_PROTECTED
     await arrays.a.control(0, PairOut.SPLIT)
     assert sense_of(await arrays.b.write(0, 0, block("no"))) == WRITE_PROTECTED
 
 
-async def test_resync_copies_only_the_regions_written_during_the_split(arrays: PairOfArrays) -> None:
+async def test_resync_copies_only_the_regions_written_during_the_split(arrays: HandWrittenSites) -> None:
     await arrays.create()
     await arrays.b.control(0, PairOut.SPLIT)  # either array accepts the command (¶31)
     await arrays.a.write(0, 1000, block("while suspended"))
@@ -50,7 +50,7 @@ async def test_resync_copies_only_the_regions_written_during_the_split(arrays: P
     assert arrays.equal()
 
 
-async def test_swap_resync_keeps_what_the_old_p_vol_acknowledged(arrays: PairOfArrays) -> None:
+async def test_swap_resync_keeps_what_the_old_p_vol_acknowledged(arrays: HandWrittenSites) -> None:
     await arrays.create()
     await arrays.a.control(0, PairOut.SPLIT)
     await arrays.a.write(0, 77, block("acknowledged by A"))
@@ -65,7 +65,7 @@ async def test_swap_resync_keeps_what_the_old_p_vol_acknowledged(arrays: PairOfA
     assert arrays.equal()
 
 
-async def test_swap_refused_when_both_sides_were_written(arrays: PairOfArrays) -> None:
+async def test_swap_refused_when_both_sides_were_written(arrays: HandWrittenSites) -> None:
     await arrays.create()
     await arrays.a.control(0, PairOut.SPLIT, PairOption.S_VOL_WRITABLE)
     assert (await arrays.a.write(0, 1, block("A's"))).status == 0
@@ -83,7 +83,7 @@ async def test_swap_refused_when_both_sides_were_written(arrays: PairOfArrays) -
     assert (await arrays.a.read(0, 1)).data_in == bytes(BLOCK)
 
 
-async def test_delete_leaves_two_independent_volumes(arrays: PairOfArrays) -> None:
+async def test_delete_leaves_two_independent_volumes(arrays: HandWrittenSites) -> None:
     await arrays.create()
     before = (await arrays.a.status(0)).epoch
     await arrays.b.control(0, PairOut.DELETE)
@@ -94,7 +94,7 @@ async def test_delete_leaves_two_independent_volumes(arrays: PairOfArrays) -> No
     assert not arrays.equal()
 
 
-async def test_expected_epoch_makes_a_verb_conditional(arrays: PairOfArrays) -> None:
+async def test_expected_epoch_makes_a_verb_conditional(arrays: HandWrittenSites) -> None:
     await arrays.create()
     await arrays.a.control(0, PairOut.SPLIT)
     read = (await arrays.a.status(0)).epoch
@@ -107,7 +107,7 @@ async def test_expected_epoch_makes_a_verb_conditional(arrays: PairOfArrays) -> 
     assert (await arrays.a.status(0)).state is PairState.PSUS
 
 
-async def test_link_loss_gives_psue_and_reconnection_resyncs(arrays: PairOfArrays) -> None:
+async def test_link_loss_gives_psue_and_reconnection_resyncs(arrays: HandWrittenSites) -> None:
     await arrays.create()
     await arrays.cut()
     await arrays.a.until(0, PairState.PSUE)

@@ -16,7 +16,7 @@ from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.standards.scsi_persistent_reservation import BasicParameters
 from target.testing.harness.waiting import wait_until
 from tests.support.client_tools import SUITES, run_suite
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, write_cdb
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, HandWrittenSites, pair_of_arrays, write_cdb
 from tests.support.pair_reservations import (
     CHECK,
     CONFLICT,
@@ -77,13 +77,13 @@ class Host:
 
 
 @pytest.fixture
-async def arrays(tmp_path: Path) -> AsyncIterator[PairOfArrays]:
+async def arrays(tmp_path: Path) -> AsyncIterator[HandWrittenSites]:
     async with pair_of_arrays(tmp_path, PairSpec("data0", "64MiB")) as made:
         await made.create()
         yield made
 
 
-async def two_hosts(arrays: PairOfArrays) -> tuple[Host, Host]:
+async def two_hosts(arrays: HandWrittenSites) -> tuple[Host, Host]:
     hosts = Host(arrays.a, "host-a", 0xA), Host(arrays.b, "host-b", 0xB)
     for each in hosts:
         await each.connect()
@@ -91,7 +91,7 @@ async def two_hosts(arrays: PairOfArrays) -> tuple[Host, Host]:
     return hosts
 
 
-async def test_reservation_made_at_one_array_is_enforced_at_both(arrays: PairOfArrays) -> None:
+async def test_reservation_made_at_one_array_is_enforced_at_both(arrays: HandWrittenSites) -> None:
     a, b = await two_hosts(arrays)
     assert await a.out(RESERVE, kind=EXCLUSIVE_ACCESS) == GOOD
     assert [await a.reads(), await b.reads()] == [GOOD, CONFLICT]
@@ -104,7 +104,7 @@ async def test_reservation_made_at_one_array_is_enforced_at_both(arrays: PairOfA
     assert await equal_tables(arrays) == (3, {(0xB, True)})
 
 
-async def test_reservation_survives_split_swap_and_restart(arrays: PairOfArrays) -> None:
+async def test_reservation_survives_split_swap_and_restart(arrays: HandWrittenSites) -> None:
     """This holds even without APTPL, because the loss of an array is not a power loss of the pair."""
     a, b = await two_hosts(arrays)
     assert await a.out(RESERVE, kind=WRITE_EXCLUSIVE_REGISTRANTS_ONLY) == GOOD
@@ -160,7 +160,7 @@ async def test_reservation_survives_a_group_takeover(tmp_path: Path) -> None:
         assert await equal_tables(arrays) == (3, {(0xB, True)})
 
 
-async def test_only_the_p_vol_array_changes_reservations_during_link_loss(arrays: PairOfArrays) -> None:
+async def test_only_the_p_vol_array_changes_reservations_during_link_loss(arrays: HandWrittenSites) -> None:
     """A cluster must be able to fence the lost site's node at the P-VOL. The S-VOL's site must not fence any node."""
     a, b = await two_hosts(arrays)
     assert await a.out(RESERVE, kind=EXCLUSIVE_ACCESS) == GOOD
@@ -194,7 +194,7 @@ async def stream(mine: Host, other: Host) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("victims", ["a", "b", "ab"])
-async def test_sigkill_during_preempts_leaves_equal_reservation_state(arrays: PairOfArrays, victims: str) -> None:
+async def test_sigkill_during_preempts_leaves_equal_reservation_state(arrays: HandWrittenSites, victims: str) -> None:
     """PRGENERATION must count every command that returned GOOD, and no command twice."""
     a, b = await two_hosts(arrays)
     for name in victims:
@@ -222,14 +222,14 @@ async def test_sigkill_during_preempts_leaves_equal_reservation_state(arrays: Pa
         assert (await equal_tables(arrays))[0] == generation + 1
 
 
-async def settled(arrays: PairOfArrays) -> bool:
+async def settled(arrays: HandWrittenSites) -> bool:
     """Return True if two consecutive polls of both arrays give the same reservation state."""
     before = [await full_status(array) for array in (arrays.a, arrays.b)]
     return before == [await full_status(array) for array in (arrays.a, arrays.b)]
 
 
 @pytest.mark.slow
-async def test_libiscsi_suites(arrays: PairOfArrays, require_tool: Callable[[str], str]) -> None:
+async def test_libiscsi_suites(arrays: HandWrittenSites, require_tool: Callable[[str], str]) -> None:
     """The suites get one URL per array and write through both, so the pair is split with a writable S-VOL.
 
     The reservation state is still replicated.

@@ -15,7 +15,7 @@ from target.testing.harness.waiting import wait_until
 from tests.support.array_process import identity
 from tests.support.cli import cli
 from tests.support.management import manage
-from tests.support.pair_of_arrays import ArrayUnderTest, PairOfArrays, pair_of_arrays, sense_of, write_cdb
+from tests.support.pair_of_arrays import ArrayUnderTest, HandWrittenSites, pair_of_arrays, sense_of, write_cdb
 
 HOST = "iqn.2026-11.org.example:host"
 NOT_SUPPORTED = (0x5, 0x2500)
@@ -44,7 +44,7 @@ async def write(session: IscsiSession) -> tuple[int, int] | None:
             return sense_of(outcome)
 
 
-async def take_over_stale_replica(arrays: PairOfArrays) -> None:
+async def take_over_stale_replica(arrays: HandWrittenSites) -> None:
     """Let array A write alone and die, and force a takeover at array B."""
     await arrays.a.control(0, PairOut.SPLIT)
     assert (await arrays.a.write(0, 0, DATA)).status == 0
@@ -55,7 +55,7 @@ async def take_over_stale_replica(arrays: PairOfArrays) -> None:
     await arrays.b.control(0, PairOut.TAKEOVER, PairOption.FORCE)
 
 
-async def test_volumes_share_a_wwid_only_while_paired(arrays: PairOfArrays) -> None:
+async def test_volumes_share_a_wwid_only_while_paired(arrays: HandWrittenSites) -> None:
     first = await disk(arrays.a)
     second = await disk(arrays.b)
     assert first != second
@@ -65,7 +65,7 @@ async def test_volumes_share_a_wwid_only_while_paired(arrays: PairOfArrays) -> N
     assert await disk(arrays.a) == first and await disk(arrays.b) == second
 
 
-async def test_host_must_be_reattached_before_writing_to_a_volume_whose_wwid_changed(arrays: PairOfArrays) -> None:
+async def test_host_must_be_reattached_before_writing_to_a_volume_whose_wwid_changed(arrays: HandWrittenSites) -> None:
     """The volume no longer holds the file system that the host has mounted."""
     at_a = await arrays.a.connect(HOST)
     at_b = await arrays.b.connect(HOST)
@@ -87,7 +87,9 @@ async def test_host_must_be_reattached_before_writing_to_a_volume_whose_wwid_cha
 
 
 @pytest.mark.parametrize("logs_out", [False, True])
-async def test_host_of_the_lost_array_is_rejected_after_a_stale_takeover(arrays: PairOfArrays, logs_out: bool) -> None:
+async def test_host_of_the_lost_array_is_rejected_after_a_stale_takeover(
+    arrays: HandWrittenSites, logs_out: bool
+) -> None:
     """The host has never used array B, which knows it only from array A, and has restarted since."""
     await arrays.create()
     at_a = await arrays.a.connect(HOST)
@@ -102,7 +104,7 @@ async def test_host_of_the_lost_array_is_rejected_after_a_stale_takeover(arrays:
     assert await write(at_b) is None
 
 
-async def test_stale_takeover_rejects_the_known_hosts_that_a_pattern_admits(arrays: PairOfArrays) -> None:
+async def test_stale_takeover_rejects_the_known_hosts_that_a_pattern_admits(arrays: HandWrittenSites) -> None:
     """The host had logged out, but may have logged in at array A again without the knowledge of array B."""
     rules = f'[[access]]\ninitiator = "{OPERATOR}"\nadmin = true\n[[access]]\ninitiator = "iqn.2026-11.org.example:*"\n'
     arrays.b.config.write_text(arrays.b.config.read_text() + rules)
@@ -113,7 +115,7 @@ async def test_stale_takeover_rejects_the_known_hosts_that_a_pattern_admits(arra
     assert await write(await arrays.b.connect("iqn.2026-11.org.example:recovery")) is None
 
 
-async def test_logout_ends_the_attachment_at_the_former_peer_too(arrays: PairOfArrays) -> None:
+async def test_logout_ends_the_attachment_at_the_former_peer_too(arrays: HandWrittenSites) -> None:
     """Array B cannot report its own logout, because the pair no longer exists."""
     await arrays.create()
     at_b = await arrays.b.connect(HOST)
@@ -147,7 +149,7 @@ async def test_array_that_lost_its_state_serves_a_different_wwid(tmp_path: Path,
         assert await disk(arrays.a) == good != await disk(arrays.b)
 
 
-async def swap_and_delete(arrays: PairOfArrays) -> tuple[object, ...]:
+async def swap_and_delete(arrays: HandWrittenSites) -> tuple[object, ...]:
     """Create the pair, swap the P-VOL to array B and delete the pair. Return the identity that hosts know."""
     await arrays.create()
     known = await disk(arrays.a)
@@ -175,7 +177,7 @@ async def reload(array: ArrayUnderTest, text: str) -> None:
 
 
 @pytest.mark.slow
-async def test_volumes_of_a_deleted_pair_keep_their_wwids(arrays: PairOfArrays) -> None:
+async def test_volumes_of_a_deleted_pair_keep_their_wwids(arrays: HandWrittenSites) -> None:
     """This also holds without the [[pairs]] section. Otherwise the former P-VOL would serve stale data as the disk."""
     known = await swap_and_delete(arrays)
     left = await disk(arrays.a)
@@ -206,7 +208,7 @@ async def test_volumes_of_a_deleted_pair_keep_their_wwids(arrays: PairOfArrays) 
     assert (await disk(arrays.a), await disk(arrays.b)) == (left, known)
 
 
-async def test_volume_that_replaces_one_of_a_deleted_pair_gets_a_new_wwid(arrays: PairOfArrays) -> None:
+async def test_volume_that_replaces_one_of_a_deleted_pair_gets_a_new_wwid(arrays: HandWrittenSites) -> None:
     """The original volume is still served at another LUN, and multipath software would merge the two."""
     known = await swap_and_delete(arrays)
     left = await disk(arrays.a)

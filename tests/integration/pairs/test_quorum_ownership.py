@@ -15,7 +15,7 @@ from storage_model.pair.states import PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus
 from target.testing.harness.waiting import wait_until
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, sense_of, write_cdb
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, HandWrittenSites, sense_of, write_cdb
 
 ISID = bytes.fromhex("00023d0000aa")
 CONFLICT = 0x18
@@ -52,8 +52,8 @@ class Host:
 
 
 @asynccontextmanager
-async def armed_quorum(directory: Path) -> AsyncIterator[tuple[PairOfArrays, Host, Host]]:
-    arrays = PairOfArrays(directory, [PairSpec("quorum", fence="data", quorum=True)])
+async def armed_quorum(directory: Path) -> AsyncIterator[tuple[HandWrittenSites, Host, Host]]:
+    arrays = HandWrittenSites(directory, [PairSpec("quorum", fence="data", quorum=True)])
     for array in (arrays.a, arrays.b):
         rule = section("[[access]]", addresses=["127.0.0.0/8"], admin=True, shim=False)
         array.config.write_text(array.config.read_text() + rule)

@@ -10,14 +10,14 @@ from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from target.testing.harness.waiting import wait_until
 from tests.support.link_certificates import Authority
-from tests.support.pair_of_arrays import BLOCK, PairOfArrays
+from tests.support.pair_of_arrays import BLOCK, HandWrittenSites
 from tests.support.pair_reload import reload
 
 MISMATCH = "could not reconnect after an interruption"
 
 
 async def test_reload_adds_the_link_and_then_replaces_the_contents_of_its_certificates(tmp_path: Path) -> None:
-    arrays = PairOfArrays(tmp_path, (PairSpec("data"),))
+    arrays = HandWrittenSites(tmp_path, (PairSpec("data"),))
     a = arrays.a
     b = arrays.b
 

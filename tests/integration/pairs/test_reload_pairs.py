@@ -12,7 +12,7 @@ from storage_model.pair.protection import Protection
 from storage_model.pair.states import FenceLevel, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from target.testing.harness.waiting import wait_until
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, HandWrittenSites, pair_of_arrays
 from tests.support.pair_reload import PAIR, VOLUME, both_linked, reload, write
 
 SERIAL_NUMBER = bytes.fromhex("1201 80 00ff 00")
@@ -24,7 +24,7 @@ async def capacity(array: ArrayUnderTest, lun: int = 7) -> int:
     return (int.from_bytes((await array.execute(lun, CAPACITY, b"", 8)).data_in[:4]) + 1) * BLOCK
 
 
-async def until_capacity(arrays: PairOfArrays, size_bytes: int, lun: int = 7) -> None:
+async def until_capacity(arrays: HandWrittenSites, size_bytes: int, lun: int = 7) -> None:
     async def has_grown() -> bool:
         return await capacity(arrays.a, lun) == await capacity(arrays.b, lun) == size_bytes
 
@@ -32,7 +32,7 @@ async def until_capacity(arrays: PairOfArrays, size_bytes: int, lun: int = 7) ->
 
 
 @pytest.fixture
-async def arrays(tmp_path: Path) -> AsyncIterator[PairOfArrays]:
+async def arrays(tmp_path: Path) -> AsyncIterator[HandWrittenSites]:
     """Two arrays with one pair in PAIR, and an unpaired volume at array A."""
     async with pair_of_arrays(tmp_path, PairSpec("first")) as arrays:
         await arrays.create()
@@ -42,7 +42,7 @@ async def arrays(tmp_path: Path) -> AsyncIterator[PairOfArrays]:
 
 
 @pytest.mark.parametrize("a_first", [True, False])
-async def test_reload_adds_a_pair_to_a_volume_in_use(arrays: PairOfArrays, *, a_first: bool) -> None:
+async def test_reload_adds_a_pair_to_a_volume_in_use(arrays: HandWrittenSites, *, a_first: bool) -> None:
     a = arrays.a
     b = arrays.b
     disk = (await a.execute(7, SERIAL_NUMBER, b"", 255)).data_in
@@ -72,7 +72,7 @@ async def test_reload_adds_a_pair_to_a_volume_in_use(arrays: PairOfArrays, *, a_
     assert (await a.status(0)).state is PairState.PAIR and "is suspended" not in a.log + b.log
 
 
-async def test_reload_removes_a_pair_only_after_it_is_deleted(arrays: PairOfArrays) -> None:
+async def test_reload_removes_a_pair_only_after_it_is_deleted(arrays: HandWrittenSites) -> None:
     a = arrays.a
     b = arrays.b
     for array in (a, b):
@@ -100,7 +100,7 @@ async def test_reload_removes_a_pair_only_after_it_is_deleted(arrays: PairOfArra
     assert (await a.status(0)).state is PairState.PAIR
 
 
-async def test_reload_of_both_arrays_changes_the_group_and_the_fence_level(arrays: PairOfArrays) -> None:
+async def test_reload_of_both_arrays_changes_the_group_and_the_fence_level(arrays: HandWrittenSites) -> None:
     a = arrays.a
     b = arrays.b
     await reload(a, VOLUME.format(2), PAIR)
@@ -122,7 +122,7 @@ async def test_reload_of_both_arrays_changes_the_group_and_the_fence_level(array
     await wait_until(has_changed, what="the new settings")
 
 
-async def test_new_pair_does_not_share_a_group_that_the_other_mode_is_leaving(arrays: PairOfArrays) -> None:
+async def test_new_pair_does_not_share_a_group_that_the_other_mode_is_leaving(arrays: HandWrittenSites) -> None:
     a = arrays.a
     b = arrays.b
     for array in (a, b):
@@ -140,7 +140,9 @@ async def test_new_pair_does_not_share_a_group_that_the_other_mode_is_leaving(ar
 @pytest.mark.slow
 @pytest.mark.parametrize("fence", ["never", "data"])
 @pytest.mark.parametrize("a_first", [True, False])
-async def test_a_mirrored_volume_grows_while_it_is_written(arrays: PairOfArrays, *, a_first: bool, fence: str) -> None:
+async def test_a_mirrored_volume_grows_while_it_is_written(
+    arrays: HandWrittenSites, *, a_first: bool, fence: str
+) -> None:
     """No write fails. The pair keeps its state, and has the old size until the second reload."""
     a = arrays.a
     b = arrays.b
@@ -171,7 +173,7 @@ async def test_a_mirrored_volume_grows_while_it_is_written(arrays: PairOfArrays,
     assert "-> suspended" not in a.log + b.log
 
 
-async def test_a_reload_that_fails_leaves_the_pairs_as_they_were(arrays: PairOfArrays) -> None:
+async def test_a_reload_that_fails_leaves_the_pairs_as_they_were(arrays: HandWrittenSites) -> None:
     a = arrays.a
     b = arrays.b
     for array in (a, b):
@@ -186,7 +188,7 @@ async def test_a_reload_that_fails_leaves_the_pairs_as_they_were(arrays: PairOfA
     await b.until(7, PairState.PAIR)
 
 
-async def test_pair_grows_after_a_reload_at_one_array_and_a_restart_of_the_other(arrays: PairOfArrays) -> None:
+async def test_pair_grows_after_a_reload_at_one_array_and_a_restart_of_the_other(arrays: HandWrittenSites) -> None:
     a = arrays.a
     b = arrays.b
     for array in (a, b):

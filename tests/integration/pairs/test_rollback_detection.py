@@ -17,7 +17,7 @@ from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import StatusFlag
 from target.testing.harness.waiting import wait_until
 from tests.support.management import manage
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays, pair_of_arrays, sense_of
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, HandWrittenSites, pair_of_arrays, sense_of
 
 OLD = b"O" * BLOCK
 NEW = b"N" * BLOCK
@@ -32,7 +32,7 @@ def stored_generation(state: Path, whose: str) -> int:
         return int(metadata.execute(f"SELECT generation FROM {whose}").fetchone()[0])  # noqa: S608 (a constant)
 
 
-async def restore_backup(arrays: PairOfArrays, array: ArrayUnderTest, *, missing: str = "") -> None:
+async def restore_backup(arrays: HandWrittenSites, array: ArrayUnderTest, *, missing: str = "") -> None:
     """Kill the array, and restore its state directory from a backup that lacks one replicated write with no dirty bit.
 
     The file of the volume ``missing`` is not restored.
@@ -56,7 +56,7 @@ async def restore_backup(arrays: PairOfArrays, array: ArrayUnderTest, *, missing
     shutil.copytree(backup, array.state, ignore=shutil.ignore_patterns(f"{missing}.vol", f"{missing}.img"))
 
 
-async def roll_back(arrays: PairOfArrays, array: ArrayUnderTest, *, missing: str = "") -> None:
+async def roll_back(arrays: HandWrittenSites, array: ArrayUnderTest, *, missing: str = "") -> None:
     """Call :func:`restore_backup`, start the array, and wait for the link."""
     await restore_backup(arrays, array, missing=missing)
     await array.start()
@@ -64,7 +64,7 @@ async def roll_back(arrays: PairOfArrays, array: ArrayUnderTest, *, missing: str
         await arrays.linked()
 
 
-async def test_s_vol_restored_from_a_backup_gets_a_full_resync(arrays: PairOfArrays) -> None:
+async def test_s_vol_restored_from_a_backup_gets_a_full_resync(arrays: HandWrittenSites) -> None:
     await arrays.create()
     await roll_back(arrays, arrays.b)
     status = await arrays.a.status(0)
@@ -76,7 +76,7 @@ async def test_s_vol_restored_from_a_backup_gets_a_full_resync(arrays: PairOfArr
 
 
 @pytest.mark.slow
-async def test_rollback_invalidates_the_snapshots_of_an_unpaired_volume(arrays: PairOfArrays) -> None:
+async def test_rollback_invalidates_the_snapshots_of_an_unpaired_volume(arrays: HandWrittenSites) -> None:
     await arrays.create()
     await manage(arrays.b.state, "volume add", name="scratch", size="1MiB")
     await manage(arrays.b.state, "snapshot create", name="scratch", snapshot="s")
@@ -100,7 +100,7 @@ async def test_rollback_invalidates_the_snapshots_of_an_offline_volume(tmp_path:
         )
 
 
-async def test_restored_p_vol_does_not_serve_a_host_that_is_faster_than_the_peer(arrays: PairOfArrays) -> None:
+async def test_restored_p_vol_does_not_serve_a_host_that_is_faster_than_the_peer(arrays: HandWrittenSites) -> None:
     await arrays.create()
     await restore_backup(arrays, arrays.a)
     os.kill(arrays.b.process.pid, signal.SIGSTOP)
@@ -115,7 +115,7 @@ async def test_restored_p_vol_does_not_serve_a_host_that_is_faster_than_the_peer
     assert sense_of(outcome) == MANUAL_INTERVENTION_REQUIRED
 
 
-async def test_p_vol_restored_from_a_backup_rejects_io_until_resynced_from_the_s_vol(arrays: PairOfArrays) -> None:
+async def test_p_vol_restored_from_a_backup_rejects_io_until_resynced_from_the_s_vol(arrays: HandWrittenSites) -> None:
     await arrays.create()
     await roll_back(arrays, arrays.a)
     assert sense_of(await arrays.a.read(0, 8)) == MANUAL_INTERVENTION_REQUIRED
@@ -131,7 +131,7 @@ async def test_p_vol_restored_from_a_backup_rejects_io_until_resynced_from_the_s
 @pytest.mark.slow
 @pytest.mark.parametrize("is_state_restored", [False, True])
 async def test_resync_of_a_rolled_back_p_vol_from_a_stale_s_vol_stops_the_hosts(
-    arrays: PairOfArrays, is_state_restored: bool
+    arrays: HandWrittenSites, is_state_restored: bool
 ) -> None:
     """If the state directory is restored too, only the S-VOL's array still knows of the unreplicated write."""
     await arrays.create()
@@ -186,7 +186,7 @@ async def test_edited_configuration_takes_the_volume_offline(tmp_path: Path) -> 
         await arrays.linked()
 
 
-async def test_blank_replacement_file_is_marked_rolled_back(arrays: PairOfArrays) -> None:
+async def test_blank_replacement_file_is_marked_rolled_back(arrays: HandWrittenSites) -> None:
     await arrays.create()
     assert (await arrays.a.write(0, 8, NEW)).status == 0
     await arrays.b.stop()
@@ -205,7 +205,7 @@ async def test_blank_replacement_file_is_marked_rolled_back(arrays: PairOfArrays
 @pytest.mark.slow
 @pytest.mark.parametrize(("in_place", "killed"), [(False, False), (True, False), (False, True)])
 async def test_restored_volume_file_with_the_same_identity_is_marked_rolled_back(
-    arrays: PairOfArrays, tmp_path: Path, in_place: bool, killed: bool
+    arrays: HandWrittenSites, tmp_path: Path, in_place: bool, killed: bool
 ) -> None:
     """The state directory is current, so no dirty bit covers the write that the backup lacks."""
     await arrays.create()
@@ -234,7 +234,7 @@ async def test_restored_volume_file_with_the_same_identity_is_marked_rolled_back
 
 @pytest.mark.slow
 @pytest.mark.parametrize("killed", [False, True])
-async def test_truncated_and_extended_volume_is_marked_rolled_back(arrays: PairOfArrays, killed: bool) -> None:
+async def test_truncated_and_extended_volume_is_marked_rolled_back(arrays: HandWrittenSites, killed: bool) -> None:
     """Otherwise it would serve zeros, and a resync would copy them over the good replica."""
     await arrays.create()
     assert (await arrays.a.write(0, 8000, NEW)).status == 0

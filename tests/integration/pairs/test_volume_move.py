@@ -24,7 +24,7 @@ from tests.support.management import local_cli, manage
 from tests.support.pair_of_arrays import (
     BLOCK,
     ArrayUnderTest,
-    PairOfArrays,
+    HandWrittenSites,
     PairOfManagedVolumes,
     pair_of_arrays,
     sense_of,
@@ -35,7 +35,7 @@ RECORD = b"precious".ljust(BLOCK, b".")
 
 
 @pytest.fixture
-async def managed(tmp_path: Path) -> AsyncIterator[PairOfArrays]:
+async def managed(tmp_path: Path) -> AsyncIterator[HandWrittenSites]:
     """Two arrays with the pair data from ``volume add``."""
     async with PairOfManagedVolumes(tmp_path, PairSpec("data")) as arrays:
         yield arrays
@@ -80,7 +80,7 @@ async def writing(*paths: tuple[ArrayUnderTest, int]) -> AsyncIterator[None]:
         await asyncio.gather(*tasks)
 
 
-async def until_failover_ready(arrays: PairOfArrays) -> None:
+async def until_failover_ready(arrays: HandWrittenSites) -> None:
     async def has_arbiter() -> bool:
         return all([(await array.status(0)).arbiter is not Arbiter.NONE for array in (arrays.a, arrays.b)])
 
@@ -116,7 +116,7 @@ async def test_both_replicas_of_a_group_member_are_replaced_under_io(tmp_path: P
 
 
 @pytest.mark.slow
-async def test_p_vol_is_not_rebuilt_from_an_s_vol_that_was_written_after_the_split(managed: PairOfArrays) -> None:
+async def test_p_vol_is_not_rebuilt_from_an_s_vol_that_was_written_after_the_split(managed: HandWrittenSites) -> None:
     await managed.a.control(0, PairOut.SPLIT, PairOption.S_VOL_WRITABLE)
     await managed.b.until(0, PairState.PSUS)
     await write(managed.b, 0, 7, RECORD)
@@ -177,7 +177,7 @@ async def test_refusals_change_nothing_and_a_named_file_survives_a_restart(tmp_p
 @pytest.mark.parametrize("is_managed", [False, True])
 async def test_missing_p_vol_files_of_an_offline_group_are_rebuilt(tmp_path: Path, is_managed: bool) -> None:
     specs = [PairSpec(name, group="db") for name in ("data", "log")]
-    async with PairOfManagedVolumes(tmp_path, *specs) if is_managed else PairOfArrays(tmp_path, specs) as arrays:
+    async with PairOfManagedVolumes(tmp_path, *specs) if is_managed else HandWrittenSites(tmp_path, specs) as arrays:
         a = arrays.a
         b = arrays.b
         if not is_managed:
@@ -249,7 +249,7 @@ async def test_disk_that_hangs_during_a_restore_is_replaced(
 
 
 @pytest.mark.slow
-async def test_repeated_command_completes_after_a_kill(managed: PairOfArrays, tmp_path: Path) -> None:
+async def test_repeated_command_completes_after_a_kill(managed: HandWrittenSites, tmp_path: Path) -> None:
     a = managed.a
     b = managed.b
     await write(a, 0, 7, RECORD)
@@ -283,7 +283,7 @@ async def wait_for_advice(array: ArrayUnderTest, command: str = "volume move") -
     return fix
 
 
-async def follow_advice(arrays: PairOfArrays, fix: Fix) -> None:
+async def follow_advice(arrays: HandWrittenSites, fix: Fix) -> None:
     """Run the advised command as it is printed, and wait until both sites are healthy."""
     done = await local_cli(arrays.a.state, *fix.command.split()[1:])
     assert done.status == 0, done
@@ -296,7 +296,7 @@ async def follow_advice(arrays: PairOfArrays, fix: Fix) -> None:
 
 
 @pytest.mark.slow
-async def test_intact_hand_written_replica_is_not_moved(arrays: PairOfArrays, tmp_path: Path) -> None:
+async def test_intact_hand_written_replica_is_not_moved(arrays: HandWrittenSites, tmp_path: Path) -> None:
     with pytest.raises(UserError, match="has not been created"):
         await replace(arrays.a, arrays.a)
     await arrays.create()
@@ -310,7 +310,7 @@ async def test_intact_hand_written_replica_is_not_moved(arrays: PairOfArrays, tm
 @pytest.mark.parametrize("site", ["a", "b"])
 @pytest.mark.parametrize("is_emptied", [False, True], ids=["missing", "blank"])
 async def test_advice_rebuilds_the_lost_disk_of_a_hand_written_pair(
-    arrays: PairOfArrays, site: str, is_emptied: bool
+    arrays: HandWrittenSites, site: str, is_emptied: bool
 ) -> None:
     lost = arrays.a if site == "a" else arrays.b
     await arrays.create()

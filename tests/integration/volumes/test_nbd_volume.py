@@ -19,7 +19,7 @@ from target.volumes.nbd_volume import MAX_UNFLUSHED_BYTES, NbdVolume
 from tests.support.array_process import running_array
 from tests.support.disk_user import GOOD, DiskUser
 from tests.support.management import manage
-from tests.support.pair_of_arrays import PairOfArrays
+from tests.support.pair_of_arrays import HandWrittenSites
 from tests.support.snapshot_array import running
 
 X = b"x" * 4096
@@ -171,7 +171,7 @@ async def test_missing_read_only_or_shrunken_export_is_rejected(
 async def test_volume_add_serves_an_export_and_replicates_one(server: Server, tmp_path: Path) -> None:
     server.file.write_bytes(X.ljust(1 << 20, b"\0"))
     await server.start("nbdkit", "file", server.file)
-    async with PairOfArrays(tmp_path, []) as arrays:
+    async with HandWrittenSites(tmp_path, []) as arrays:
         a = arrays.a
         b = arrays.b
         await wait_until(lambda: "is up" in a.log and "is up" in b.log, what="the link")
@@ -209,7 +209,7 @@ async def test_atomic_write_to_a_secondary_is_completed_or_reported_after_both_s
     await server.start("nbdkit", *slowly)
     data = X * 64
     write_atomic = bytes.fromhex(f"9c00 0000000000000000 0000 {len(data) // 512:04x} 0000")
-    async with PairOfArrays(tmp_path, []) as arrays:
+    async with HandWrittenSites(tmp_path, []) as arrays:
         a = arrays.a
         b = arrays.b
         await wait_until(lambda: "is up" in a.log and "is up" in b.log, what="the link")

@@ -19,7 +19,7 @@ from storage_model.protocol.pair_cdb import PairOption, PairOut
 from target.testing.harness.waiting import wait_until
 from tests.support.array_process import running_array
 from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
-from tests.support.pair_of_arrays import PairOfArrays, pair_of_arrays, write_cdb
+from tests.support.pair_of_arrays import HandWrittenSites, pair_of_arrays, write_cdb
 
 PORTAL = "--portal", "127.0.0.1:0"
 SLOWEST_SECONDS = 0.25
@@ -78,7 +78,7 @@ async def test_stalled_disk_delays_only_its_own_volume(
 
 
 @asynccontextmanager
-async def pairs_with_an_s_vol_on(disk: Path, directory: Path) -> AsyncIterator[tuple[PairOfArrays, IscsiSession]]:
+async def pairs_with_an_s_vol_on(disk: Path, directory: Path) -> AsyncIterator[tuple[HandWrittenSites, IscsiSession]]:
     """Yield two arrays and a session with the P-VOLs' array. Only the S-VOL of LUN 0 is on ``disk``."""
     state = directory / "state-b"
     state.mkdir()

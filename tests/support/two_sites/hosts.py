@@ -5,7 +5,7 @@ import asyncio
 from storage_model.standards.scsi_task import ScsiStatus
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from tests.support.two_sites.array import Site, block
-from tests.support.two_sites.pairs import TwoSites
+from tests.support.two_sites.pairs import InMemorySites
 
 
 async def execute(site: Site, cdb: str, data: bytes = b"") -> TaskOutcome:
@@ -39,7 +39,7 @@ async def release(site: Site) -> None:
     assert (await execute(site, "170000000000")).status is ScsiStatus.GOOD
 
 
-async def write_with_retry(pair: TwoSites, site: Site, lba: int, text: str) -> None:
+async def write_with_retry(pair: InMemorySites, site: Site, lba: int, text: str) -> None:
     """Write one block, retrying on NOT READY, ALUA transition (2/04/0A) as Linux does."""
     while (outcome := await execute(site, f"2a00{lba:08x}00000100", block(text))).status is not ScsiStatus.GOOD:
         assert outcome.sense[2] & 0x0F == 2 and outcome.sense[12:14] == b"\x04\x0a"

@@ -1,7 +1,8 @@
 """Two arrays with their link and witness in one event loop: the fixture for tests of replication and failover.
 
-``TwoSites`` holds any number of pairs. ``Pair``, ``ActiveActive`` and ``Group`` configure the usual ones. A test can
-cut the link at a chosen frame, stall or fail a disk, time out pair requests, and crash an array. It needs virtual time.
+``InMemorySites`` holds any number of pairs. ``Pair``, ``ActiveActive`` and ``Group`` configure the usual ones. A test
+can cut the link at a chosen frame, stall or fail a disk, time out pair requests, and crash an array. It needs virtual
+time.
 """
 
 import asyncio
@@ -25,7 +26,7 @@ _PAUSE_SECONDS = 0.08
 """Longer than the pauses within an operation, such as a copy, and shorter than every timeout."""
 
 
-class TwoSites:
+class InMemorySites:
     """Arrays A and B, without pairs until :meth:`configure` is called."""
 
     def __init__(self, witness: Witness | None = None) -> None:
@@ -157,7 +158,7 @@ class TwoSites:
             self.check_agreement()
 
 
-class Pair(TwoSites):
+class Pair(InMemorySites):
     """One pair, whose sides are ``a`` and ``b``."""
 
     def __init__(
@@ -221,7 +222,7 @@ async def active_active_pair(*, mirror: bool = True, quorum: bool = False) -> As
         yield pair
 
 
-class Group(TwoSites):
+class Group(InMemorySites):
     """One consistency group at the arrays ``a`` and ``b``. ``pairs`` maps each name to True for a quorum volume."""
 
     def __init__(

@@ -31,7 +31,7 @@ from target.volumes.network_volume import DoneCallback
 from tests.support.cli import cli
 from tests.support.disk_user import GOOD, NO_MEDIUM, NO_SPACE, SECONDS, TRY_AGAIN, result_of
 from tests.support.management import manage
-from tests.support.pair_of_arrays import PairOfArrays
+from tests.support.pair_of_arrays import HandWrittenSites
 from tests.system.ceph.gateways import Gateways
 from tests.system.ceph.small_ceph import OSDS
 
@@ -238,7 +238,7 @@ async def test_last_request_of_a_burst_completes(gateways: Gateways) -> None:
 async def test_rbd_pair_survives_resync_and_takeover(sites: str, gateways: Gateways, tmp_path: Path) -> None:
     images = {"a": Gateways(gateways.ceph, tmp_path), "b": gateways}
     backends = {site: {"rbd": images[site].image, "ceph_conf": gateways.ceph.conf} for site in sites}
-    arrays = PairOfArrays(tmp_path, [PairSpec("data", "64MiB", backends=backends)])
+    arrays = HandWrittenSites(tmp_path, [PairSpec("data", "64MiB", backends=backends)])
     data = os.urandom(1 << 16)
 
     async def content() -> bytes:
@@ -269,7 +269,7 @@ async def test_rbd_pair_survives_resync_and_takeover(sites: str, gateways: Gatew
 
 
 async def test_volume_add_takes_the_size_of_the_image(gateways: Gateways, tmp_path: Path) -> None:
-    async with PairOfArrays(tmp_path, []) as arrays:
+    async with HandWrittenSites(tmp_path, []) as arrays:
         await wait_until(lambda: "is up" in arrays.a.log and "is up" in arrays.b.log, what="the link")
         options: dict[str, Any] = {"rbd": gateways.image, "ceph_conf": str(gateways.ceph.conf)}
         added = await manage(arrays.a.state, "volume add", name="db", mode="active/passive", **options)

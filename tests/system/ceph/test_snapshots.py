@@ -26,7 +26,7 @@ from target.testing.harness.waiting import wait_until
 from tests.support.cli import cli
 from tests.support.disk_user import GOOD, SECONDS
 from tests.support.management import local_cli
-from tests.support.pair_of_arrays import PairOfArrays, read_cdb
+from tests.support.pair_of_arrays import HandWrittenSites, read_cdb
 from tests.support.snapshot_storage import FakeCatalog, FakeSideFiles, Power
 from tests.system.ceph.gateways import Gateways
 
@@ -132,7 +132,7 @@ async def test_searches_of_a_large_image_find_its_data_and_skip_absent_objects(
 
 async def test_paired_image_restores_its_resync_image_and_a_snapshot(gateways: Gateways, tmp_path: Path) -> None:
     backends = {"b": {"rbd": gateways.image, "ceph_conf": gateways.ceph.conf}}
-    arrays = PairOfArrays(tmp_path, [PairSpec("data", "64MiB", copy_rate="1MiB", backends=backends)])
+    arrays = HandWrittenSites(tmp_path, [PairSpec("data", "64MiB", copy_rate="1MiB", backends=backends)])
 
     async def content() -> bytes:
         return (await asyncio.to_thread(gateways.content)).rstrip(b"\0")

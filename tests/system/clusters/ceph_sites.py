@@ -10,7 +10,7 @@ from target.testing.harness.arrays import ArrayProgram
 from target.testing.harness.processes import ProcessResult
 from target.testing.harness.waiting import wait_until
 from tests.system.ceph.small_ceph import OSDS, small_ceph
-from tests.system.clusters.sites import SITES, THIRD_PLACE, Sites, address
+from tests.system.clusters.sites import SITES, THIRD_PLACE, ClusterSites, address
 
 
 def portal(site: int) -> str:
@@ -21,7 +21,7 @@ def target(site: int) -> str:
     return f"iqn.2026-11.org.pairvol:site-{'ab'[site]}"
 
 
-class CephSites(Sites):
+class CephSites(ClusterSites):
     """Sites backed by one RBD image. The active gateway takes the role of the P-VOL's array.
 
     Gateways have no replication link and so do not join each other. They are started as in ``target/docs/ceph.md``.

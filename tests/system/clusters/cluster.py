@@ -11,7 +11,7 @@ from pathlib import Path
 from target.testing.harness.waiting import WaitTimeout, wait_until
 from tests.system.clusters.ceph_sites import CephSites
 from tests.system.clusters.records import Acknowledged, active, parse
-from tests.system.clusters.sites import SITES, Sites
+from tests.system.clusters.sites import SITES, ClusterSites
 from tests.system.linux.debian_testing import debian_testing
 from tests.system.linux.guest import Guest, Step, StepFailed
 from tests.system.linux.guest_files import GUEST_PACKAGES, GuestFiles, guest_files
@@ -61,7 +61,7 @@ class Kind:
     services: list[set[int]] = field(default_factory=lambda: [{0, 1}])
     files: list[set[int]] = field(default_factory=lambda: [{0, 1}])
     timeout_seconds: float = 150.0
-    sites: type[Sites] = Sites
+    sites: type[ClusterSites] = ClusterSites
     system: System = System.STABLE
 
 
@@ -94,7 +94,7 @@ KINDS = {
 class Host:
     """A cluster node that can be killed and rebooted. ``site`` (0 or 1) is also its host number in records."""
 
-    def __init__(self, site: int, kind: Kind, files: GuestFiles, sites: Sites) -> None:
+    def __init__(self, site: int, kind: Kind, files: GuestFiles, sites: ClusterSites) -> None:
         self.site = site
         self._kind = kind
         self._files = files
@@ -191,7 +191,7 @@ class Host:
 class Cluster:
     """Two hosts and their storage. Create it with :meth:`start`."""
 
-    def __init__(self, kind: Kind, sites: Sites, hosts: Sequence[Host]) -> None:
+    def __init__(self, kind: Kind, sites: ClusterSites, hosts: Sequence[Host]) -> None:
         self.kind = kind
         self.sites = sites
         self.hosts = hosts

@@ -14,7 +14,7 @@ from target.testing.harness.waiting import wait_until
 from tests.support.pages import page
 from tests.system.clusters.cluster import GUEST_SCRIPTS, System
 from tests.system.clusters.records import Acknowledged, active, parse
-from tests.system.clusters.sites import SITE_NAMES, SITES, Sites
+from tests.system.clusters.sites import SITE_NAMES, SITES, ClusterSites
 from tests.system.linux.guest import Guest
 from tests.system.linux.guest_files import GuestFiles, run_tool
 from tests.system.linux.guide_machines import PLACEHOLDERS, Command, list_commands, make_setup_script
@@ -24,7 +24,7 @@ POLL_SECONDS = 3.0
 """Interval between the polls that run a command in a guest."""
 
 
-class EmptySites(Sites):
+class EmptySites(ClusterSites):
     """Two sites with a witness, and at first without volumes."""
 
     async def _begin(self) -> None:
@@ -50,7 +50,7 @@ class Node:
 
     guest: Guest
 
-    def __init__(self, site: int, files: GuestFiles, sites: Sites) -> None:
+    def __init__(self, site: int, files: GuestFiles, sites: ClusterSites) -> None:
         self.site = site
         self.name = f"node{site + 1}"
         self.address = f"192.0.2.{101 + site}"
@@ -103,7 +103,7 @@ class Node:
 class QuorumCluster:
     """The sites and the nodes. ``wwid`` is that of the data volume."""
 
-    def __init__(self, sites: Sites, nodes: list[Node]) -> None:
+    def __init__(self, sites: ClusterSites, nodes: list[Node]) -> None:
         self.sites = sites
         self.nodes = nodes
         self.wwid = ""

@@ -36,7 +36,7 @@ def address(site: int) -> str:
 
 
 @dataclass
-class Sites:
+class ClusterSites:
     """The storage and network of sites 0 and 1. Guest 1 is at site 0. Create it with :meth:`start`."""
 
     directory: Path
@@ -46,7 +46,7 @@ class Sites:
     _witness: ChildProcess | None = None
 
     @classmethod
-    async def start(cls, directory: Path) -> "Sites":
+    async def start(cls, directory: Path) -> "ClusterSites":
         """Start the network, witness and arrays, and wait until the pair is failover-ready."""
         sites = cls(directory, await Namespace.make("switches", directory, *_switches()))
         try:

@@ -10,7 +10,7 @@ from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import Arbiter, PairRole
 from storage_model.protocol.pair_status import StatusFlag
 from target.testing.harness.waiting import wait_until
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, PairOfArrays
+from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, HandWrittenSites
 from tests.system.linux.failing_disk import FailingDisk, failing_disk
 
 SYNCHRONIZE_CACHE = bytes((0x35, *bytes(9)))
@@ -38,7 +38,7 @@ async def durably(array: ArrayUnderTest, page: int, text: bytes) -> None:
 async def test_p_vol_disk_failure_fails_over_with_all_flushed_data(tmp_path: Path, disk: FailingDisk) -> None:
     witness = WitnessProcess(tmp_path)
     await witness.start()
-    arrays = PairOfArrays(tmp_path, (PairSpec("data0", active_active=True),), witnesses=witness.urls)
+    arrays = HandWrittenSites(tmp_path, (PairSpec("data0", active_active=True),), witnesses=witness.urls)
     (tmp_path / "state-a").mkdir()
     (tmp_path / "state-a" / "data0.vol").symlink_to(disk.directory / "data0.vol")
     try:

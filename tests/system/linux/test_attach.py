@@ -9,7 +9,7 @@ import pytest_asyncio
 
 from tests.system.clusters.cluster import System
 from tests.system.clusters.quorum_cluster import EmptySites, Node
-from tests.system.clusters.sites import SITES, Sites, address
+from tests.system.clusters.sites import SITES, ClusterSites, address
 from tests.system.linux.guest import StepFailed
 from tests.system.linux.guide_machines import PLACEHOLDERS, list_commands, make_setup_script
 
@@ -20,14 +20,14 @@ PORTALS = ["10.99.0.1:3260,1", "10.99.0.2:3260,2"]
 
 
 @pytest_asyncio.fixture(loop_scope="session")
-async def sites(require_root: None, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Sites]:
+async def sites(require_root: None, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[ClusterSites]:
     sites = await EmptySites.start(tmp_path_factory.mktemp("attach"))
     yield sites
     await sites.stop()
 
 
 @pytest_asyncio.fixture(loop_scope="session")
-async def node(sites: Sites) -> AsyncIterator[Node]:
+async def node(sites: ClusterSites) -> AsyncIterator[Node]:
     async with AsyncExitStack() as stack:
         node = Node(0, stack.enter_context(System.STABLE.files()), sites)
         stack.push_async_callback(node.kill)
@@ -37,7 +37,7 @@ async def node(sites: Sites) -> AsyncIterator[Node]:
 
 
 @pytest_asyncio.fixture(loop_scope="session")
-async def wwid(sites: Sites) -> str:
+async def wwid(sites: ClusterSites) -> str:
     """The WWID of the active/active volume ``db``."""
     added = await sites.cli(0, "volume", "add", "db", "64M", "--active-active")
     return str(PLACEHOLDERS["WWID"].findall(added)[0])
@@ -64,7 +64,7 @@ async def run_twice(node: Node, printed: str, first: str = "") -> None:
     await node.run("\n".join(["set -x", first, *commands, *commands]))
 
 
-async def test_host_that_discovers_survives_the_loss_of_either_site(sites: Sites, node: Node, wwid: str) -> None:
+async def test_host_that_discovers_survives_the_loss_of_either_site(sites: ClusterSites, node: Node, wwid: str) -> None:
     """one discovery and one login, a second discovery, a reboot, and the loss of each site"""
     printed = await sites.cli(0, "host", "add", HOST, "--volume", "db")
     settings = "".join(re.findall(r"(?m)^node\.\S+ = .*\n", printed))
@@ -99,7 +99,9 @@ async def test_host_that_discovers_survives_the_loss_of_either_site(sites: Sites
         await until_two_paths(node, wwid)
 
 
-async def test_printed_commands_can_be_repeated_and_survive_a_reboot(sites: Sites, node: Node, wwid: str) -> None:
+async def test_printed_commands_can_be_repeated_and_survive_a_reboot(
+    sites: ClusterSites, node: Node, wwid: str
+) -> None:
     """the commands for a new host, a new secret, a larger volume and a restore, each twice"""
     printed = await sites.cli(0, "host", "add", HOST, "--volume", "db", "--mutual")
     await node.run(make_setup_script(printed))
@@ -131,7 +133,7 @@ async def test_printed_commands_can_be_repeated_and_survive_a_reboot(sites: Site
         await run_twice(node, printed)  # with the old secret
 
 
-async def test_commands_for_a_shim_can_be_repeated_and_survive_a_reboot(sites: Sites, node: Node) -> None:
+async def test_commands_for_a_shim_can_be_repeated_and_survive_a_reboot(sites: ClusterSites, node: Node) -> None:
     """the commands that set up a shim, move it to the other site and remove it, each twice"""
     await sites.cli(0, "volume", "add", "quorum", "16M", "--quorum")
     await run_twice(node, await sites.cli(0, "host", "add", HOST, "--volume", "quorum", "--near", "berlin"))

@@ -20,7 +20,7 @@ _NODE1 = "iqn.1993-08.org.debian:node1"
 _URL = re.compile(r"iscsi://(?P<PORTAL>[\d.:]+)/(?P<TARGET>[^/\s]+)/(?P<LUN>\d+)")
 
 
-class Sites:
+class GuideReader:
     """The machines berlin, paris and oslo, the witness, and the values of the placeholders in the commands."""
 
     def __init__(self, machines: dict[str, ArrayMachine], witness: ChildProcess, directory: Path) -> None:
@@ -60,7 +60,7 @@ class Sites:
 
 
 @pytest.fixture
-async def sites(tmp_path: Path, require_root: None, require_tool: Callable[[str], str]) -> AsyncIterator[Sites]:
+async def sites(tmp_path: Path, require_root: None, require_tool: Callable[[str], str]) -> AsyncIterator[GuideReader]:
     """Three empty machines, and a running witness."""
     require_tool("qemu-io")
     async with AsyncExitStack() as cleanup:
@@ -72,12 +72,12 @@ async def sites(tmp_path: Path, require_root: None, require_tool: Callable[[str]
         for site, number in (("berlin", 1), ("paris", 2), ("oslo", 7)):
             machines[site] = await ArrayMachine.plug_in(site, f"192.0.2.{number}", network, tmp_path)
             cleanup.push_async_callback(machines[site].stop)
-        sites = Sites(machines, witness, tmp_path)
+        sites = GuideReader(machines, witness, tmp_path)
         sites.values["WITNESS_TOKEN"] = token
         yield sites
 
 
-async def test_image_backup_is_restored_at_both_sites(sites: Sites) -> None:
+async def test_image_backup_is_restored_at_both_sites(sites: GuideReader) -> None:
     await sites.follow("running-two-sites", "Set up two sites")
     await sites.run_io("berlin", 0, "write -P 0x55 510 1")  # the signature of an MBR, which the import recognizes
     await sites.run_io("berlin", 0, "write -P 0xaa 511 1")
@@ -95,7 +95,7 @@ async def test_image_backup_is_restored_at_both_sites(sites: Sites) -> None:
     await sites.run_io("paris", int(lun), "read -P 1 1M 1M")
 
 
-async def test_vault_undoes_a_mistake_and_outlives_both_sites(sites: Sites) -> None:
+async def test_vault_undoes_a_mistake_and_outlives_both_sites(sites: GuideReader) -> None:
     await sites.follow("running-two-sites", "Set up two sites")
     await sites.run_io("berlin", 0, "write -P 8 0 1M")
     await sites.follow("backup", "Schedule snapshots")
@@ -119,7 +119,7 @@ async def test_vault_undoes_a_mistake_and_outlives_both_sites(sites: Sites) -> N
         await sites.until_health(site, "HEALTHY")
 
 
-async def test_backup_is_monitored_rehearsed_thinned_out_and_ended(sites: Sites) -> None:
+async def test_backup_is_monitored_rehearsed_thinned_out_and_ended(sites: GuideReader) -> None:
     await sites.follow("running-two-sites", "Set up two sites")
     await sites.run_io("berlin", 0, "write -P 8 0 1M")
     await sites.follow("backup", "Back up to a vault")
@@ -138,7 +138,7 @@ async def test_backup_is_monitored_rehearsed_thinned_out_and_ended(sites: Sites)
     await sites.follow("snapshots", "Groups")
 
 
-async def test_restored_machine_is_resynced_and_then_decommissioned(sites: Sites) -> None:
+async def test_restored_machine_is_resynced_and_then_decommissioned(sites: GuideReader) -> None:
     paris = sites.machines["paris"]
     await sites.follow("running-two-sites", "Set up two sites")
     await paris.array.stop()
@@ -167,7 +167,7 @@ async def test_restored_machine_is_resynced_and_then_decommissioned(sites: Sites
     await sites.run_io("berlin", 0, "read -P 3 0 1M")
 
 
-async def test_takeover_split_brain_and_failback(sites: Sites) -> None:
+async def test_takeover_split_brain_and_failback(sites: GuideReader) -> None:
     berlin = sites.machines["berlin"].array
     paris = sites.machines["paris"].array
     await sites.follow("running-two-sites", "Set up two sites")
@@ -195,7 +195,9 @@ async def change_address(machine: ArrayMachine, address: str) -> None:
     await machine.namespace.run("ip", "address", "add", f"{address}/24", "dev", "eth0")
 
 
-async def test_site_moves_to_a_new_machine_address_and_disk(sites: Sites, require_tool: Callable[[str], str]) -> None:
+async def test_site_moves_to_a_new_machine_address_and_disk(
+    sites: GuideReader, require_tool: Callable[[str], str]
+) -> None:
     require_tool("rsync")
     new = sites.machines["new"] = sites.machines["oslo"]
     await change_address(new, "192.0.2.22")
@@ -223,7 +225,7 @@ async def test_site_moves_to_a_new_machine_address_and_disk(sites: Sites, requir
     assert re.search(r"late .*\bvalid", await sites.run(Command("new", "pairvol snapshot list")))
 
 
-async def test_replica_and_local_volume_move_to_a_new_disk(sites: Sites) -> None:
+async def test_replica_and_local_volume_move_to_a_new_disk(sites: GuideReader) -> None:
     for command in list_commands("running-two-sites", "Set up two sites"):
         await sites.run(Command(command.machine, command.text.replace("100G", "8M")))
     await sites.run(Command("berlin", "pairvol volume add scratch 1M --local"))
@@ -237,7 +239,7 @@ async def test_replica_and_local_volume_move_to_a_new_disk(sites: Sites) -> None
     assert re.search(r"early .*\bvalid", await sites.run(Command("berlin", "pairvol snapshot list")))
 
 
-async def test_backups_continue_at_the_new_address_of_a_vault(sites: Sites) -> None:
+async def test_backups_continue_at_the_new_address_of_a_vault(sites: GuideReader) -> None:
     await sites.run(Command("berlin", "pairvol init --systemd berlin --address 192.0.2.1"))
     await sites.run(Command("berlin", "pairvol volume add db 1M --local --group shop"))
     await sites.follow("backup", "Back up to a vault")
@@ -251,7 +253,7 @@ async def test_backups_continue_at_the_new_address_of_a_vault(sites: Sites) -> N
         await sites.until_health(site, "HEALTHY")
 
 
-async def test_witness_moves_to_a_new_address(sites: Sites) -> None:
+async def test_witness_moves_to_a_new_address(sites: GuideReader) -> None:
     await sites.follow("running-two-sites", "Set up two sites")
     await sites.witness.end()
     await sites.run(Command("oslo", "cp -a witness-192.0.2.9 moved"))

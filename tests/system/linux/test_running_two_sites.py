@@ -56,7 +56,7 @@ def list_procedures() -> dict[str, list[Command]]:
     }
 
 
-class Installation:
+class MachinesUnderLoad:
     """The guide's machines by name, and the values of its placeholders. ``cleanup`` stops everything."""
 
     def __init__(self, directory: Path, cleanup: AsyncExitStack) -> None:
@@ -160,7 +160,7 @@ async def test_every_procedure_keeps_hosts_writing(
     (directory := linux_directory / "guide").mkdir()
     (_, setup), *routine = list_procedures().items()
     async with AsyncExitStack() as cleanup:
-        installation = Installation(directory, cleanup)
+        installation = MachinesUnderLoad(directory, cleanup)
         await installation.start(linux_files)
         for command in setup:
             await installation.run(command)

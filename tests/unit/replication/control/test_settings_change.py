@@ -15,14 +15,14 @@ from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import BLOCK, Site, block, sleep
 from tests.support.two_sites.hosts import execute, read, reserve, write, write_with_retry
 from tests.support.two_sites.link import answers_proposal, is_type
-from tests.support.two_sites.pairs import ActiveActive, Pair, TwoSites
+from tests.support.two_sites.pairs import ActiveActive, InMemorySites, Pair
 
 _SEEK_TO_START = "010000000000"
 
 
-def _make_sites(*, active_active: bool) -> TwoSites:
+def _make_sites(*, active_active: bool) -> InMemorySites:
     """Return sites with the groups ``old`` (``data`` and ``log``) and ``other`` (``index``)."""
-    sites = TwoSites()
+    sites = InMemorySites()
     for pair, group in (("data", "old"), ("log", "old"), ("index", "other")):
         sites.configure(pair, group, active_active=active_active)
     for array in sites.arrays:
@@ -30,7 +30,7 @@ def _make_sites(*, active_active: bool) -> TwoSites:
     return sites
 
 
-def _sides(sites: TwoSites, pair: str) -> list[Site]:
+def _sides(sites: InMemorySites, pair: str) -> list[Site]:
     return [array.members[pair] for array in sites.arrays]
 
 
@@ -39,7 +39,7 @@ def _configure(sides: list[Site], **changes: Any) -> None:
         side.configure(**changes)
 
 
-async def _until_in_force(sites: TwoSites) -> None:
+async def _until_in_force(sites: InMemorySites) -> None:
     def is_done(site: Site) -> bool:
         replica = site.replica
         is_protected = replica.is_failover_ready or not site.identity.is_active_active
@@ -104,7 +104,7 @@ async def test_active_active_pair_gets_the_primary_and_the_arbiter_of_its_new_gr
 @pytest.mark.parametrize("groups", [("two", "one"), ("new", "one"), ("two", "new")])
 @pytest.mark.parametrize("last", ["active", "passive"])
 async def test_pairs_of_different_modes_never_share_a_tiebreak(groups: tuple[str, str], last: str) -> None:
-    sites = TwoSites()
+    sites = InMemorySites()
     sites.configure("active", "one", active_active=True)
     sites.configure("passive", "two")
     async with sites:

@@ -9,12 +9,12 @@ from storage_model.pair.states import FenceLevel, PairState
 from target.replication.resync import resync_queue
 from target.replication.resync.copy_task import CopyTask
 from tests.support.two_sites.array import no_delay
-from tests.support.two_sites.pairs import TwoSites
+from tests.support.two_sites.pairs import InMemorySites
 
 PLAIN = "abcde"
 
 
-class Storm(TwoSites):
+class Storm(InMemorySites):
     """Suspended pairs that have reconnected. Each copy waits for its event, and the queue's timer for ``ticks``."""
 
     def __init__(self) -> None:
