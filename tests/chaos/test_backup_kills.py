@@ -26,7 +26,7 @@ from target.model.backup.protocol import LIST, ListRequest, RecoveryPoint, Vault
 from target.testing.harness.waiting import wait_until
 from tests.support.backups import SECONDS, SIZE_BYTES, SitesWithVault, find_volume, running_installation, using
 from tests.support.fake_disk import FakeDisk
-from tests.support.pair_of_arrays import write_cdb
+from tests.support.hand_written_sites import write_cdb
 from tests.support.vault_bench import as_image
 
 KILLS = int(os.environ.get("BACKUP_KILLS", "2"))

@@ -41,7 +41,7 @@ from tests.simulation.management.cell import CellFailed, Lab
 from tests.simulation.management.world import MACHINES, START_SECONDS, VAULT, Backup, World
 from tests.support.fake_disk import FakeDisk
 from tests.support.fault_commands import write_cdb
-from tests.support.pair_of_arrays import BLOCK, read_cdb
+from tests.support.hand_written_sites import BLOCK, read_cdb
 from tests.support.vault_bench import as_image
 
 _KINDS = Kind.ACTIVE_ACTIVE, Kind.REPLICATED

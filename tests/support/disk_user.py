@@ -6,7 +6,7 @@ from initiator_shim.initiator.command_executor import execute_with_ua_retry, par
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
 from target.testing.harness.waiting import wait_until
-from tests.support.pair_of_arrays import read_cdb, write_cdb
+from tests.support.hand_written_sites import read_cdb, write_cdb
 
 GOOD = 0x00
 CONFLICT = 0x18

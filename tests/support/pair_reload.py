@@ -3,7 +3,7 @@
 import asyncio
 
 from tests.support.array_process import reload_by_signal
-from tests.support.pair_of_arrays import ArrayUnderTest, HandWrittenSites
+from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
 
 VOLUME = '[[volumes]]\nname = "later"\nlun = 7\nsize = "{}MiB"\nfile = "later.vol"\n'
 PAIR = '[[pairs]]\nname = "later"\nvolume = "later"\n'

@@ -2,7 +2,7 @@
 
 from storage_model.standards.scsi_persistent_reservation import FullStatus, decode_full_status
 from storage_model.standards.scsi_task import ScsiStatus
-from tests.support.pair_of_arrays import (
+from tests.support.hand_written_sites import (
     ArrayUnderTest,
     HandWrittenSites,
     sense_of,

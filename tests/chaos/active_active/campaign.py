@@ -22,7 +22,7 @@ from target.testing.harness.waiting import wait_until
 from tests.chaos.active_active import pausable_array
 from tests.chaos.active_active.history import Operation, around, first_impossible
 from tests.chaos.active_active.hosts import BLOCKS, Host
-from tests.support.pair_of_arrays import ArrayUnderTest, HandWrittenSites
+from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
 
 HOSTS_PER_SITE = 5
 HEALING_SECONDS = 40.0

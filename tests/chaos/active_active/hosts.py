@@ -11,7 +11,7 @@ from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.chaos.active_active.history import EMPTY, Kind, Operation
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, write_cdb
+from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, write_cdb
 
 BLOCKS = 16
 """Number of test blocks. Each is one 4 KiB page, so that commands take the fast path and are forwarded in batches."""

@@ -11,7 +11,7 @@ from storage_model.pair.states import Arbiter, PairRole, PairState
 from storage_model.standards.scsi_task import ScsiStatus
 from target.testing.harness.waiting import wait_until
 from tests.support.cli import cli
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, HandWrittenSites, sense_of, until_protected
+from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, sense_of, until_protected
 from tests.support.witnesses import each_witness  # noqa: F401 - a fixture
 
 DEADLINE = 60.0

@@ -17,7 +17,7 @@ from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.standards.scsi_task import ScsiStatus
 from target.testing.harness.waiting import wait_until
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, HandWrittenSites
+from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites
 
 MIB = 1 << 20
 LINK_BYTES_PER_SECOND = 5e6

@@ -17,8 +17,8 @@ from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.standards.scsi_task import ScsiStatus
 from target.replication.witness.store import WitnessEndpoint
 from target.testing.harness.waiting import wait_until
+from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, until_protected
 from tests.support.link_certificates import Authority
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, HandWrittenSites, until_protected
 from tests.support.witnesses import enable_authentication
 
 LUNS = range(256)

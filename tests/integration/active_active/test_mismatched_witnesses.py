@@ -8,7 +8,7 @@ from scripts.harness.configuration import PairSpec
 from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import Arbiter
 from target.testing.harness.waiting import wait_until
-from tests.support.pair_of_arrays import BLOCK, HandWrittenSites
+from tests.support.hand_written_sites import BLOCK, HandWrittenSites
 
 
 @pytest.mark.slow

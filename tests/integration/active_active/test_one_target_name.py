@@ -18,7 +18,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.management.setup import commands
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
-from tests.support.pair_of_arrays import write_cdb
+from tests.support.hand_written_sites import write_cdb
 from tests.support.pair_reservations import PREEMPT, REGISTER, RESERVE, WRITE_EXCLUSIVE_REGISTRANTS_ONLY
 
 TARGET = "iqn.2003-01.org.example:shop"

@@ -22,8 +22,8 @@ from storage_model.pair.states import Arbiter
 from storage_model.standards.scsi_task import ScsiStatus
 from target.state.metadata_store import MetadataStore
 from target.testing.harness.waiting import wait_until
+from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, sense_of, write_cdb
 from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, HandWrittenSites, sense_of, write_cdb
 
 LIMIT_SECONDS = {"full": 5.0, "failing": 5.0, "frozen": 15.0}
 _REGION_BLOCKS = 128

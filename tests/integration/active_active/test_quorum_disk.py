@@ -10,7 +10,7 @@ from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import Arbiter
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from target.testing.harness.waiting import wait_until
-from tests.support.pair_of_arrays import BLOCK, HandWrittenSites, write_cdb
+from tests.support.hand_written_sites import BLOCK, HandWrittenSites, write_cdb
 from tests.support.shims import GOOD, RESERVATION_CONFLICT, RESERVE_6, shim
 
 DEADLINE = 60.0

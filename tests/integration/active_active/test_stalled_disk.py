@@ -11,8 +11,8 @@ from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import Arbiter, PairRole, PairState
 from storage_model.standards.scsi_task import ScsiStatus
 from target.testing.harness.waiting import wait_until
+from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites, sense_of
 from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
-from tests.support.pair_of_arrays import ArrayUnderTest, HandWrittenSites, sense_of
 
 WITHIN_SECONDS = 12.0
 """Limit for the failover, which takes 6 to 7 s. The margin allows for a busy CPU."""

@@ -34,7 +34,7 @@ from tests.support.array_command import (
     run,
 )
 from tests.support.array_process import HOST, STOP_SECONDS, ArrayProcess, running_array
-from tests.support.pair_of_arrays import write_cdb
+from tests.support.hand_written_sites import write_cdb
 from tests.support.raw_initiator import RawInitiator
 
 READ_CAPACITY_10 = b"\x25" + bytes(9)

@@ -16,10 +16,10 @@ from target.testing.harness.processes import free_port, running
 from target.testing.harness.waiting import wait_until
 from tests.support.array_process import running_array
 from tests.support.cli import cli
+from tests.support.hand_written_sites import HandWrittenSites, write_cdb
 from tests.support.link_certificates import Authority
 from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
 from tests.support.management import manage
-from tests.support.pair_of_arrays import HandWrittenSites, write_cdb
 
 pytestmark = pytest.mark.slow
 

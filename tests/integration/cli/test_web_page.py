@@ -27,8 +27,8 @@ from target.testing.harness.processes import free_port, running
 from target.testing.harness.waiting import wait_until
 from tests.support.backups import RARELY, scribble
 from tests.support.browser import DEADLINE_SECONDS, Browser, open_browser
+from tests.support.hand_written_sites import write_cdb
 from tests.support.management import TIMEOUT_SECONDS, connect_admin, manage
-from tests.support.pair_of_arrays import write_cdb
 from tests.support.quorum_sites import quorum_sites, send
 from tests.support.shims import RESERVE_6
 

@@ -22,7 +22,7 @@ from target.catalog.versions import CatalogVersion
 from target.configuration.volumes import Pending
 from target.testing.harness.processes import ChildProcess
 from target.testing.harness.waiting import wait_until
-from tests.support.pair_of_arrays import write_cdb
+from tests.support.hand_written_sites import write_cdb
 from tests.support.site_records import store_pending
 
 pytestmark = pytest.mark.slow

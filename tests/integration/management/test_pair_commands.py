@@ -17,8 +17,8 @@ from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import StatusFlag, VerifyState
 from target.testing.harness.processes import ProcessResult
 from target.testing.harness.waiting import wait_until
+from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites
 from tests.support.management import local_cli, manage
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, HandWrittenSites
 
 pytestmark = pytest.mark.slow
 

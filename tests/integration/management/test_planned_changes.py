@@ -11,8 +11,8 @@ from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import FenceLevel, PairRole
 from storage_model.standards.scsi_task import ScsiStatus
 from target.testing.harness.waiting import wait_until
+from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, until_protected
 from tests.support.management import local_cli
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, HandWrittenSites, until_protected
 from tests.support.pair_reservations import REGISTER, equal_tables
 
 _FLUSH = bytes.fromhex("35000000000000000000")

@@ -15,9 +15,9 @@ from storage_model.pair.states import PairRole
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from target.model.health.report import Health
 from target.testing.harness.waiting import WaitTimeout, wait_until
+from tests.support.hand_written_sites import BLOCK, read_cdb, write_cdb
 from tests.support.health import format_health
 from tests.support.pages import page
-from tests.support.pair_of_arrays import BLOCK, read_cdb, write_cdb
 from tests.support.quorum_sites import QUORUM_LUN, QuorumSites, quorum_sites, send
 from tests.support.shims import RELEASE_6, RESERVE_6
 

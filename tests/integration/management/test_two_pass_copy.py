@@ -14,7 +14,7 @@ from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite
 from target.model.health.report import Level
 from target.replication.witness.key_file import KeyDatabase
 from target.testing.harness.waiting import wait_until
-from tests.support.pair_of_arrays import BLOCK, write_cdb
+from tests.support.hand_written_sites import BLOCK, write_cdb
 
 
 def copy_like_rsync(source: Path, copy: Path) -> None:

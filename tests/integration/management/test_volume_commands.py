@@ -22,8 +22,14 @@ from target.configuration.volumes import Pending
 from target.replication.resync.data_scan import MAX_SCAN_BYTES
 from target.state.site_files import SiteFiles
 from target.testing.harness.waiting import wait_until
+from tests.support.hand_written_sites import (
+    BLOCK,
+    ArrayUnderTest,
+    HandWrittenSites,
+    hand_written_sites,
+    until_protected,
+)
 from tests.support.management import local_cli, manage
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, HandWrittenSites, pair_of_arrays, until_protected
 from tests.support.pair_reservations import REGISTER, equal_tables
 from tests.support.site_records import mark_pending, store_pending
 
@@ -200,7 +206,7 @@ async def test_unfinished_addition_is_hidden_and_reported_until_the_peer_is_back
 @pytest.mark.slow
 async def test_hand_written_pair_is_handed_over_with_its_data_and_its_wwid(tmp_path: Path) -> None:
     """The procedure of configuration.md."""
-    async with pair_of_arrays(tmp_path, PairSpec("db")) as arrays:
+    async with hand_written_sites(tmp_path, PairSpec("db")) as arrays:
         a = arrays.a
         b = arrays.b
         await arrays.create()

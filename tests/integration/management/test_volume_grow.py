@@ -20,16 +20,16 @@ from storage_model.protocol.pair_status import StatusFlag
 from target.api.protocol import JsonObject
 from target.state.site_files import SiteFiles
 from target.testing.harness.waiting import wait_until
-from tests.support.loop_device import LOOP_BYTES, AttachLoop
-from tests.support.management import local_cli, manage
-from tests.support.pair_of_arrays import (
+from tests.support.hand_written_sites import (
     BLOCK,
     ArrayUnderTest,
     HandWrittenSites,
     PairOfManagedVolumes,
-    pair_of_arrays,
+    hand_written_sites,
     until_protected,
 )
+from tests.support.loop_device import LOOP_BYTES, AttachLoop
+from tests.support.management import local_cli, manage
 from tests.support.pair_reload import write
 
 pytestmark = pytest.mark.slow
@@ -221,7 +221,7 @@ async def test_pair_in_split_brain_is_not_grown(tmp_path: Path) -> None:
 
 
 async def test_hand_written_pair_grows_only_by_the_advised_edits(tmp_path: Path) -> None:
-    async with pair_of_arrays(tmp_path, PairSpec("db")) as arrays:
+    async with hand_written_sites(tmp_path, PairSpec("db")) as arrays:
         a = arrays.a
         b = arrays.b
         await arrays.create()

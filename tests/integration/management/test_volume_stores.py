@@ -16,8 +16,8 @@ from target.configuration.site_record import Store, VolumeRecord
 from target.configuration.volumes import MAX_NAME_LENGTH
 from target.state.site_files import SiteFiles
 from target.testing.harness.waiting import wait_until
+from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites
 from tests.support.management import local_cli, manage
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, HandWrittenSites
 
 DATA = b"d" * BLOCK
 MIB = 1 << 20

@@ -17,7 +17,7 @@ from target.replication.witness.etcd import Etcd
 from target.state.metadata_store import METADATA_FILE, MetadataStore
 from target.testing.harness.waiting import wait_until
 from tests.support.grants import can_read, list_grants
-from tests.support.pair_of_arrays import write_cdb
+from tests.support.hand_written_sites import write_cdb
 
 pytestmark = pytest.mark.slow
 

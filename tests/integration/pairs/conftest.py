@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.configuration import PairSpec
-from tests.support.pair_of_arrays import HandWrittenSites, pair_of_arrays
+from tests.support.hand_written_sites import HandWrittenSites, hand_written_sites
 
 
 @pytest.fixture
 async def arrays(tmp_path: Path) -> AsyncIterator[HandWrittenSites]:
     """Two connected arrays with the pair data in SMPL."""
-    async with pair_of_arrays(tmp_path, PairSpec("data")) as arrays:
+    async with hand_written_sites(tmp_path, PairSpec("data")) as arrays:
         yield arrays

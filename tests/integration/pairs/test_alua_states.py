@@ -10,7 +10,7 @@ from storage_model.standards.scsi_target_port_groups import (
     set_target_port_groups,
 )
 from target.testing.harness.waiting import wait_until
-from tests.support.pair_of_arrays import ArrayUnderTest, HandWrittenSites, sense_of
+from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites, sense_of
 
 REPORT = bytes.fromhex("a30a00000000000010000000")
 TEST_UNIT_READY = bytes(6)

@@ -24,7 +24,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.array.fault_control import control
 from target.runtime import loop_handoff
 from target.testing import array, sites
-from tests.support.pair_of_arrays import read_cdb, write_cdb
+from tests.support.hand_written_sites import read_cdb, write_cdb
 from tests.support.raw_initiator import RawInitiator
 
 DEPTH = 32

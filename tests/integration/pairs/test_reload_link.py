@@ -9,8 +9,8 @@ from scripts.harness.sites import SERIALS
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from target.testing.harness.waiting import wait_until
+from tests.support.hand_written_sites import BLOCK, HandWrittenSites
 from tests.support.link_certificates import Authority
-from tests.support.pair_of_arrays import BLOCK, HandWrittenSites
 from tests.support.pair_reload import reload
 
 MISMATCH = "could not reconnect after an interruption"

@@ -19,16 +19,16 @@ from storage_model.standards.scsi_task import ScsiStatus
 from target.api.protocol import JsonObject
 from target.model.health.report import Fix, Health, Level
 from target.testing.harness.waiting import wait_until
-from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
-from tests.support.management import local_cli, manage
-from tests.support.pair_of_arrays import (
+from tests.support.hand_written_sites import (
     BLOCK,
     ArrayUnderTest,
     HandWrittenSites,
     PairOfManagedVolumes,
-    pair_of_arrays,
+    hand_written_sites,
     sense_of,
 )
+from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
+from tests.support.management import local_cli, manage
 from tests.support.pair_reservations import equal_tables, read_wwid, register_and_reserve
 
 RECORD = b"precious".ljust(BLOCK, b".")
@@ -330,7 +330,7 @@ async def test_advice_replaces_the_stalled_disk_of_a_hand_written_pair(
 ) -> None:
     old = disk / "data.vol"
     old.write_bytes(bytes(4 << 20))
-    async with pair_of_arrays(tmp_path, PairSpec("data", backends={"b": {"file": old}})) as arrays:
+    async with hand_written_sites(tmp_path, PairSpec("data", backends={"b": {"file": old}})) as arrays:
         a = arrays.a
         b = arrays.b
         await arrays.create()

@@ -11,7 +11,7 @@ from storage_model.pair.states import PairRole, PairState
 from storage_model.standards.scsi_task import TaskFunction
 from target.faults.proxy import CutMode
 from target.testing.harness.waiting import wait_until
-from tests.support.pair_of_arrays import BLOCK, write_cdb
+from tests.support.hand_written_sites import BLOCK, write_cdb
 from tests.support.quorum_cluster import DATA, DEADLINE, QUORUM, cluster
 from tests.support.shims import GOOD, RELEASE_6, RESERVATION_CONFLICT, RESERVE_6, RESERVE_10
 

@@ -18,7 +18,7 @@ from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import StatusFlag
 from storage_model.standards.scsi_persistent_reservation import BasicParameters
 from target.testing.harness.waiting import wait_until
-from tests.support.pair_of_arrays import BLOCK, ArrayUnderTest, write_cdb
+from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, write_cdb
 from tests.support.pair_reservations import (
     REGISTER,
     RESERVE,

@@ -24,7 +24,7 @@ from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import TIMEOUT_SECONDS
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
 from target.testing.harness.waiting import wait_until
-from tests.support.pair_of_arrays import BLOCK, read_cdb, write_cdb
+from tests.support.hand_written_sites import BLOCK, read_cdb, write_cdb
 from tests.support.quorum_sites import QUORUM_LUN, QuorumHost, QuorumSites, quorum_sites, send
 from tests.support.shims import RELEASE_6, RESERVE_6
 

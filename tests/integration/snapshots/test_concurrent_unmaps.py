@@ -12,7 +12,7 @@ from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSites
 from storage_model.pair.states import PairState
 from storage_model.volume import UNMAP_PIECE_BYTES
-from tests.support.pair_of_arrays import BLOCK, read_cdb, write_cdb
+from tests.support.hand_written_sites import BLOCK, read_cdb, write_cdb
 
 pytestmark = pytest.mark.slow
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 from target.testing.harness.waiting import wait_until
 from tests.support.array_process import running_array
+from tests.support.hand_written_sites import write_cdb
 from tests.support.loop_device import LOOP_BYTES, AttachLoop
-from tests.support.pair_of_arrays import write_cdb
 
 BLOCKS = 512
 """Blocks per command: more than the array reads from the page cache in one piece."""

@@ -18,8 +18,8 @@ from target.testing.harness.waiting import wait_until
 from target.volumes.nbd_volume import MAX_UNFLUSHED_BYTES, NbdVolume
 from tests.support.array_process import running_array
 from tests.support.disk_user import GOOD, DiskUser
+from tests.support.hand_written_sites import HandWrittenSites
 from tests.support.management import manage
-from tests.support.pair_of_arrays import HandWrittenSites
 from tests.support.snapshot_array import running
 
 X = b"x" * 4096

@@ -9,8 +9,8 @@ import pytest
 
 from target.testing.harness.processes import ROOT
 from tests.support.array_process import running_array
+from tests.support.hand_written_sites import write_cdb
 from tests.support.management import local_cli
-from tests.support.pair_of_arrays import write_cdb
 
 ANY = ("--portal", "127.0.0.1:0")
 READ = b"\x28" + bytes(7) + b"\x01\0"

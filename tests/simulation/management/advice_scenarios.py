@@ -39,7 +39,7 @@ from tests.simulation.management.steps import (
 )
 from tests.simulation.management.world import MACHINES, START_SECONDS, World
 from tests.simulation.witness import WITNESS
-from tests.support.pair_of_arrays import BLOCK, read_cdb
+from tests.support.hand_written_sites import BLOCK, read_cdb
 
 SCENARIOS: list[Scenario] = []
 _TIMEOUT_SECONDS = 5.0

@@ -51,7 +51,7 @@ from tests.simulation.management.steps import (
     query,
 )
 from tests.simulation.management.world import MACHINES, START_SECONDS, VAULT, Site, World
-from tests.support.pair_of_arrays import BLOCK
+from tests.support.hand_written_sites import BLOCK
 
 SCENARIOS: list[Scenario] = []
 _HOUR_SECONDS = 3600

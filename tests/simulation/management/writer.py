@@ -18,7 +18,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from tests.simulation.event_loop import Process
 from tests.simulation.management.world import World
 from tests.support.fault_commands import write_cdb
-from tests.support.pair_of_arrays import BLOCK, read_cdb
+from tests.support.hand_written_sites import BLOCK, read_cdb
 
 _SLOTS = 3
 """The number of blocks that the host writes in each volume. Each is in another region."""

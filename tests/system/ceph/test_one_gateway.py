@@ -30,8 +30,8 @@ from target.testing.harness.waiting import wait_until
 from target.volumes.network_volume import DoneCallback
 from tests.support.cli import cli
 from tests.support.disk_user import GOOD, NO_MEDIUM, NO_SPACE, SECONDS, TRY_AGAIN, result_of
+from tests.support.hand_written_sites import HandWrittenSites
 from tests.support.management import manage
-from tests.support.pair_of_arrays import HandWrittenSites
 from tests.system.ceph.gateways import Gateways
 from tests.system.ceph.small_ceph import OSDS
 

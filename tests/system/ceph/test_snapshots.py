@@ -25,8 +25,8 @@ from target.snapshots.rollback import SnapshotRollback
 from target.testing.harness.waiting import wait_until
 from tests.support.cli import cli
 from tests.support.disk_user import GOOD, SECONDS
+from tests.support.hand_written_sites import HandWrittenSites, read_cdb
 from tests.support.management import local_cli
-from tests.support.pair_of_arrays import HandWrittenSites, read_cdb
 from tests.support.snapshot_storage import FakeCatalog, FakeSideFiles, Power
 from tests.system.ceph.gateways import Gateways
 

@@ -13,7 +13,7 @@ import pytest
 from target.testing.harness.waiting import wait_until
 from tests.support.cli import cli
 from tests.support.disk_user import CONFLICT, GOOD, SECONDS, STANDBY, TRY_AGAIN, DiskUser, result_of
-from tests.support.pair_of_arrays import read_cdb
+from tests.support.hand_written_sites import read_cdb
 from tests.system.ceph.gateways import PREEMPT_AND_ABORT, REGISTER, RESERVE, RESERVE_6, Gateways, X, Y
 
 pytestmark = pytest.mark.slow

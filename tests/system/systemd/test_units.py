@@ -20,8 +20,8 @@ from storage_model.options.secret import Secret
 from target.cli.systemd import UNITS
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
+from tests.support.hand_written_sites import write_cdb
 from tests.support.loop_device import AttachLoop
-from tests.support.pair_of_arrays import write_cdb
 from tests.support.quorum_sites import quorum_sites, send
 from tests.support.shims import GOOD, RESERVE_6
 from tests.system.systemd.machine import SOURCE, TIMEOUT_SECONDS, USER, Machine

@@ -165,7 +165,7 @@ class HandWrittenSites(TwoSites[ArrayUnderTest]):
 
 
 @asynccontextmanager
-async def pair_of_arrays(directory: Path, *pairs: PairSpec, root: Path = ROOT) -> AsyncIterator[HandWrittenSites]:
+async def hand_written_sites(directory: Path, *pairs: PairSpec, root: Path = ROOT) -> AsyncIterator[HandWrittenSites]:
     """Run two arrays from the source checkout ``root`` for the duration of a ``with`` block."""
     async with HandWrittenSites(directory, pairs, root) as arrays:
         yield arrays
