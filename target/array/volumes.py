@@ -54,7 +54,7 @@ from target.configuration.volumes import VolumeConfig
 from target.runtime.background_tasks import BackgroundTasks, gather_all
 from target.runtime.pacer import Pacer
 from target.scsi.device_server import DeviceServer
-from target.scsi.unit.logical_unit import LogicalUnit
+from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 from target.state.metadata_store import ServedFile
 from target.volumes.content_samples import ContentRecord
 from target.volumes.file_volume import FileVolume
@@ -357,9 +357,10 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         every = [*(volume.backend for volume in self.values()), *backends.values()]
         # If one file has kept the WWID of a deleted pair, the error names the other file as the duplicate.
         every.sort(key=lambda each: wwid_for(each.volume_id) == each.volume_id)
-        await check_unique_volume_ids(
-            (each.path, wwid_for(each.volume_id)) for each in every if each.path and each.volume_id
-        )
+        stored = [(each.path, wwid_for(each.volume_id)) for each in every if each.path and each.volume_id]
+        # A WWID has another stored form if --wwid or --identity has set it, so compare the form that hosts see.
+        await check_unique_volume_ids((path, UnitIdentity(wwid).linux_wwid) for path, wwid in stored)
+
         sizes = {**retained_sizes, **{volume.name: each.store.size_bytes for volume, each in backends.items()}}
         check_sizes(config, sizes)
         return sizes

@@ -125,12 +125,22 @@ async def wrong_identity_is_refused(profile: Path, world: World) -> None:
         assert reply.status == 2 and error in reply.error, reply
 
 
+async def removed_file_cannot_return_with_a_wwid_that_is_in_use(profile: Path, world: World) -> None:
+    added = json.loads(await world.must(format_add(world, f"--identity {profile} --json")))
+    await world.must("volume remove old --force")
+    await world.must(format_add(world, f"--wwid {added['wwid']}", "successor"))
+
+    reply = await world.pairvol(f"volume add old --file {world.sites['berlin'].disk.root / 'old.raw'}")
+    assert reply.status == 2 and "successor.raw" in reply.error, reply
+
+
 @pytest.mark.parametrize(
     "scenario",
     [
         identity_survives_restarts_and_restores_that_keep_the_wwid,
         other_data_gets_no_name_of_the_disk_until_it_is_added_again,
         wrong_identity_is_refused,
+        removed_file_cannot_return_with_a_wwid_that_is_in_use,
     ],
 )
 def test_scenario(simulate: Callable[[Scenario], None], profile: Path, scenario) -> None:
