@@ -6,12 +6,14 @@ from pathlib import Path
 
 import pytest
 
+from initiator_shim.initiator.chap import ChapCredentials
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from initiator_shim.initiator.session_errors import LoginRefused
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession, discover
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
-from storage_model.options.address import format_address
+from storage_model.options.address import Address, format_address
+from storage_model.options.secret import Secret
 from storage_model.standards.scsi_persistent_reservation import TransportId, decode_full_status
 from storage_model.standards.scsi_target_port_groups import AccessState, decode_target_port_groups
 from storage_model.standards.scsi_task import ScsiStatus
@@ -175,6 +177,23 @@ async def test_discovery_follows_the_portals_of_the_peer(tmp_path: Path) -> None
         await paris.kill()
         await berlin.manage("site set --portal", addresses=[format_address(berlin.address), f"127.0.0.2:{first}"])
         assert await list_discovered(berlin) == [own, f"127.0.0.2:{first},1", f"127.0.0.3:{second},2"]
+
+
+async def test_discovery_with_chap_lists_the_public_address_of_a_site_behind_nat(tmp_path: Path) -> None:
+    sites = ManagedSites(tmp_path, has_witness=False)
+    paris = sites.paris
+    paris.options = replace(paris.options, listen=Address("127.0.0.1", 0))
+    async with sites:
+        account = (await paris.manage("host add", name=HOSTS["berlin"]))["chap"]
+        chap = ChapCredentials(account["user"], Secret(account["secret"].encode()))
+        public = f"192.0.2.2:{paris.address[1]}"
+        await paris.manage("site set --portal", addresses=[public], force=True)
+        portals = portal_of(sites.berlin, 1), f"{public},2"
+        await until_discovered(sites.berlin, *portals)
+
+        for site in sites.berlin, paris:
+            ((_, listed),) = await discover(*site.address, HOSTS["berlin"], chap=chap)
+            assert set(listed) == set(portals)
 
 
 async def test_disks_of_one_site_get_luns_that_the_other_does_not_use(tmp_path: Path) -> None:
