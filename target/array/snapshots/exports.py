@@ -151,11 +151,11 @@ class SnapshotExports:
     def is_served(self, record: SnapshotRecord) -> bool:
         return any(source.export == record.export for source in self._served)
 
-    def choose_luns(self, count: int, host: str, avoided: Collection[int]) -> list[int]:
-        """Return ``count`` low, ascending LUNs that are free. Raises UserError.
+    def choose_luns(self, count: int, host: str, preferred: Sequence[int]) -> list[int]:
+        """Return ``count`` ascending LUNs that are free. Raises UserError.
 
-        The ``avoided`` LUNs are a second choice. The last are those at which ``host`` remembers a disk, because an
-        operator must then reattach it.
+        The ``preferred`` LUNs come first, in their order. The last are those at which ``host`` remembers a disk,
+        because an operator must then reattach it.
         """
         used = {*self.list_luns(), *self._volume_units, *chain.from_iterable(self._changing.values())}
         free = [lun for lun in range(1, HIGHEST_EXPORT_LUN + 1) if lun not in used]
@@ -165,7 +165,9 @@ class SnapshotExports:
                 fix="unexport another snapshot, or remove a volume",
             )
         known = self._server.attachments.list_known_luns(host)
-        return sorted(sorted(free, key=lambda lun: (lun in known, lun in avoided))[:count])
+        ranks = {lun: rank for rank, lun in enumerate(preferred)}
+        free.sort(key=lambda lun: (lun in known, ranks.get(lun, len(ranks))))
+        return sorted(free[:count])
 
     async def export(self, record: SnapshotRecord, exports: Mapping[str, SnapshotExport]) -> None:
         """Export the snapshot of ``record``, with ``exports`` by volume name. Raises UserError or VolumeError."""

@@ -3,8 +3,7 @@
 Each runs two steps at the snapshot's site. The first returns the plan, and the second executes it.
 """
 
-from collections.abc import Collection, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 
 from storage_model.errors import UserError, did_you_mean
 from storage_model.nexus import is_full_name, normalise_name
@@ -25,12 +24,12 @@ from target.api.commands.hosts import expand_short_name
 from target.api.commands.snapshot import SnapshotRequest
 from target.api.plan import Loss, LossKind, Plan
 from target.array.portals import list_portals
-from target.array.snapshots.exports import make_export_identity
+from target.array.snapshots.exports import HIGHEST_EXPORT_LUN, make_export_identity
 from target.array.snapshots.operations import find_snapshot
 from target.configuration.config import check_iqn
 from target.iscsi.access import ALLOW_ALL, NOBODY, AccessRule
 from target.management.commands.snapshots import execute_at_site, list_space_needs
-from target.management.commands.volume.facts import VolumeRequest, inspect_site
+from target.management.commands.volume.lun_space import inspect_peer, is_target_shared, list_private_luns
 from target.management.execution.context import Context, handles, step
 from target.scsi.unit.lun_mask import NO_RULES
 from target.volumes.volume_identity import generate_volume_id
@@ -55,9 +54,9 @@ async def unexport_snapshot(context: Context, request: SnapshotRequest) -> Unexp
 @step("snapshot.plan-export", is_read_only=True)
 async def _plan_export(context: Context, request: ExportRequest) -> Plan:
     """Return the plan of an export. Raises UserError if it is impossible."""
-    avoided = await _list_avoided_luns(context, request)
+    preferred = await _list_preferred_luns(context, request)
     records = find_snapshot(context.array, request.name, request.snapshot)
-    exports = _choose_exports(context, request, records, avoided)
+    exports = _choose_exports(context, request, records, preferred)
     if records[0].export is not None:
         return Plan()
     host = exports[records[0].volume].host
@@ -78,9 +77,9 @@ async def _plan_export(context: Context, request: ExportRequest) -> Plan:
 async def _export(context: Context, request: ExportRequest) -> ExportResult:
     """Export a snapshot, unless it is exported already."""
     array = context.array
-    avoided = await _list_avoided_luns(context, request)
+    preferred = await _list_preferred_luns(context, request)
     records = find_snapshot(context.array, request.name, request.snapshot)
-    exports = _choose_exports(context, request, records, avoided)
+    exports = _choose_exports(context, request, records, preferred)
     first = records[0]
     warnings = []
     host = exports[first.volume].host
@@ -104,21 +103,20 @@ async def _export(context: Context, request: ExportRequest) -> ExportResult:
     return ExportResult(context.site, first.scope, first.name, luns, host, is_writable, "; ".join(warnings) or None)
 
 
-async def _list_avoided_luns(context: Context, request: ExportRequest) -> set[int]:
-    """Return the LUNs of removed volumes, and those of a connected peer with the same target name.
-
-    Software that names a disk by target and LUN would take two disks with one LUN for two paths.
-    """
+async def _list_preferred_luns(context: Context, request: ExportRequest) -> list[int]:
+    """Return the LUNs that no volume has had, and that a peer with the same target name does not use, best first."""
+    candidates = range(1, HIGHEST_EXPORT_LUN + 1)
     avoided = {each.lun for each in context.reloader.lun_history}
-    if context.array.server.peer_portals:
-        with suppress(UserError):
-            survey = await context.peer.run(inspect_site, VolumeRequest(request.name))
-            avoided.update(survey.avoided_luns)
-    return avoided
+    if is_target_shared(context):
+        if peers := await inspect_peer(context, request.name):
+            avoided.update(peers[0].facts.avoided_luns)
+        else:
+            candidates = list_private_luns(context)
+    return [lun for lun in candidates if lun not in avoided]
 
 
 def _choose_exports(
-    context: Context, request: ExportRequest, records: Sequence[SnapshotRecord], avoided: Collection[int]
+    context: Context, request: ExportRequest, records: Sequence[SnapshotRecord], preferred: Sequence[int]
 ) -> dict[str, SnapshotExport]:
     """Return the exports for ``request`` by volume name: the existing ones, or new ones. Raises UserError."""
     array = context.array
@@ -144,7 +142,7 @@ def _choose_exports(
             raise SnapshotExported(problem, first.scope, first.name, request.site)
         return {each.volume: each.export for each in records if each.export is not None}
     array.snapshots.table.require_state(first.number, SnapshotState.VALID)
-    luns = array.volumes.exports.choose_luns(len(records), host, avoided)
+    luns = array.volumes.exports.choose_luns(len(records), host, preferred)
     exports = {}
     for record, lun in zip(records, luns, strict=True):
         array.volumes.require(record.volume)

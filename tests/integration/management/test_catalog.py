@@ -110,8 +110,11 @@ async def test_site_that_is_restored_from_a_backup_catches_up_with_all_commands(
 async def test_volume_changes_its_mode_and_group_with_its_data_hosts_and_lun(sites: ManagedSites) -> None:
     berlin = sites.berlin
     paris = sites.paris
-    await berlin.manage("volume add", name="mail", size="1MiB", lun=7)
     await paris.manage("volume add", name="scratch", size="1MiB", lun=7)
+    await paris.stop()  # connected sites refuse to share a LUN
+    await berlin.manage("volume add", name="mail", size="1MiB", lun=7)
+    await paris.start()
+    await sites.linked()
     await berlin.manage("host add", name=HOST, volumes=["mail"])
     await write(berlin, 7)
     wwid = (await describe(berlin, "wwid"))["mail"][0]

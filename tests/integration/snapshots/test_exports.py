@@ -231,8 +231,8 @@ async def test_lun_that_the_host_remembers_is_the_last_choice(tmp_path: Path) ->
     async with running(tmp_path) as array:
         array.server.attachments.restore((lun, BACKUP, Attachment(of_lost_sessions="wwid")) for lun in range(253))
         choose = array.volumes.exports.choose_luns
-        assert choose(2, APP, avoided=[1]) == [2, 3]
-        assert (choose(2, BACKUP, avoided=[253]), choose(3, BACKUP, avoided=[])) == ([253, 254], [1, 253, 254])
+        assert choose(2, APP, preferred=range(2, 255)) == [2, 3]
+        assert (choose(2, BACKUP, preferred=[1, 254]), choose(3, BACKUP, preferred=[])) == ([253, 254], [1, 253, 254])
 
 
 async def test_writes_to_an_export_are_discarded_before_a_snapshot_is_lost(

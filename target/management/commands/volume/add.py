@@ -56,6 +56,7 @@ from target.management.commands.volume.grouping import (
     plan_membership,
     warn_of_manual_failover,
 )
+from target.management.commands.volume.lun_space import inspect_peer, is_target_shared, list_private_luns
 from target.management.execution.context import Context, Wait, require_trusted_link, step
 from target.management.execution.space import list_store_needs, measure_allocation
 from target.management.pair_control.progress import measure_progress
@@ -397,9 +398,26 @@ def _choose_lun(change: CatalogChange, sites: Sequence[InspectedSite], name: str
         raise UserError(f"--lun {requested} belongs to {taken[requested]}", fix="omit the option")
     own = [volume.settings.lun for _, volume in list_replicas(sites)] if requested is None else [requested]
     avoided = {*taken, *(lun for site in sites for lun in site.facts.avoided_luns)}
-    unknown = first_free(avoided.union(*(site.facts.known_luns for site in sites)), 0, 0)
+    known = avoided.union(*(site.facts.known_luns for site in sites))
+    preferred = list_private_luns(change.context) if len(sites) == 1 else ()
+    unknown = next((lun for lun in preferred if lun not in known), first_free(known, 0, 0))
     new = unknown if unknown <= HIGHEST_EXPORT_LUN else first_free(avoided, 0, 0)  # Windows scans no higher LUN
     return next((lun for lun in own if lun not in taken), new)
+
+
+def _choose_unpaired_lun(context: Context, sites: Sequence[InspectedSite], name: str, requested: int | None) -> int:
+    """Return the LUN for a new volume at only the first of ``sites``. Raises UserError."""
+    change = CatalogChange(context, None)
+    if not is_target_shared(context):
+        return _choose_lun(change, sites if requested is None else sites[:1], name, requested)
+
+    for facts in (site.facts for site in sites[1:]):
+        if requested in facts.inventory.exports:
+            raise UserError(f"--lun {requested} belongs to an exported snapshot at {facts.name}", fix="omit the option")
+
+    # A volume with this name at the peer is another disk. Only --lun selects its LUN, in order to pair the two.
+    unrelated = [replace(site, facts=replace(site.facts, volume=None)) for site in sites]
+    return _choose_lun(change, unrelated, name, requested)
 
 
 async def _add_local(
@@ -410,9 +428,7 @@ async def _add_local(
     identity = _parse_identity(request)
     async with context.this_site():
         (here,) = await inspect_sites([context], volume.name)
-        others = []
-        with suppress(UserError):
-            others = await inspect_sites([context.peer], volume.name)
+        others = await inspect_peer(context, volume.name)
         _check_same_options(context, request)
         settings = replace(settings, size_bytes=await _find_size(context, request, wanted, [here]))
         _check_existing(here, request, settings, request.file)
@@ -425,10 +441,7 @@ async def _add_local(
         else:
             change = CatalogChange(context, None)
             check_not_in_catalog(change, volume.name)
-            settings = replace(
-                settings,
-                lun=_choose_lun(change, [here, *others] if request.lun is None else [here], volume.name, request.lun),
-            )
+            settings = replace(settings, lun=_choose_unpaired_lun(context, [here, *others], volume.name, request.lun))
             membership = plan_membership(context, [here], volume.name, settings)
             new, store = await _choose_own_store(context, request, settings)
             exposure = plan_inherited_hosts(change, volume.name, [here], here)
@@ -448,9 +461,8 @@ async def choose_local_lun(context: Context, name: str, avoided: Sequence[int]) 
     """Return a LUN for a new local volume, which is not in ``avoided``, and is free at a connected peer too."""
     (here,) = await inspect_sites([context], name)
     sites = [replace(here, facts=replace(here.facts, avoided_luns=(*here.facts.avoided_luns, *avoided)))]
-    with suppress(UserError):
-        sites += await inspect_sites([context.peer], name)
-    return _choose_lun(CatalogChange(context, None), sites, name, None)
+    sites += await inspect_peer(context, name)
+    return _choose_unpaired_lun(context, sites, name, None)
 
 
 def check_not_in_catalog(change: CatalogChange, name: str) -> None:
@@ -479,9 +491,8 @@ async def plan_addition(
     if _is_paired(change, name, replicas):
         return None
     physical = next((volume.settings.physical for _, volume in replicas), settings.physical)
-    settings = replace(
-        settings, lun=_choose_lun(change, sites, name, None if request is None else request.lun), physical=physical
-    )
+    requested_lun = None if request is None else request.lun
+    settings = replace(settings, lun=_choose_lun(change, sites, name, requested_lun), physical=physical)
     plan = plan_membership(context, sites, name, settings)
     stores: dict[str, _NewStore] = {}
     with_data: list[InspectedSite] = []
@@ -499,7 +510,7 @@ async def plan_addition(
             plan += _plan_store(site, store, settings)
             content = store.content
         else:
-            plan += _plan_adoption(site, volume, name, settings)
+            _check_adoption(site, volume, name, settings)
             content = Content.EMPTY if site is replaced else await site.site.run(probe_data, VolumeRequest(name))
         if content is Content.DATA:
             with_data.append(site)
@@ -512,13 +523,14 @@ async def plan_addition(
         with_data.append(sites[0])
     source = _choose_source(context, sites, with_data, name, settings)
     _check_has_no_twin(sites, source, name)
-    imported = stores.get(source.facts.serial)
-    data_bytes = imported.allocated_bytes if imported else await source.site.run(measure_data, VolumeRequest(name))
-    for site in sites:
-        path = stores[site.facts.serial].path if site.facts.volume is None else site.facts.volume.location
-        plan += await _plan_filling(site, path, settings, data_bytes)
-        if site in unchecked and site is not source:
-            plan += Plan(losses=list_overwrite_losses(Content.UNKNOWN, f"{path} at {site.facts.name}"))
+
+    # If both sites have the volume, hosts know the one with the data, so that keeps its LUN.
+    source_first = sorted(sites, key=lambda site: site is not source)
+    settings = replace(settings, lun=_choose_lun(change, source_first, name, requested_lun))
+    for site, volume in replicas:
+        plan += _plan_lun_change(site, volume, name, settings.lun)
+
+    plan += await _plan_initial_copy(sites, source, name, settings, stores, unchecked)
     creation = Creation(
         source.facts.serial,
         after_epoch=max(site.facts.epoch for site in sites),
@@ -532,6 +544,27 @@ async def plan_addition(
     if name not in change.catalog.volumes:
         plan += plan_inherited_hosts(change, name, sites, source)
     return Addition(entry, plan, own_store, identity, dead_hosts)
+
+
+async def _plan_initial_copy(
+    sites: Sequence[InspectedSite],
+    source: InspectedSite,
+    name: str,
+    settings: VolumeSettings,
+    stores: dict[str, _NewStore],
+    unchecked: Sequence[InspectedSite],
+) -> Plan:
+    """Return the space that the copy needs, and the possible loss of data at the ``unchecked`` sites."""
+    imported = stores.get(source.facts.serial)
+    data_bytes = imported.allocated_bytes if imported else await source.site.run(measure_data, VolumeRequest(name))
+
+    plan = Plan()
+    for site in sites:
+        path = stores[site.facts.serial].path if site.facts.volume is None else site.facts.volume.location
+        plan += await _plan_filling(site, path, settings, data_bytes)
+        if site in unchecked and site is not source:
+            plan += Plan(losses=list_overwrite_losses(Content.UNKNOWN, f"{path} at {site.facts.name}"))
+    return plan
 
 
 def _is_paired(change: CatalogChange, name: str, replicas: Sequence[tuple[InspectedSite, VolumeSurvey]]) -> bool:
@@ -570,10 +603,9 @@ def _check_not_half_removed(site: InspectedSite, volume: VolumeSurvey, name: str
         raise UserError(problem, fix=f"first run pairvol volume remove {name} there")
 
 
-def _plan_adoption(site: InspectedSite, volume: VolumeSurvey, name: str, settings: VolumeSettings) -> Plan:
-    """Plan to make an existing volume a replica. Raises UserError."""
+def _check_adoption(site: InspectedSite, volume: VolumeSurvey, name: str, settings: VolumeSettings) -> None:
+    """Raise UserError unless an existing volume can become a replica."""
     where = f"volume {name} at {site.facts.name}"
-    source = site.facts.source
     adoption = f"delete its section there, run pairvol config reload, and add it with --file {volume.location}"
     check_is_managed(site, volume, name, f"run pairvol cci paircreate {name}" if volume.has_pair else adoption)
     if volume.is_offline:
@@ -591,9 +623,16 @@ def _plan_adoption(site: InspectedSite, volume: VolumeSurvey, name: str, setting
         raise UserError(
             f"{where} is reserved or registered by {', '.join(volume.reserved_by)}", fix="stop the cluster that uses it"
         )
-    if volume.settings.lun == settings.lun:
+
+
+def _plan_lun_change(site: InspectedSite, volume: VolumeSurvey, name: str, lun: int) -> Plan:
+    """Plan to give an existing volume the ``lun`` of its new pair. Raises UserError."""
+    if volume.settings.lun == lun:
         return Plan()
-    move = f"{where} from LUN {volume.settings.lun} to LUN {settings.lun}"
+
+    where = f"volume {name} at {site.facts.name}"
+    source = site.facts.source
+    move = f"{where} from LUN {volume.settings.lun} to LUN {lun}"
     if volume.is_named_by_lun:
         raise UserError(f"both sites need the same LUN, and {source} names it", fix=f"edit it to move {move}")
     losses = (Loss(LossKind.HOST_DISK, name, f"{host} loses {where} until it rescans") for host in volume.used_by)
