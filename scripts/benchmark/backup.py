@@ -25,12 +25,12 @@ from scripts.harness.managed_sites import ManagedSite
 from storage_model.options.sizes import format_bytes, parse_size
 from storage_model.options.token import VaultToken
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from target.backup.images import VaultImage
-from target.backup.packs import MAX_CACHED_NODES
-from target.management.backup.transport import VaultClient
+from target.backup.data_path.images import VaultImage
+from target.backup.data_path.transport import VaultClient
+from target.backup.model.protocol import BATCH_REGIONS, BEGIN, COMMIT, BeginRequest, PointRequest, VolumeShape
+from target.backup.vault.packs import MAX_CACHED_NODES
 from target.management.setup import commands
 from target.management.setup.options import VAULT_PORT
-from target.model.backup.protocol import BATCH_REGIONS, BEGIN, COMMIT, BeginRequest, PointRequest, VolumeShape
 from target.testing.harness.processes import running
 
 _HOST = f"{INITIATOR}-0"  # the first session of the load generator

@@ -33,10 +33,10 @@ from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, access_store
 from target.volumes.volume_identity import PairMarker, generate_volume_id
 
 if TYPE_CHECKING:
-    from target.backup.backed_volume import BackedVolume
     from target.ceph.connection import ImageName
     from target.ceph.gateway import Gateway
     from target.ceph.rbd_volume import RbdVolume
+    from target.snapshots.backed_volume import BackedVolume
 
 log = logging.getLogger("pairvol.array")
 

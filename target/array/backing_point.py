@@ -4,9 +4,9 @@ from storage_model.errors import UserError
 from storage_model.volume import NotReady, VolumeError
 from target.array.backends import Backend
 from target.array.storage import Storage
-from target.backup.backed_volume import BackedVolume
-from target.backup.images import VaultImage
+from target.backup.data_path.images import VaultImage
 from target.configuration.volumes import Pending, PointUse, VolumeConfig
+from target.snapshots.backed_volume import BackedVolume
 from target.snapshots.copy_on_write import measure_map
 
 

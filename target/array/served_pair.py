@@ -22,7 +22,6 @@ from target.array.backends import (
 )
 from target.array.peer import Peer
 from target.array.storage import Storage
-from target.backup.backed_volume import find_store
 from target.configuration.config import ArrayConfig
 from target.configuration.pair_parameters import (
     configured_parameters,
@@ -38,6 +37,7 @@ from target.runtime.pacer import Pacer
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit, Offline
 from target.snapshots.array_snapshots import ArraySnapshots
+from target.snapshots.backed_volume import find_store
 from target.snapshots.snapshot_volume import SnapshotVolume
 from target.state.metadata_store import MetadataStore
 from target.volumes.file_volume import FileVolume

@@ -12,11 +12,11 @@ from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import DirtyBitmap
 from storage_model.volume import Volume
 from target.array.backends import Backend, create_image, open_backend
+from target.backup.model.protocol import VaultAccess
 from target.configuration.array_identity import choose_serial
 from target.configuration.config import ArrayConfig
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
-from target.model.backup.protocol import VaultAccess
 from target.snapshots.file_store import SideFileDirectory, TemporarySideFiles, directory_beside
 from target.snapshots.interfaces import SideFileStore
 from target.snapshots.memory_store import MemorySideFiles

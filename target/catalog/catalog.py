@@ -17,8 +17,8 @@ from msgspec import Meta, field
 
 from storage_model.formats import Stored, Unsigned
 from target.api.commands.witness import WitnessSettings
+from target.catalog.retention import Retention
 from target.catalog.settings import VolumeSettings
-from target.model.backup.retention import Retention
 
 _T = TypeVar("_T")
 _ScheduleT = TypeVar("_ScheduleT", bound="Schedule")

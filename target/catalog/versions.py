@@ -41,8 +41,8 @@ from target.catalog.catalog import (
     VolumeMapping,
     name_entry,
 )
-from target.model.backup.periods import format_interval, format_time_of_day, format_timing
-from target.model.backup.retention import Retention
+from target.catalog.periods import format_interval, format_time_of_day, format_timing
+from target.catalog.retention import Retention
 
 _TOKEN_ID_LENGTH = 16
 _REPLACED = "replaced"

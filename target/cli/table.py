@@ -15,8 +15,14 @@ TASKS = {
 """The first words of all commands, by their heading in ``--help``."""
 WORDS = tuple(word for words in TASKS.values() for word in words)
 
-_MODULES = {"init": "setup", "join": "setup", "health": "status", "cci": "cci.table"}
-"""The module in ``target.cli.commands`` whose ``COMMANDS`` has a word's rows, unless it is named after the word."""
+_MODULES = {
+    "init": "target.cli.commands.setup",
+    "join": "target.cli.commands.setup",
+    "health": "target.cli.commands.status",
+    "cci": "target.cli.commands.cci.table",
+    "backup": "target.backup.cli",
+}
+"""The module whose ``COMMANDS`` has a word's rows, unless it is ``target.cli.commands.WORD``."""
 
 NOUNS = {
     "volume": "add, change and remove volumes",
@@ -43,7 +49,7 @@ def load_commands(*words: str) -> list[Command]:
     return [
         command
         for word in words or WORDS
-        for command in import_module(f"target.cli.commands.{_MODULES.get(word, word)}").COMMANDS
+        for command in import_module(_MODULES.get(word, f"target.cli.commands.{word}")).COMMANDS
         if command.name.split()[0] == word
     ]
 

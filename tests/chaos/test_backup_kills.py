@@ -19,10 +19,10 @@ from storage_model.errors import UserError
 from storage_model.options.token import VaultToken
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.protection import Protection
-from target.backup.copier import Copier
-from target.backup.transfer import download
-from target.management.backup.transport import VaultClient
-from target.model.backup.protocol import LIST, ListRequest, RecoveryPoint, VaultAccess
+from target.backup.data_path.copier import Copier
+from target.backup.data_path.transfer import download
+from target.backup.data_path.transport import VaultClient
+from target.backup.model.protocol import LIST, ListRequest, RecoveryPoint, VaultAccess
 from target.testing.harness.waiting import wait_until
 from tests.support.backups import SECONDS, SIZE_BYTES, SitesWithVault, find_volume, running_installation, using
 from tests.support.fake_disk import FakeDisk

@@ -8,7 +8,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from scripts.harness.managed_sites import ManagedSite
-from target.backup import scrub
+from target.backup.vault import scrub
 from target.testing.harness.waiting import wait_until
 from tests.drills import procedures
 from tests.drills.checks import (

@@ -24,12 +24,12 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.options.token import VaultToken
-from target.backup.copier import Copier
-from target.backup.transfer import download
-from target.management.backup import transport
-from target.management.backup.transport import SILENCE_TIMEOUT_SECONDS, VaultClient
-from target.model.backup.periods import DAY_SECONDS
-from target.model.backup.protocol import LIST, ListRequest, RecoveryPoint
+from target.backup.data_path import transport
+from target.backup.data_path.copier import Copier
+from target.backup.data_path.transfer import download
+from target.backup.data_path.transport import SILENCE_TIMEOUT_SECONDS, VaultClient
+from target.backup.model.protocol import LIST, ListRequest, RecoveryPoint
+from target.catalog.periods import DAY_SECONDS
 from tests.drills.installation import BACKUP_SECONDS, GROUP, Administrator
 from tests.drills.machines import SimulatedShop
 from tests.drills.stores import Store

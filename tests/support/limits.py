@@ -10,8 +10,12 @@ from storage_model.process.tcp import HTTP_CONNECTION_LIMITS
 from storage_model.reservations.persistent import MAXIMUM_REGISTRATIONS
 from storage_model.snapshot import MAX_RETAINED_SNAPSHOTS, MAX_SNAPSHOTS
 from target.api.protocol import MAX_REQUEST_BYTES
-from target.backup.archive import MAX_STORED_VOLUMES
-from target.backup.vault import MAX_BACKUPS, MAX_POINTS
+from target.backup.commands.vault_policy import MAX_SOURCES
+from target.backup.model.policy import MAX_HOLDS
+from target.backup.model.protocol import MAX_VOLUME_BYTES
+from target.backup.source.job import MAX_TRANSFERS_PER_VAULT
+from target.backup.vault.archive import MAX_STORED_VOLUMES
+from target.backup.vault.vault import MAX_BACKUPS, MAX_POINTS
 from target.catalog.rules import MAX_ACCESS_RULES, MAX_SCHEDULES, MAX_TOKENS, MAX_VOLUMES
 from target.ceph.record import MAX_GATEWAYS
 from target.configuration.portals import MAX_PORTAL_GROUPS, MAX_PORTALS
@@ -19,11 +23,7 @@ from target.configuration.volumes import MAX_LUN, MAX_NAME_LENGTH
 from target.configuration.witness import MAX_ENDPOINTS
 from target.events.history import MAX_EVENTS
 from target.iscsi.events import Limits
-from target.management.backup.scheduler import MAX_TRANSFERS_PER_VAULT
-from target.management.commands.vault_policy import MAX_SOURCES
 from target.management.setup.site_directory import MAX_TOKENS as MAX_JOIN_TOKENS
-from target.model.backup.policy import MAX_HOLDS
-from target.model.backup.protocol import MAX_VOLUME_BYTES
 from target.replication.resync.resync_queue import MAX_CONCURRENT_RESYNCS
 from target.replication.witness.key_file import MAX_DATABASE_BYTES, MAX_KEYS
 from target.scsi.unit import limits as block_limits

@@ -8,14 +8,14 @@ from typing import Any
 from unittest.mock import patch
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from target.backup import packs, receiver, region_tree, stored_volume
-from target.backup.copier import Copier
-from target.backup.images import VolumeImage
-from target.backup.transfer import Upload, download, verify_points
-from target.backup.vault import Vault
-from target.model.backup.policy import Rules
-from target.model.backup.protocol import LIST, ListRequest, RecoveryPoint, VolumeShape
-from target.model.backup.retention import Retention
+from target.backup.data_path.copier import Copier
+from target.backup.data_path.images import VolumeImage
+from target.backup.data_path.transfer import Upload, download, verify_points
+from target.backup.model.policy import Rules
+from target.backup.model.protocol import LIST, ListRequest, RecoveryPoint, VolumeShape
+from target.backup.vault import packs, receiver, region_tree, stored_volume
+from target.backup.vault.vault import Vault
+from target.catalog.retention import Retention
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.snapshot_volume import SnapshotVolume
 from tests.support.fake_disk import FakeDisk

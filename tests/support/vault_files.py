@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from storage_model.volume import Buffer, MediumFailure, SpaceExhausted
-from target.backup.files import Place
+from target.backup.vault.files import Place
 from tests.support.fake_disk import FakeDisk
 from tests.support.snapshot_storage import Power
 

@@ -3,7 +3,7 @@
 import re
 from datetime import UTC, datetime
 
-from target.model.backup.retention import parse_retention
+from target.catalog.retention import parse_retention
 from tests.system.linux.guide_machines import Command, list_commands
 
 

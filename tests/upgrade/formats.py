@@ -24,10 +24,10 @@ from msgspec import inspect
 from storage_model.formats import Message, Stored, _Required, encode_json
 from storage_model.protocol.hello_frames import VERSIONS
 from target.api.protocol import API_VERSION
+from target.backup.model import records
 from target.ceph.record import FORMAT_VERSION
 from target.configuration.schema import Table
 from target.management.services.api.openapi import encode_openapi
-from target.model.backup import records
 from target.replication.witness import key_file
 from target.state.metadata_store import get_state_format
 from target.testing.harness.processes import ROOT
@@ -46,8 +46,8 @@ NUMBERS = {
 _AREAS = {
     r"storage_model\.(standards|options\.(?!token)|formats)|target\.(cli|iscsi|runtime|testing|scsi\.(?!unit))": (),
     r"target\.ceph": ("ceph",),
-    r"target\.(backup\.packs|model\.backup\.(records|policy\.(Policy|RestoreHold)$))": ("vault",),
-    r"target\.model\.backup\.protocol\.(BeginRequest|Provenance|Sender|VolumeShape)$": ("link", "vault"),
+    r"target\.backup\.(vault\.packs|model\.(records|policy\.(Policy|RestoreHold)$))": ("vault",),
+    r"target\.backup\.model\.protocol\.(BeginRequest|Provenance|Sender|VolumeShape)$": ("link", "vault"),
     r"storage_model\.pair\.request": ("link",),
     r"storage_model\.(pair|reservations|nexus|release)": ("state", "link"),
     r"target\.(replication\.witness\.key_file|management\.setup\.witness_service)": ("witness",),
@@ -61,7 +61,7 @@ A record also belongs to the areas of each record that contains it.
 _CONSTANTS = re.compile(
     r".*\.(_MAGIC|\w+_XATTR|\w+_FEATURE)|.*\.dirty_bitmap\.(\w+_TAG|REGION_BYTES|PAGE_BYTES)"
     r"|target\.snapshots\.\w+\.(SECTOR_BYTES|_DATA|_ZEROS|_PRESENT)"
-    r"|target\.backup\.packs\.NODE_BYTES"
+    r"|target\.backup\.vault\.packs\.NODE_BYTES"
 )
 """The qualified names of the constants that are part of a format."""
 _OPEN_ENUMS = frozenset({"target.model.health.report.Kind"})

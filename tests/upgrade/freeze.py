@@ -23,7 +23,8 @@ import msgspec
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from storage_model.process.version import COMMIT, COMMIT_FILE, VERSION
-from target.management.setup import commands, vault_settings, witness_service
+from target.backup.vault import settings as vault_settings
+from target.management.setup import commands, witness_service
 from target.management.setup.witness_access import resolve_token
 from target.network import certificates
 from target.testing.harness.processes import ROOT

@@ -9,8 +9,8 @@ import msgspec
 import pytest
 
 from storage_model.formats import Message, Stored, Uint16
-from target.model.backup.policy import Policy
-from target.model.backup.records import DamageRecord, Manifest
+from target.backup.model.policy import Policy
+from target.backup.model.records import DamageRecord, Manifest
 from tests.upgrade.fact import Fact
 from tests.upgrade.formats import NUMBERS, describe_formats, describe_record, find_changes
 from tests.upgrade.freeze import is_frozen, record_additions
@@ -22,7 +22,7 @@ STEPS = {
     "link": "append a number to VERSIONS in storage_model/protocol/hello_frames.py, and keep speaking the previous one",
     "witness": "raise FORMAT_VERSION in target/replication/witness/key_file.py, and keep reading the previous files",
     "ceph": "raise FORMAT_VERSION in target/ceph/record.py, and keep reading the previous record",
-    "vault": "raise FORMAT_VERSION in target/model/backup/records.py, and keep reading the previous files",
+    "vault": "raise FORMAT_VERSION in target/backup/model/records.py, and keep reading the previous files",
     "api": "raise API_VERSION in target/api/protocol.py, and keep serving the previous paths",
 }
 

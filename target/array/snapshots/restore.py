@@ -36,7 +36,7 @@ from target.volumes.volume_identity import generate_volume_id
 
 if TYPE_CHECKING:
     from target.array.snapshots.pairs import RestoredPairs
-    from target.array.snapshots.point_source import PointSource
+    from target.backup.restore.point_source import PointSource
     from target.replication.control.control import PairControl
 
 log = logging.getLogger("pairvol.snapshot")

@@ -1,6 +1,6 @@
 """The sources of a restore, as ``target.array.snapshots.restore`` drives them. [IO]
 
-A snapshot is one kind of source, and a recovery point (``target.array.snapshots.point_source``) the other.
+A snapshot is one kind of source, and a recovery point (``target.backup.restore.point_source``) the other.
 """
 
 from __future__ import annotations

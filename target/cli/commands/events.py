@@ -11,9 +11,9 @@ from datetime import datetime
 from storage_model.errors import UserError
 from target.api.client import ApiClient
 from target.api.commands.events import EVENTS, EventsRequest, EventsResult
+from target.catalog.periods import parse_interval
 from target.cli.client import array_command, print_result
 from target.cli.connection import SiteRule
-from target.model.backup.periods import parse_interval
 from target.runtime.output.blocks import BAD, WARNING, Block, Paragraph, Styled
 
 _FOLLOW_SECONDS = 1.0

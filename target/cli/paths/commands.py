@@ -10,11 +10,11 @@ from pathlib import Path
 
 from storage_model.errors import UserError
 from target.api.command import DRY_RUN
-from target.api.commands.backup import BACKUP_PROMOTE, BACKUP_RESTORE
 from target.api.commands.configuration import POOL_PREFIX, RELOAD, STORE_SET
 from target.api.commands.stores import VOLUME_MOVE, is_url
 from target.api.commands.volumes import VOLUME_ADD, VOLUME_REMOVE
 from target.api.protocol import JsonObject
+from target.backup.model.requests import BACKUP_PROMOTE, BACKUP_RESTORE
 from target.cli.command import print_error
 from target.cli.paths.grants import Installation, granted_for_command, granted_for_reload
 from target.cli.paths.needs import Need, list_ceph_needs

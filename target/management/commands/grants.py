@@ -14,7 +14,6 @@ from storage_model.errors import ErrorCode, UserError
 from storage_model.options.secret import SecretSource
 from storage_model.process.locations import SECRETS_DIRECTORY
 from target.api.command import Request
-from target.api.commands.backup import FIRST_SOURCE
 from target.api.commands.grants import (
     GRANT_LIST,
     GRANT_REVOKE,
@@ -27,6 +26,7 @@ from target.api.commands.grants import (
     GrantRotateResult,
 )
 from target.api.plan import Plan
+from target.backup.model.requests import FIRST_SOURCE
 from target.configuration.derivation import WEB_PASSWORD
 from target.iscsi.access import NOBODY
 from target.management.execution.context import Context, PeerUnavailable, handles, step

@@ -34,8 +34,8 @@ from target.api.commands.pair import (
 )
 from target.api.commands.status import HEALTH, STATUS, HealthRequest, Status, StatusRequest
 from target.api.plan import Plan
+from target.backup.restore.newer_backups import present_with_backups
 from target.management.commands.array_pairs import ArrayPairs, gather_usage
-from target.management.commands.newer_backups import present_with_backups
 from target.management.execution.context import Context, handles
 from target.management.pair_control import commands, status
 from target.management.pair_control.commands import Operator

@@ -3,14 +3,16 @@
 from typing import Any, TypeVar
 
 from target.api.protocol import command_path
+from target.backup.commands import flatten, schedules, stored_points, vault_policy
+from target.backup.commands import restore as backup_restore
+from target.backup.restore import damaged_volumes
+from target.backup.restore import in_place as backup_in_place
+from target.backup.restore import new_volumes as restored_volumes
+from target.backup.source import linked_trackers as backup_tracking
 from target.management.commands import (
     api_access,
     array_pairs,
-    backup_in_place,
-    backup_restore,
-    backup_tracking,
     configuration,
-    damaged_volumes,
     exports,
     grants,
     hosts,
@@ -20,15 +22,11 @@ from target.management.commands import (
     pairs,
     reattach,
     restore,
-    restored_volumes,
-    schedules,
     site,
     snapshots,
-    stored_points,
-    vault_policy,
     witness,
 )
-from target.management.commands.volume import accept, add, facts, flatten, grow, image_import, move, remove
+from target.management.commands.volume import accept, add, facts, grow, image_import, move, remove
 from target.management.commands.volume import set as volume_set
 from target.management.execution import context
 from target.management.execution.context import CommandHandler, Intent, Operation, Step

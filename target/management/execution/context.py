@@ -39,7 +39,7 @@ from target.replication.link.rpc import RpcConnection
 
 if TYPE_CHECKING:
     from target.array.peer import Peer
-    from target.management.backup.scheduler import Scheduler
+    from target.backup.source.job import Scheduler
 
 QUERY_TIMEOUT_SECONDS = 3.0
 STEP_TIMEOUT_SECONDS = 600.0  # of a step at the peer, while its command holds the locks

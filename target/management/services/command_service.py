@@ -27,7 +27,7 @@ from target.replication.link.rpc import MAX_RUNNING_CALLS, RpcConnection
 from target.runtime.background_tasks import RunningTasks
 
 if TYPE_CHECKING:
-    from target.management.backup.scheduler import Scheduler
+    from target.backup.source.job import Scheduler
 
 log = logging.getLogger("pairvol.management")
 
@@ -134,8 +134,8 @@ class ManagementService:
         self.scheduler: Scheduler | None = None
         """The schedules and the vault, which the owner starts."""
         if array.config.state_dir is not None:
-            from target.management.backup import scheduler  # see import_deferred_modules
-            from target.management.commands.backup_tracking import LinkedTrackers
+            from target.backup.source import job as scheduler  # see import_deferred_modules
+            from target.backup.source.linked_trackers import LinkedTrackers
 
             self._catalog = SharedCatalog(array, reloader.files, lambda: require_trusted_link(array))
             self._intents = Intents(reloader)
@@ -155,7 +155,7 @@ class ManagementService:
 
             _ = self._spawn(Reconciler(self._array, self._reloader, self._catalog).run())
         if self.scheduler is not None and self.scheduler.vault_service is not None:
-            from target.management.commands.volume.flatten import flatten_forever  # see import_deferred_modules
+            from target.backup.commands.flatten import flatten_forever  # see import_deferred_modules
 
             _ = self._spawn(flatten_forever(self.new_context("the array")))
         if self._intents is not None:

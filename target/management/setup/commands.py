@@ -14,11 +14,13 @@ from storage_model.errors import UserError
 from storage_model.options.address import ISCSI_PORT, Address, is_loopback
 from storage_model.options.token import JoinToken
 from storage_model.process.locations import SECRETS_DIRECTORY, SITE_RECORD_FILE, is_witness_dir
-from target.api.commands.backup import FIRST_SOURCE
 from target.api.commands.witness import WitnessSettings
 from target.api.plan import Consent, Loss, Plan
 from target.api.prompt import confirm_plan
 from target.api.protocol import JsonObject
+from target.backup.model.requests import FIRST_SOURCE
+from target.backup.vault.settings import load_settings, set_up_vault
+from target.catalog.retention import parse_retention
 from target.configuration.array_identity import generate_serial
 from target.configuration.derivation import WEB_PASSWORD
 from target.configuration.site_record import DefaultStore, Setup
@@ -34,8 +36,6 @@ from target.management.setup.site_directory import (
     find_shared_target_name,
     name_target,
 )
-from target.management.setup.vault_settings import load_settings, set_up_vault
-from target.model.backup.retention import parse_retention
 from target.replication.link.tls import generate_certificate
 
 ARRAY_JOIN_TIMEOUT_SECONDS = 60.0

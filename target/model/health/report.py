@@ -8,7 +8,7 @@ from enum import StrEnum
 from typing import Any
 
 from storage_model.formats import Message
-from target.api.commands.backup import ScheduleStatus
+from target.backup.model.requests import ScheduleStatus
 from target.model.health.facts import CertificateFacts, FileSystemFacts, Service, SnapshotFacts, WitnessFacts
 from target.model.health.verification import VerifyResult
 

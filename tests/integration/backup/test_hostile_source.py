@@ -8,8 +8,8 @@ import pytest
 
 from storage_model.errors import UserError
 from storage_model.options.token import VaultToken
-from target.management.backup.transport import VaultClient
-from target.model.backup.protocol import BEGIN, COMMIT, MAX_VOLUME_BYTES, BeginRequest, PointRequest, VolumeShape
+from target.backup.data_path.transport import VaultClient
+from target.backup.model.protocol import BEGIN, COMMIT, MAX_VOLUME_BYTES, BeginRequest, PointRequest, VolumeShape
 from tests.support.backups import SIZE_BYTES, read_all, running_installation, scribble
 
 _DESCRIPTORS = 80

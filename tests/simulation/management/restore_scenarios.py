@@ -19,11 +19,12 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.request import PairRequest
 from storage_model.pair.restored_wwid import is_restored_wwid
 from storage_model.volume import Buffer, MediumFailure, SpaceExhausted
-from target.array.snapshots import point_source
-from target.backup import transfer
-from target.management.backup.scheduler import REFRESH_SECONDS
-from target.management.commands import backup_in_place, restored_volumes
-from target.management.commands.damaged_volumes import take_over
+from target.backup.data_path import transfer
+from target.backup.restore import in_place as backup_in_place
+from target.backup.restore import new_volumes as restored_volumes
+from target.backup.restore import point_source
+from target.backup.restore.damaged_volumes import take_over
+from target.backup.source.job import REFRESH_SECONDS
 from target.management.execution import space
 from target.management.setup.commands import SiteOptions, init_vault
 from target.snapshots.rollback import SnapshotRollback

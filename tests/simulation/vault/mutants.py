@@ -4,12 +4,12 @@ from dataclasses import replace
 from typing import Any
 
 from storage_model.pair.dirty_bitmap import DirtyBitmap
-from target.backup import receiver
-from target.backup.archive import Archive
-from target.backup.images import SalvagedSnapshotImage
-from target.backup.packs import Packs
-from target.backup.vault_backup import VaultBackup
-from target.model.backup.retention import Retention
+from target.backup.data_path.images import SalvagedSnapshotImage
+from target.backup.vault import receiver
+from target.backup.vault.archive import Archive
+from target.backup.vault.packs import Packs
+from target.backup.vault.vault_backup import VaultBackup
+from target.catalog.retention import Retention
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.change_tracker import ChangeTracker

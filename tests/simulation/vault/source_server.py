@@ -11,9 +11,9 @@ from itertools import count
 from storage_model.errors import UserError
 from storage_model.snapshot import SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import VolumeError
-from target.backup.copier import Copier
-from target.backup.transfer import Upload, download
-from target.model.backup.protocol import LIST, ListRequest, RecoveryPoint, VolumeShape
+from target.backup.data_path.copier import Copier
+from target.backup.data_path.transfer import Upload, download
+from target.backup.model.protocol import LIST, ListRequest, RecoveryPoint, VolumeShape
 from target.snapshots.change_tracker import ChangeTracker, SavedTracker
 from target.snapshots.rollback import SnapshotRollback
 from tests.simulation.sites import Environment

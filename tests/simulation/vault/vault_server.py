@@ -7,10 +7,8 @@ from itertools import groupby
 from storage_model.errors import UserError
 from storage_model.volume import VolumeError
 from target.api.command import CommandSpec, RequestT, ResultT
-from target.backup.vault import Vault
-from target.model.backup.periods import find_period
-from target.model.backup.policy import Rules
-from target.model.backup.protocol import (
+from target.backup.model.policy import Rules
+from target.backup.model.protocol import (
     COMMIT,
     READ,
     BeginRequest,
@@ -20,7 +18,9 @@ from target.model.backup.protocol import (
     VolumeShape,
     WriteRequest,
 )
-from target.model.backup.retention import Retention
+from target.backup.vault.vault import Vault
+from target.catalog.periods import find_period
+from target.catalog.retention import Retention
 from target.snapshots.side_file import count_regions
 from tests.simulation.sites import Environment
 from tests.simulation.vault.machines import GROUP, Server, State, summarize

@@ -6,7 +6,7 @@ from contextlib import suppress
 from unittest.mock import patch
 
 from storage_model.errors import UserError
-from target.backup import copier, images
+from target.backup.data_path import copier, images
 from target.snapshots import change_tracker
 from target.snapshots.array_snapshots import DELETION_RETRY_SECONDS
 from tests.simulation.run import Result, run_until_violation, summarize_run, surroundings

@@ -23,9 +23,9 @@ from target.catalog.catalog import (
     VolumeEntry,
     VolumeMapping,
 )
+from target.catalog.retention import Retention
 from target.catalog.settings import VolumeSettings
 from target.catalog.versions import CatalogVersion, Outline
-from target.model.backup.retention import Retention
 
 DEPTH = int(os.environ.get("PAIRVOL_CATALOG_DEPTH", "4"))
 NAME = "node"

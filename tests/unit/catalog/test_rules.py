@@ -16,6 +16,7 @@ from target.catalog.catalog import (
     VolumeEntry,
 )
 from target.catalog.groups import Member
+from target.catalog.retention import Retention
 from target.catalog.rules import (
     MAX_ACCESS_RULES,
     MAX_TOKENS,
@@ -26,7 +27,6 @@ from target.catalog.rules import (
 )
 from target.catalog.settings import Mode, VolumeSettings
 from target.catalog.versions import CatalogVersion
-from target.model.backup.retention import Retention
 from target.model.health.facts import InstallationRule
 
 DB = VolumeEntry(VolumeSettings(0, 512, mode=Mode.ACTIVE_ACTIVE, group="shop"), Creation("1"))

@@ -12,6 +12,7 @@ import pytest
 
 from storage_model.errors import UserError
 from storage_model.options.token import JoinToken
+from target.backup.vault.settings import load_settings
 from target.cli.commands.serve import load_configuration
 from target.cli.main import main
 from target.configuration.config import ArrayConfig
@@ -19,7 +20,6 @@ from target.configuration.portals import all_portal_groups
 from target.iscsi.access import NOBODY
 from target.management.setup import witness_access
 from target.management.setup.site_directory import Joins, SiteDirectory
-from target.management.setup.vault_settings import load_settings
 from target.testing.harness.processes import ROOT, free_port
 
 Run = Callable[[str], dict]

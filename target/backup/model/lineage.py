@@ -1,0 +1,233 @@
+"""The lineage of recovery points: which point continues which, and where the history of a volume breaks.
+
+The points of one unbroken history share a *line*. Before each transfer, the source continues the line whose last point
+its own data includes (:func:`find_continued`), or else starts a new one. The line and the WWID together are the *data
+generation* of a volume in a point:
+
+- A new disk, a volume that was added again, a restore, and a takeover that is known to be stale change the WWID.
+- A rolled-back machine, an emptied local store, and a takeover that is stale without knowing it start a new line.
+- A takeover or a resync that loses only writes after the last point also changes the WWID, but keeps the generation.
+  So does the deletion of a pair, for a replica that is intact.
+- A restore that keeps the WWID raises ``restored_at``, which is a third part of the generation.
+
+The last point of a generation is an *end*, which the vault holds. An end is *unresolved* if it may have data that the
+later points lack by accident. ``latest`` does not pass such an end (:func:`choose_latest`).
+"""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from msgspec import field
+
+from storage_model.errors import UserError
+from storage_model.formats import Stored, Unsigned
+from storage_model.pair.record import derive_wwid
+from storage_model.pair.restored_wwid import is_restored_wwid
+from target.backup.model.protocol import Provenance, RecoveryPoint, Sender
+
+_MAX_NAMED_CANDIDATES = 4
+
+
+class IntactStore(Stored, frozen=True):
+    """The store of a replica that has the undamaged data of ``wwid``."""
+
+    wwid: str
+    former_wwid: str = ""
+    """The WWID under which it had that data until its pair was deleted, or ""."""
+
+
+class Mark(Stored, frozen=True):
+    """A site's record of its latest transfer. It is durable before that begins, so an older one shows a rollback."""
+
+    line: str = ""
+    number: Unsigned = 0
+    accepted: str = ""
+    """The ID of the last point that the site has found its data to include. The evidence ends with its peer."""
+    rejected: str = ""
+    """The ID of the last point that the site has found to have data which its own lacks."""
+    doubted: frozenset[str] = frozenset()
+    """The WWIDs under which a local replica has been inconsistent, failed or rolled back, and not in sync since."""
+    inherited: frozenset[str] = frozenset()
+    """The new WWIDs under which the local replicas still have the data of the last point."""
+    intact: dict[str, IntactStore] = field(default_factory=dict)
+    """The stores that were intact when they were last observed, by their IDs."""
+
+
+class End(NamedTuple):
+    """The last point of the data ``generation`` of ``volume``, by its index."""
+
+    position: int
+    volume: str
+    generation: str
+    is_unresolved: bool
+
+
+# At the source
+
+
+def find_continued(points: Sequence[RecoveryPoint], mark: Mark, here: Sender) -> RecoveryPoint | None:
+    """Return the newest of ``points`` that is the last of its line, and whose data the site ``here`` has."""
+    heads = {each.provenance.line: each for each in points if each.volumes}
+    newest_first = (each for each in reversed(points) if heads.get(each.provenance.line) is each)
+    return next((each for each in newest_first if each.id != mark.rejected and _has_data(each, mark, here)), None)
+
+
+def shows_rollback(points: Sequence[RecoveryPoint], mark: Mark, identity: str) -> bool:
+    """Return True if the last of ``points`` that the site ``identity`` has sent is later than its ``mark``."""
+    own = [each.provenance for each in points if each.provenance.sender.identity == identity]
+    return bool(own) and own[-1].number > mark.number
+
+
+def _has_data(point: RecoveryPoint, mark: Mark, here: Sender) -> bool:
+    sender = point.provenance.sender
+    if point.id == mark.accepted:
+        return True
+    if sender.identity == here.identity:
+        return mark.line == point.provenance.line and mark.number >= point.provenance.number
+    if sender.peer_identity == here.identity:
+        if here.generation < sender.peer_generation:
+            return False  # this site was rolled back
+        if sender.is_mirrored:
+            return True
+    # After a later connection, this site either has been resynced, or knows that it is stale and changes the WWID.
+    return sender.identity == here.peer_identity and here.peer_generation > sender.generation
+
+
+def continue_line(
+    points: Sequence[RecoveryPoint],
+    mark: Mark,
+    present: Provenance,
+    source_epochs: Mapping[str, Collection[int]],
+    serial: str,
+) -> tuple[Provenance, Mark]:
+    """Return ``present`` with its place among ``points``, and the mark that makes this decision final.
+
+    ``present.line`` must be unused. ``source_epochs`` has, by volume, epochs that have kept the local replica's data.
+    ``serial`` is the local array's.
+    """
+    newest = next((each for each in reversed(points) if each.volumes), None)
+    if newest is None:
+        return replace(present, line=mark.line or present.line, number=mark.number + 1), mark
+    if (continued := find_continued(points, mark, present.sender)) is None:
+        return replace(present, number=mark.number + 1), replace(mark, rejected=newest.id)
+    last = continued.provenance
+    first_wwids = {}
+    inherited = set()
+    for volume in last.wwids.keys() & present.wwids.keys():
+        old = last.wwids[volume]
+        new = present.wwids[volume]
+        is_renewed = any(derive_wwid(old, epoch, serial) == new for epoch in source_epochs.get(volume, ()))
+        is_unpaired = IntactStore(new, old) in mark.intact.values()
+        had_data = (
+            last.sender.is_mirrored or last.sender.identity == present.sender.identity
+        ) and old not in mark.doubted
+        if new in mark.inherited or ((is_renewed or is_unpaired) and had_data):
+            inherited.add(new)
+        if (first := last.first_wwids.get(volume, old)) != new and new in (old, *inherited):
+            first_wwids[volume] = first
+    number = max(mark.number, last.number) + 1
+    provenance = replace(present, line=last.line, number=number, continues=continued.id, first_wwids=first_wwids)
+    provenance = replace(provenance, restored_at=max(last.restored_at, present.restored_at))
+    return provenance, replace(
+        mark,
+        accepted=continued.id,
+        rejected=mark.rejected if continued is newest else newest.id,
+        doubted=mark.doubted & {*last.wwids.values(), *present.wwids.values()},
+        inherited=frozenset(inherited.difference(last.wwids.values())),
+    )
+
+
+def list_newer(points: Sequence[RecoveryPoint], provenance: Provenance) -> list[RecoveryPoint]:
+    """Return those of the vault's ``points`` that would be unresolved ends after a transfer with ``provenance``."""
+    generations = [_Generations.of(each) for each in points]
+    old_ends = {(each.position, each.volume) for each in _find_ends(generations)}
+    positions = {
+        each.position
+        for each in _find_ends([*generations, _Generations(provenance, {})])
+        if each.is_unresolved
+        and ((each.position, each.volume) not in old_ends or each.volume in points[each.position].unresolved)
+    }
+    return [points[each] for each in sorted(positions)]
+
+
+# At the vault
+
+
+class _Generations(NamedTuple):
+    provenance: Provenance
+    contents: dict[str, str]
+
+    @staticmethod
+    def of(point: RecoveryPoint) -> "_Generations":
+        return _Generations(point.provenance, point.contents)
+
+
+def check_continues(points: Sequence[RecoveryPoint], provenance: Provenance) -> None:
+    """Raise UserError unless a transfer starts a line, or continues the last of ``points`` that is in its line."""
+    in_line = [each for each in points if provenance.line and each.provenance.line == provenance.line]
+    if in_line and in_line[-1].id != provenance.continues:
+        raise UserError(f"{in_line[-1].site} has just added another recovery point", fix="try again")
+
+
+def _list_generations(provenance: Provenance) -> dict[str, str]:
+    """Return the name of the data generation of each volume, without ``restored_at``."""
+    wwids = provenance.wwids.items()
+    return {name: f"{provenance.line}/{provenance.first_wwids.get(name, wwid)}/{name}" for name, wwid in wwids}
+
+
+def find_ends(points: Sequence[RecoveryPoint]) -> list[End]:
+    """Return the ends among ``points``, oldest first. The newest point has none."""
+    return sorted(_find_ends([_Generations.of(each) for each in points]))
+
+
+def _find_ends(points: Sequence[_Generations]) -> Iterator[End]:
+    last_positions: dict[str, int] = {}  # by generation, without ``restored_at``
+    ends: dict[tuple[str, int], int] = {}  # the same with it
+    last_mentions: dict[str, int] = {}  # by volume, like the next one
+    last_restores: dict[str, int] = {}
+    wwids: set[str] = set()
+    for position, (provenance, _) in enumerate(points):
+        generations = _list_generations(provenance).values()
+        last_positions |= dict.fromkeys(generations, position)
+        ends |= {(each, provenance.restored_at): position for each in generations}
+        last_mentions |= dict.fromkeys((*provenance.wwids, *provenance.lacks), position)
+        for volume, wwid in provenance.wwids.items():
+            if wwid not in wwids and is_restored_wwid(wwid):
+                last_restores[volume] = position
+        wwids.update(provenance.wwids.values(), provenance.first_wwids.values())
+    for position in set(ends.values()) - {len(points) - 1}:
+        provenance, contents = points[position]
+        for volume, generation in _list_generations(provenance).items():
+            if ends[generation, provenance.restored_at] == position:
+                has_left_group = last_mentions[volume] == position
+                was_restored = max(last_restores.get(volume, 0), last_positions[generation]) > position
+                is_redundant = contents.get(volume, "?") in ("", points[position + 1].contents.get(volume))
+                is_resolved = has_left_group or was_restored or is_redundant
+                yield End(position, volume, f"{generation}/{provenance.restored_at}", not is_resolved)
+
+
+# For a restore
+
+
+def choose_latest(points: Sequence[RecoveryPoint]) -> RecoveryPoint:
+    """Return the point that ``latest`` means, for the volumes that ``points`` list. Raises UserError.
+
+    That is the newest, unless only empty disks have followed an unresolved end.
+    """
+    ends = [point for point in points if any(each.name in point.unresolved for each in point.volumes)]
+    if not ends:
+        return points[-1]
+    if ends == [next(filter(_has_any_data, reversed(points)), None)]:
+        return ends[0]
+    candidates = [*ends[-_MAX_NAMED_CANDIDATES:], *([] if points[-1] is ends[-1] else points[-1:])]
+    names = " or ".join(f"{each.point} from {each.site}" for each in candidates)
+    raise UserError(
+        f"latest is ambiguous, because the history of {points[-1].name} breaks after {ends[-1].point}, as after a new"
+        " disk, a rollback or a stale takeover",
+        fix=f"give {names} instead; the last of these is the newest, but may lack data of the others",
+    )
+
+
+def _has_any_data(point: RecoveryPoint) -> bool:
+    return not point.volumes or any(point.contents.get(each.name) != "" for each in point.volumes)

@@ -1,0 +1,219 @@
+"""The vault's policy for one backup: which points it keeps and why, and when it expects the next.
+
+A point stays while the retention keeps it, or while it has a *hold*. The vault's administrator sets holds, and the
+vault itself holds manual points, the points that are being restored, and the ends of a history
+(``target.backup.model.lineage``). A source can cause those, so their number is limited, and an earlier one always has
+precedence.
+
+Holds end by the steady times of the retention, so none lapses because the clock jumps, or while no backup arrives.
+"""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import pairwise
+
+from msgspec import field
+
+from storage_model.errors import UserError
+from storage_model.formats import Stored, Unsigned
+from storage_model.snapshot import MAX_RETAINED_SNAPSHOTS
+from target.backup.model.lineage import End, find_ends
+from target.backup.model.protocol import RecoveryPoint
+from target.catalog.periods import DAY_SECONDS
+from target.catalog.retention import (
+    MAX_YOUNG,
+    YOUNG_SLOTS,
+    Gap,
+    Reason,
+    Retention,
+    choose_longest,
+    discount_jumps,
+    find_confirmed_time,
+)
+
+DEFAULT_HOLD_SECONDS = 30 * DAY_SECONDS
+MAX_HOLDS = 64
+"""The most points of one backup that have each kind of hold."""
+MAX_KEPT_POINTS = MAX_RETAINED_SNAPSHOTS + MAX_YOUNG + 2 * YOUNG_SLOTS + 5 * MAX_HOLDS
+"""The most points of one backup that are kept while none is damaged."""
+
+
+class Rules(Stored, frozen=True):
+    """The settings for all backups of a vault. ``hold_seconds`` applies to manual points and to resolved ends."""
+
+    keep: Retention
+    hold_seconds: Unsigned = DEFAULT_HOLD_SECONDS
+
+
+class RestoreHold(Stored, frozen=True):
+    """An unfinished restore of the point with the name ``point``. ``site`` last tried it at the Unix time ``since``."""
+
+    point: str
+    site: str
+    since: float
+    is_copy: bool
+
+
+class Policy(Stored, frozen=True):
+    """The vault's decisions about one backup. No request of a source relaxes them."""
+
+    retired_after: str = ""
+    """The ID of a point of which no successor is expected."""
+    shortest_seconds: Unsigned = 0
+    """The shortest interval that the source has announced, or 0."""
+    expected_seconds: Unsigned = 0
+    """The interval that the administrator has set instead, or 0."""
+    held: frozenset[str] = frozenset()
+    """The names of the points that the administrator holds. Unlike an ID, a name needs no readable manifest."""
+    released: frozenset[str] = frozenset()
+    """The names of the manual points that the administrator has released."""
+    resolved: dict[str, float] = field(default_factory=dict)
+    """The Unix time from which the hold on a resolved end counts, by its generation. The evidence may expire sooner."""
+    began_at: float = 0.0
+    """The Unix time of the first point, which may have expired, or 0."""
+    restores: dict[str, RestoreHold] = field(default_factory=dict)
+    """The unfinished restores, by their IDs."""
+
+    def find_interval(self, points: Sequence[RecoveryPoint]) -> int:
+        """Return the seconds after which a successor to the newest of ``points`` is expected, or 0 if none is."""
+        if not (points := _list_readable(points)) or points[-1].id == self.retired_after:
+            return 0
+        return self.expected_seconds or self._find_shortest(points)
+
+    def _find_shortest(self, points: Sequence[RecoveryPoint]) -> int:
+        ids = [each.id for each in points]
+        since_retirement = points[ids.index(self.retired_after) + 1 :] if self.retired_after in ids else points
+        announced = (self.shortest_seconds, *(each.every_seconds for each in since_retirement))
+        return min(filter(None, announced), default=0)
+
+    def update(self, points: Sequence[RecoveryPoint]) -> "Policy":
+        """Return the policy with the facts that must outlive some of ``points``, and without obsolete ones."""
+        names = {each.point for each in points}
+        readable = _list_readable(points)
+        resolved = dict(self.resolved) if len(readable) < len(points) else {}
+        for end in find_ends(readable):
+            if end.generation in self.resolved:
+                resolved[end.generation] = self.resolved[end.generation]
+            elif not end.is_unresolved and end.volume in readable[-1].provenance.wwids:  # else it may return
+                resolved[end.generation] = _find_hold_start(end, readable, _list_steady_times(readable))
+        return replace(
+            self,
+            shortest_seconds=self._find_shortest(readable),
+            held=self.held & names,
+            released=self.released & names,
+            resolved=resolved,
+            restores={key: each for key, each in self.restores.items() if each.point in names},
+            began_at=self.began_at or (points[0].created_at if points else 0.0),
+        )
+
+    def with_hold(self, point: RecoveryPoint) -> "Policy":
+        return replace(self, held=self.held | {point.point})
+
+    def with_restore(self, restore_id: str, hold: RestoreHold) -> "Policy":
+        """Add or renew the hold of a restore. Raises UserError if ``MAX_HOLDS`` others exist."""
+        restores = self.without_restore(restore_id).restores
+        if len(restores) >= MAX_HOLDS:
+            raise UserError(
+                f"it holds points for {MAX_HOLDS} unfinished restores, which is the limit",
+                fix="see pairvol backup list, and run pairvol backup release at the vault for one that was given up",
+            )
+        return replace(self, restores=restores | {restore_id: hold})
+
+    def without_restore(self, restore_id: str) -> "Policy":
+        return replace(self, restores={key: each for key, each in self.restores.items() if key != restore_id})
+
+    def without_holds(self, point: RecoveryPoint, points: Sequence[RecoveryPoint]) -> "Policy":
+        """Release all holds on ``point``, which is one of ``points``. That also resolves its ends."""
+        readable = _list_readable(points)
+        ended = (each.generation for each in find_ends(readable) if readable[each.position].id == point.id)
+        return replace(
+            self,
+            held=self.held - {point.point},
+            released=self.released | {point.point} if point.provenance.is_manual else self.released,
+            resolved=self.resolved | dict.fromkeys(ended, 0.0),
+            restores={key: each for key, each in self.restores.items() if each.point != point.point},
+        )
+
+    def explain(self, points: Sequence[RecoveryPoint], rules: Rules) -> list[RecoveryPoint]:
+        """Return ``points`` with ``kept``, ``kept_until`` and ``unresolved``. Those without ``kept`` have expired.
+
+        A damaged point displaces no intact one. One with an unreadable manifest stays, because that may be temporary.
+        """
+        readable = _list_readable(points)
+        intact = [each for each in readable if not each.problem]
+        indexes = {each.id: index for index, each in enumerate(points)}
+        reasons = [(index, Reason("unreadable", None)) for index, each in enumerate(points) if not each.volumes]
+        every_seconds = readable[-1].every_seconds if readable else 0
+        for subset in [readable] if len(intact) == len(readable) else [readable, intact]:
+            steady = _list_steady_times(subset)
+            retained = rules.keep.select([each.created_at for each in subset], every_seconds, steady).items()
+            for position, reason in (*retained, *self._list_holds(subset, steady, rules.hold_seconds)):
+                reasons.append((indexes[subset[position].id], reason))
+        unresolved: dict[str, tuple[str, ...]] = {}
+        for end in filter(self._is_unresolved, find_ends(readable)):
+            key = readable[end.position].id
+            unresolved[key] = *unresolved.get(key, ()), end.volume
+        longest = choose_longest(reasons)
+        return [
+            replace(each, kept=text, kept_until=until, unresolved=unresolved.get(each.id, ()))
+            for index, each in enumerate(points)
+            for text, until in [longest.get(index, Reason("", None))]
+        ]
+
+    def _is_unresolved(self, end: End) -> bool:
+        return end.is_unresolved and end.generation not in self.resolved
+
+    def _list_holds(
+        self, points: Sequence[RecoveryPoint], steady: Sequence[float], hold_seconds: int
+    ) -> Iterator[tuple[int, Reason]]:
+        manual = {}
+        unresolved = {}
+        resolved = {}
+        restored = {}
+        restores = {each.point: each for each in self.restores.values()}  # the latest of each point
+        for position, point in enumerate(points):
+            if restore := restores.get(point.point):
+                restored[position] = Reason(f"held for a restore at {restore.site}", None)
+            if point.point in self.held:
+                yield position, Reason("held by the administrator", None)
+            if point.provenance.is_manual and point.point not in self.released:
+                manual[position] = Reason("held as a manual point", steady[position] + hold_seconds)
+        for end in find_ends(points):
+            since = self.resolved.get(end.generation, _find_hold_start(end, points, steady))
+            if self._is_unresolved(end):
+                unresolved[end.position] = Reason("held as the last point before a break", None)
+            elif since and points[end.position].contents.get(end.volume) != "":
+                delay_seconds = since - points[end.position].created_at
+                resolved[end.position] = Reason(
+                    f"held as the last point before {end.volume} was restored, replaced or removed",
+                    steady[end.position] + delay_seconds + hold_seconds,
+                )
+        now = find_confirmed_time(steady) if points else 0
+        for holds in (manual, unresolved, resolved, restored):
+            in_force = [each for each in holds.items() if each[1].until is None or each[1].until > now]
+            yield from in_force[:MAX_HOLDS]
+
+
+def _find_hold_start(end: End, points: Sequence[RecoveryPoint], steady: Sequence[float]) -> float:
+    """Return the time from which the hold counts on a resolved ``end`` that no policy has recorded.
+
+    It is a Unix time by the clock that has dated the point of ``end``.
+    """
+    is_just_resolved = end.volume in points[-1].provenance.wwids  # possibly long after the break
+    resolved_at = steady[-1 if is_just_resolved else end.position + 1]
+    return points[end.position].created_at + (resolved_at - steady[end.position])
+
+
+def _list_steady_times(points: Sequence[RecoveryPoint]) -> list[float]:
+    """Return the times of ``points`` without jumps. A source that lies cannot age them faster than the clock does."""
+    gaps = []
+    for old, new in pairwise(points):
+        runs = new.provenance.number
+        if runs > old.provenance.number:  # otherwise a new line has restarted the count
+            runs -= old.provenance.number
+        gaps.append(Gap(runs, new.every_seconds))
+    return discount_jumps([each.created_at for each in points], gaps)
+
+
+def _list_readable(points: Sequence[RecoveryPoint]) -> list[RecoveryPoint]:
+    return [each for each in points if each.volumes]

@@ -1,0 +1,61 @@
+"""The recovery points in a directory that is not this array's vault, such as a copy on a read-only disk. [IO]"""
+
+import time
+from pathlib import Path
+from typing import Self
+
+from storage_model.errors import UserError
+from storage_model.process.locations import VAULT_DIRECTORY
+from storage_model.volume import VolumeError
+from target.api.command import CommandSpec, RequestT, ResultT
+from target.backup.model.policy import Rules
+from target.backup.vault.directory import VaultDirectory
+from target.backup.vault.vault import Vault
+from target.catalog.retention import parse_retention
+from target.management.setup.options import DEFAULT_RETENTION
+
+
+class CopiedVault:
+    """The ``VaultAccess`` of a vault's directory, or of the state directory around it. It never changes a file.
+
+    A ``with`` block ends its threads.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._files = VaultDirectory(path, is_writable=False)
+        self._vault: Vault | None = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._files.close()
+        self._files = VaultDirectory(self._files.path, is_writable=False)
+        self._vault = None
+
+    async def call(self, spec: CommandSpec[RequestT, ResultT], request: RequestT) -> ResultT:
+        try:
+            self._vault = self._vault or await self._open()
+            return await self._vault.call(spec, request)
+        except VolumeError as error:
+            raise _explain_unreadable(str(error)) from None
+
+    async def _open(self) -> Vault:
+        names = await self._files.list_names("")
+        is_backup = "points" in await self._files.list_names(VAULT_DIRECTORY)  # a group may be called vault
+        if VAULT_DIRECTORY in names and not is_backup:
+            self._files.close()
+            self._files = VaultDirectory(self.path / VAULT_DIRECTORY, is_writable=False)
+        vault = Vault("directory", self._files, Rules(parse_retention(DEFAULT_RETENTION, "keep")), time.time, str)
+        await vault.load()
+        if not vault.list_points():
+            for problem in vault.unreadable.values():
+                raise _explain_unreadable(problem)
+            fix = "give the state directory of a vault, or the directory vault in it"
+            raise UserError(f"--vault {self.path} has no recovery points", fix=fix)
+        return vault
+
+
+def _explain_unreadable(problem: str) -> UserError:
+    return UserError(problem, fix="let the array's user read the copy, for example with chown -R pairvol")

@@ -1,0 +1,261 @@
+"""The store of a promoted volume, which reads the regions that it lacks from a recovery point. [C]
+
+It lies between the snapshot filter and the backing store, so snapshots, backups and replication see a complete volume.
+Nothing is ever written to the point. *Flattening* copies the remaining regions, like QEMU's ``block-stream``.
+
+The map is a file of its own, so that the flattened store is an ordinary one. Each mark is durable before its write
+completes. A flush or a FUA write therefore concerns only the store, and the regions that it has use the fast path.
+"""
+
+from asyncio import create_task, gather, shield
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import cast
+
+from storage_model.errors import ErrorCode, UserError
+from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
+from storage_model.volume import (
+    AtomicVolume,
+    BatchVolume,
+    Buffer,
+    CachedVolume,
+    DirectVolume,
+    Extent,
+    FileRange,
+    MediumFailure,
+    NotReady,
+    ScannableVolume,
+    VectoredVolume,
+    Volume,
+    Writes,
+)
+from target.backup.data_path.images import Image
+from target.backup.model.protocol import BATCH_REGIONS, MAX_SCAN_REGIONS
+from target.runtime.background_tasks import RunningTasks
+from target.snapshots.copy_on_write import CopyOnWrite
+from target.snapshots.interfaces import SideFileStore
+from target.snapshots.side_file import count_regions
+from target.volumes.zeroing import write_zeros
+
+_MAGIC = b"PVBACK01"
+
+
+class PointDamaged(MediumFailure):
+    """The recovery point has lost a region that was to be read."""
+
+
+class BackedVolume(CopyOnWrite):
+    """The ``Volume`` of ``store`` over the first ``point_bytes`` of a point, with the optional interfaces of ``store``.
+
+    ``open_point`` returns the point, or raises VolumeError. ``identity`` tells this map from those of other stores and
+    points. With a ``space_limit``, first writes leave as much space free as those to an export do.
+    """
+
+    def __init__(
+        self,
+        store: Volume,
+        map_file: Volume,
+        identity: str,
+        point_bytes: int,
+        open_point: Callable[[], Image],
+        space_limit: SideFileStore | None,
+    ) -> None:
+        super().__init__(_MAGIC + identity.encode(), point_bytes)
+        self.store = store
+        self._map_file = map_file
+        self._open_point = open_point
+        self._space_limit = space_limit
+        self._fills = RunningTasks()
+        self._is_stopped = False
+        self._cached = store if isinstance(store, CachedVolume) else None
+        self.flush = store.flush
+        for interface, methods in (
+            (DirectVolume, ("read_now", "file_range_now", "write_now")),
+            (VectoredVolume, ("readv_now",)),
+            (BatchVolume, ("submit_reads", "submit_writes", "submit_flush")),
+            (ScannableVolume, ("read_allocated",)),
+            (AtomicVolume, ("write_atomic", "erase_atomic_journal")),
+        ):
+            if not isinstance(store, interface):
+                continue
+            for name in methods:
+                setattr(self, name, getattr(self, f"_{name}", getattr(store, name)))
+
+    # Copy-on-write
+
+    @property
+    def _store(self) -> Volume:
+        return self.store
+
+    @property
+    def _map(self) -> Volume:
+        return self._map_file
+
+    async def _read_base(self, offset_bytes: int, length_bytes: int) -> Buffer:
+        regions = self._find_regions(offset_bytes, length_bytes)
+        pieces = []
+        for index in range(0, len(regions), BATCH_REGIONS):
+            batch = regions[index : index + BATCH_REGIONS]
+            try:
+                pieces.append(await self._open_point().read(list(batch)))
+            except UserError as error:
+                kind = PointDamaged if error.code is ErrorCode.DAMAGED else MediumFailure
+                raise kind(error.problem, offset_bytes=max(offset_bytes, batch[0] * REGION_BYTES)) from None
+        return memoryview(b"".join(pieces))[offset_bytes % REGION_BYTES :][:length_bytes]
+
+    async def _scan(self, regions: range) -> list[tuple[int, int]]:
+        try:
+            return await self._open_point().scan(regions)
+        except UserError as error:
+            raise MediumFailure(error.problem) from None
+
+    async def _get_base_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
+        regions = self._find_regions(offset_bytes, length_bytes)[:MAX_SCAN_REGIONS]
+        first, stop = next(iter(await self._scan(regions)), (regions.stop, regions.stop))
+        is_mapped = first <= regions.start
+        end = min((stop if is_mapped else first) * REGION_BYTES, offset_bytes + length_bytes)
+        return [Extent(offset_bytes, end - offset_bytes, is_mapped)]
+
+    async def _admit(self, copied_bytes: int) -> None:
+        if self._space_limit is not None:
+            await self._space_limit.check_space(copied_bytes, is_low_priority=True)
+
+    async def _write_marks(self, offset_bytes: int, sectors: Buffer) -> None:
+        await self._map_file.write(offset_bytes, sectors, fua=True)
+
+    async def load(self) -> None:
+        await super().load()
+        await self._map_file.flush()  # a killed process may have left a mark in the page cache
+
+    # The interface of a volume
+
+    @property
+    def size_bytes(self) -> int:
+        return self.store.size_bytes
+
+    @property
+    def block_length(self) -> int:
+        return self.store.block_length
+
+    @property
+    def has_lost_writes(self) -> bool:
+        return self._cached is not None and self._cached.has_lost_writes
+
+    def clear_lost_writes(self) -> bool:
+        return self._cached is not None and self._cached.clear_lost_writes()
+
+    async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
+        await self._add(offset_bytes, len(data), partial(self.store.write, offset_bytes, data, fua=fua))
+
+    async def write_zeros(self, offset_bytes: int, length_bytes: int) -> None:
+        await self._add(offset_bytes, length_bytes, partial(write_zeros, self.store, offset_bytes, length_bytes))
+
+    async def _write_atomic(self, offset_bytes: int, data: Buffer) -> None:
+        write = partial(cast(AtomicVolume, self.store).write_atomic, offset_bytes, data)
+        await self._add(offset_bytes, len(data), write)
+
+    async def _add(self, offset_bytes: int, length_bytes: int, write: Callable[[], Awaitable[None]]) -> None:
+        if not self.has(offset_bytes, length_bytes):
+            await self._admit(length_bytes)
+        await self._change(offset_bytes, length_bytes, write)
+
+    async def unmap(self, offset_bytes: int, length_bytes: int) -> None:
+        await self._change(offset_bytes, length_bytes, partial(self.store.unmap, offset_bytes, length_bytes))
+
+    def _has_all(self, writes: Writes) -> bool:
+        return all(self.has(offset, len(data)) for offset, data in writes)
+
+    def _read_now(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
+        store = cast(DirectVolume, self.store)
+        return store.read_now(offset_bytes, length_bytes) if self.has(offset_bytes, length_bytes) else None
+
+    def _file_range_now(self, offset_bytes: int, length_bytes: int) -> FileRange | None:
+        store = cast(DirectVolume, self.store)
+        return store.file_range_now(offset_bytes, length_bytes) if self.has(offset_bytes, length_bytes) else None
+
+    def _write_now(self, writes: Writes) -> bool:
+        return self._has_all(writes) and cast(DirectVolume, self.store).write_now(writes)
+
+    def _readv_now(self, offset_bytes: int, places: list[memoryview]) -> bool:
+        store = cast(VectoredVolume, self.store)
+        return self.has(offset_bytes, sum(map(len, places))) and store.readv_now(offset_bytes, places)
+
+    def _submit_reads(
+        self, extents: Sequence[tuple[int, int]], done: Callable[[Sequence[Buffer] | Exception], None]
+    ) -> bool:
+        store = cast(BatchVolume, self.store)
+        return all(self.has(*each) for each in extents) and store.submit_reads(extents, done)
+
+    def _submit_writes(self, writes: Writes, done: Callable[[Exception | None], None], *, fua: bool = False) -> bool:
+        return self._has_all(writes) and cast(BatchVolume, self.store).submit_writes(writes, done, fua=fua)
+
+    async def _read_allocated(
+        self, extents: Sequence[tuple[int, int]], *, is_uncached: bool
+    ) -> Sequence[tuple[int, Buffer]]:
+        runs = [run for start, end in extents for run in self._list_runs(start, end - start)]
+        found = [(offset, await self._read_base(offset, length)) for has_run, offset, length in runs if not has_run]
+        if present := [(offset, offset + length) for has_run, offset, length in runs if has_run]:
+            found += await cast(ScannableVolume, self.store).read_allocated(present, is_uncached=is_uncached)
+        return sorted(found, key=lambda each: each[0])
+
+    async def close(self) -> None:
+        await self.close_map()
+        await self.store.close()
+
+    # Flattening
+
+    @property
+    def is_complete(self) -> bool:
+        """True if the store has all regions."""
+        return self.used_bytes >= self._base_bytes and self.has(0, self._base_bytes)
+
+    def list_missing(self) -> DirtyBitmap:
+        """Return the regions that the store lacks."""
+        runs = self._list_runs(0, self._base_bytes)
+        return DirtyBitmap.from_ranges(self._base_bytes, ((at, length) for has_run, at, length in runs if not has_run))
+
+    async def list_missing_data(self) -> DirtyBitmap:
+        """Return the regions that the store lacks, without the holes of the point. Raises VolumeError."""
+        holes = self.list_missing()
+        missing = holes.copy()
+        regions = range(count_regions(self._base_bytes))
+        for start in regions[::MAX_SCAN_REGIONS]:
+            for first, stop in await self._scan(regions[start : start + MAX_SCAN_REGIONS]):
+                holes.clear_range(range(first, stop))
+        missing.subtract(holes)
+        return missing
+
+    async def fill(self, regions: range, *, is_zeros: bool = False) -> None:
+        """Durably add those ``regions`` that the store lacks: from the point, or as holes. Raises VolumeError."""
+        if self._is_stopped:
+            raise NotReady("the volume is being closed")
+        self._fills.add(task := create_task(self._fill(regions, is_zeros=is_zeros)))
+        task.add_done_callback(lambda done: done.cancelled() or done.exception())  # the caller may have been cancelled
+        await shield(task)  # a cancelled write could land after a host's
+
+    async def _fill(self, regions: range, *, is_zeros: bool) -> None:
+        if not (new := await self._list_missing(regions)):
+            return
+        with self._copying(new):
+            for run in new:
+                offset, length = self._locate(run.start, len(run))
+                if is_zeros:
+                    await self.store.unmap(offset, length)
+                else:
+                    await self.store.write(offset, await self._read_base(offset, length))
+            await self._commit(new)
+
+    async def stop_filling(self) -> None:
+        """Refuse further calls of :meth:`fill`, and wait for those in flight."""
+        self._is_stopped = True
+        await gather(*map(shield, self._fills), return_exceptions=True)
+
+    async def close_map(self) -> None:
+        """Close the map, but not the store. That stays usable through this object only if it lacks no region."""
+        await self.stop_filling()
+        await self._map_file.close()
+
+
+def find_store(volume: Volume) -> Volume:
+    """Return the backing store of ``volume``, which is the layer below a snapshot filter."""
+    return volume.store if isinstance(volume, BackedVolume) else volume
