@@ -31,6 +31,7 @@ from storage_model.protocol.hello_frames import VERSIONS
 from storage_model.protocol.pair_status import HostService, PairStatus
 from storage_model.release import Release
 from storage_model.snapshot import SnapshotKind, SnapshotRecord, describe_lost_regions
+from target.api.commands.schedule import ScheduleKind
 from target.array.health_events import HealthEvents
 from target.array.health_pace import HealthPace, compute_slowdown
 from target.array.offline_volumes import OfflineCause
@@ -40,7 +41,6 @@ from target.array.snapshots.exports import SnapshotExports
 from target.array.snapshots.sources import find_unfinished
 from target.array.unavailable_addresses import list_unavailable_addresses
 from target.array.volumes import ServedVolumes
-from target.backup.model.requests import ScheduleKind
 from target.configuration.volumes import Pending, VolumeConfig
 from target.events.history import EventHistory
 from target.iscsi.access import AccessControl, AccessRule

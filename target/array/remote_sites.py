@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
+from target.api.commands.schedule import ScheduleStatus
 from target.array.volumes import ServedVolumes
-from target.backup.model.requests import ScheduleStatus
 from target.catalog.catalog import Catalog
 from target.catalog.rules import SiteInventory, find_conflicts
 from target.configuration.remote_copy import RemoteCopyConfig

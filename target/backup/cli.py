@@ -8,6 +8,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 
 from storage_model.options.sizes import format_bytes
+from target.api.commands.schedule import ScheduleResult
 from target.backup.model.protocol import RecoveryPoint
 from target.backup.model.requests import (
     BACKUP_ADD,
@@ -29,7 +30,6 @@ from target.backup.model.requests import (
     BackupRestoreResult,
     BackupVerifyResult,
     DeleteResult,
-    ScheduleResult,
     VaultResult,
 )
 from target.catalog.periods import format_age, format_timing

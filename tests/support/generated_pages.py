@@ -26,7 +26,7 @@ from storage_model.options.broker import FORBIDDEN_KEY
 from storage_model.pair import timeouts
 from storage_model.pair.states import TRANSITIONS, PairVerb, Refusal
 from storage_model.site_names import SiteNames
-from target.backup.model.requests import ScheduleKind, ScheduleStatus
+from target.api.commands.schedule import ScheduleKind, ScheduleStatus
 from target.checks.rules import RFC, Rule
 from target.cli.command import Command
 from target.cli.table import load_commands

@@ -14,6 +14,14 @@ from storage_model.options.sizes import parse_copy_rate
 from storage_model.options.token import VaultToken
 from storage_model.snapshot import MAX_RETAINED_SNAPSHOTS, SnapshotKind
 from target.api.command import Request
+from target.api.commands.schedule import (
+    SNAPSHOT_SCHEDULE,
+    SNAPSHOT_SCHEDULES,
+    ScheduleKind,
+    ScheduleList,
+    ScheduleRequest,
+    ScheduleResult,
+)
 from target.api.commands.snapshot import SnapshotListRequest
 from target.api.plan import Loss, LossKind, Plan
 from target.api.progress import Progress
@@ -27,18 +35,12 @@ from target.backup.model.requests import (
     BACKUP_REMOVE,
     BACKUP_RUN,
     DEFAULT_INTERVAL,
-    SNAPSHOT_SCHEDULE,
-    SNAPSHOT_SCHEDULES,
     BackupAddRequest,
     BackupList,
     BackupListRequest,
     BackupRemoveRequest,
     BackupRequest,
     ListedPoint,
-    ScheduleKind,
-    ScheduleList,
-    ScheduleRequest,
-    ScheduleResult,
 )
 from target.backup.restore.recovery_points import list_named
 from target.backup.source.job import BackupJob, describe_source, find_served, list_members

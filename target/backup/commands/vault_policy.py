@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes, parse_size
+from target.api.commands.schedule import ScheduleKind, ScheduleResult
 from target.api.plan import Loss, LossKind, Plan
 from target.backup.commands.schedules import explain_no_backup, require_vault
 from target.backup.model.policy import MAX_HOLDS, Rules
@@ -19,8 +20,6 @@ from target.backup.model.requests import (
     BACKUP_VAULT,
     ExpectRequest,
     PointNameRequest,
-    ScheduleKind,
-    ScheduleResult,
     SourceInfo,
     VaultRequest,
     VaultResult,

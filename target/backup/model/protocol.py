@@ -12,6 +12,7 @@ from msgspec import Meta, field
 from storage_model.formats import Message, Unsigned
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from target.api.command import CommandSpec, Request, RequestT, ResultT
+from target.api.commands.schedule import NewerPoint, Promotion
 from target.catalog.settings import Mode, Reads
 
 BATCH_REGIONS = 32
@@ -120,6 +121,10 @@ class RecoveryPoint(Message, frozen=True):
         """True if the point counts as the backup of its period."""
         return not self.problem or self.is_as_sent
 
+    def as_newer(self, vault: str, suffix: str = "") -> NewerPoint:
+        """Return the point as health reports it. ``suffix`` is that of the ``Inventory`` of ``vault``."""
+        return NewerPoint(vault, self.name, self.point, self.site, self.name + suffix, bool(self.unresolved))
+
 
 def is_repairable(points: Sequence[RecoveryPoint]) -> bool:
     """Return True if the newest of ``points`` is damaged. A transfer cannot repair data that only older ones have."""
@@ -153,6 +158,9 @@ class Inventory(Message, frozen=True):
     def last_site(self) -> str:
         """The site of the uncommitted transfer, or else that of the newest point, or ""."""
         return self.sending_site or (self.points[-1].site if self.points else "")
+
+    def as_promotion(self) -> Promotion:
+        return Promotion(self.site, tuple(self.promoted), self.last_site)
 
 
 class ListRequest(Request, frozen=True):

@@ -4,9 +4,9 @@ import asyncio
 from contextlib import suppress
 
 from storage_model.errors import UserError
+from target.api.commands.schedule import NewerPoint
 from target.api.plan import Loss, LossKind, Plan
 from target.backup.model.protocol import LIST, Inventory, ListRequest, RecoveryPoint, VaultAccess
-from target.backup.model.requests import NewerPoint
 from target.backup.source.job import BackupJob
 from target.backup.vault.vault import Vault
 from target.management.execution.context import Context
@@ -89,4 +89,4 @@ def _find_newer(context: Context, job: BackupJob, inventory: Inventory | None, s
         return job.find_newer(inventory)
     newest = inventory.points[-1]
     is_discarded = source == "" or (newest.site == context.site and not newest.provenance.sender.is_mirrored)
-    return NewerPoint.of(newest, inventory.site) if is_discarded else None
+    return newest.as_newer(inventory.site) if is_discarded else None

@@ -30,6 +30,7 @@ from storage_model.pair.replica_state import DataState
 from storage_model.pair.states import PairRole
 from storage_model.snapshot import SnapshotKind, SnapshotState
 from storage_model.volume import VolumeError
+from target.api.commands.schedule import NewerPoint, ScheduleKind, ScheduleStatus
 from target.api.commands.snapshot import SnapshotInfo
 from target.array.array import Array
 from target.array.reload import Reloader
@@ -49,7 +50,6 @@ from target.backup.model.protocol import (
     VolumeShape,
     is_repairable,
 )
-from target.backup.model.requests import NewerPoint, Promotion, ScheduleKind, ScheduleStatus
 from target.backup.source.provenance import (
     Marks,
     describe_data,
@@ -504,7 +504,7 @@ class BackupJob(_Job[BackupSchedule]):
             self._status,
             newest_at=time.time() - (inventory.now - intact[-1].created_at) if intact else None,
             newer=self._find_reported_newer(),
-            promotion=Promotion.of(inventory) if inventory.promoted else None,
+            promotion=inventory.as_promotion() if inventory.promoted else None,
         )
         return provenance
 
@@ -543,7 +543,7 @@ class BackupJob(_Job[BackupSchedule]):
         if not self._status.is_active and (is_stale or any(is_damaged(each, mark) for each in members)):
             provenance = replace(provenance, line="")  # a takeover would change the WWIDs
         newer = list_newer(points, replace(provenance, lacks=()))
-        return NewerPoint.of(newer[-1], inventory.site, inventory.suffix) if newer else None
+        return newer[-1].as_newer(inventory.site, inventory.suffix) if newer else None
 
     async def _transfer(self, vault: VaultClient, *, is_manual: bool) -> None:
         array = self._array

@@ -1,6 +1,7 @@
 """The steps with which the secondary site follows the transfers of the primary site. [IO]
 
-``target.backup.data_path.peer_tracking`` explains them. They count as read-only, because they change only trackers in memory.
+``target.backup.data_path.peer_tracking`` explains them. They count as read-only, because they change only trackers in
+memory.
 """
 
 from collections.abc import Callable, Sequence

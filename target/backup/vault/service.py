@@ -13,11 +13,11 @@ from storage_model.options.token import VaultToken
 from storage_model.process.locations import SECRETS_DIRECTORY, VAULT_DIRECTORY
 from storage_model.volume import VolumeError
 from target.api.command import CommandSpec, RequestT, ResultT
+from target.api.commands.schedule import ScheduleKind, ScheduleStatus
 from target.array.array import Array
 from target.array.reload import Reloader
 from target.backup.data_path.transport import VaultServer
 from target.backup.model.protocol import VaultAccess, WriteRequest, is_repairable
-from target.backup.model.requests import NewerPoint, Promotion, ScheduleKind, ScheduleStatus
 from target.backup.vault.directory import VaultDirectory
 from target.backup.vault.scrub import Scrubber
 from target.backup.vault.settings import CERTIFICATE_FILE, VaultSettings, save_settings
@@ -156,8 +156,8 @@ class VaultService:
                     newest_at=next(intact, None),
                     done_bytes=received_bytes,
                     announced_seconds=points[-1].every_seconds if points else 0,
-                    newer=next((NewerPoint.of(each, self._site) for each in reversed(points) if each.unresolved), None),
-                    promotion=Promotion.of(inventory) if inventory.has_outlived_promotion else None,
+                    newer=next((each.as_newer(self._site) for each in reversed(points) if each.unresolved), None),
+                    promotion=inventory.as_promotion() if inventory.has_outlived_promotion else None,
                 )
 
 

@@ -9,6 +9,7 @@ from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes
 from target.api.commands.exports import SNAPSHOT_EXPORT, SNAPSHOT_UNEXPORT, ExportRequest, ExportResult, UnexportResult
 from target.api.commands.hosts import list_wwid_steps
+from target.api.commands.schedule import SNAPSHOT_SCHEDULE, SNAPSHOT_SCHEDULES, ScheduleList, ScheduleResult
 from target.api.commands.snapshot import (
     ABSENT,
     SNAPSHOT_CREATE,
@@ -20,7 +21,6 @@ from target.api.commands.snapshot import (
     SnapshotList,
     SnapshotResult,
 )
-from target.backup.model.requests import SNAPSHOT_SCHEDULE, SNAPSHOT_SCHEDULES, ScheduleList, ScheduleResult
 from target.cli.client import Call, array_command, choosing_command
 from target.cli.connection import SiteRule
 from target.runtime.output.blocks import BAD, GOOD, WARNING, Block, Paragraph, Styled, Table

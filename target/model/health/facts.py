@@ -10,7 +10,7 @@ from enum import StrEnum
 from storage_model.formats import Message
 from storage_model.release import Release
 from storage_model.site_names import name_site
-from target.backup.model.requests import ScheduleStatus
+from target.api.commands.schedule import ScheduleStatus
 from target.model.health.verification import Verification
 
 

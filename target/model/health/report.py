@@ -8,7 +8,7 @@ from enum import StrEnum
 from typing import Any
 
 from storage_model.formats import Message
-from target.backup.model.requests import ScheduleStatus
+from target.api.commands.schedule import ScheduleStatus
 from target.model.health.facts import CertificateFacts, FileSystemFacts, Service, SnapshotFacts, WitnessFacts
 from target.model.health.verification import VerifyResult
 

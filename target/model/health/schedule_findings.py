@@ -7,8 +7,8 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
+from target.api.commands.schedule import ScheduleKind, ScheduleStatus
 from target.api.plan import LossKind, format_accept
-from target.backup.model.requests import ScheduleKind, ScheduleStatus
 from target.catalog.periods import format_age, format_interval
 from target.model.health.facts import AbandonedRestore, DamagedBackup, SiteFacts
 from target.model.health.report import Finding, Fix, Kind, ScheduleSummary, list_names

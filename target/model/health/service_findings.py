@@ -8,8 +8,8 @@ from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_json import sides_needing_force
 from storage_model.protocol.pair_status import HostService, ImageState, PairStatus, StatusFlag
 from target.api.commands.hosts import format_reattach
+from target.api.commands.schedule import ScheduleKind
 from target.api.plan import Consent, Loss, LossKind, Plan, format_accept
-from target.backup.model.requests import ScheduleKind
 from target.model.health.facts import CauseKind, DiskState, Service, VolumeFacts
 from target.model.health.group_advice import find_resync_tear
 from target.model.health.report import MAX_LISTED_NAMES, Finding, Fix, Kind, Level, list_names

@@ -7,7 +7,7 @@ import pytest
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
-from target.backup.model.requests import ScheduleKind, ScheduleStatus
+from target.api.commands.schedule import ScheduleKind, ScheduleStatus
 from target.model.health.evaluate import PeriodicEvaluation, evaluate_health
 from target.model.health.facts import CertificateFacts, LinkFacts, Service, SiteFacts, VolumeFacts
 from tests.support.health import P_VOL

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from target.backup.model.requests import ScheduleKind, ScheduleStatus
+from target.api.commands.schedule import ScheduleKind, ScheduleStatus
 from target.model.health.evaluate import evaluate_health
 from target.model.health.facts import DamagedBackup, FileSystemFacts, SiteFacts, VaultFacts
 from target.model.health.report import Health, Kind
