@@ -29,7 +29,7 @@ DEFERRED_MODULES = (
     "target.management.services.api.server",
     "target.management.services.join_service",
     "target.management.commands.other_site",
-    "target.management.commands.table",
+    "target.assembly.command_table",
     "target.array.backing_point",
     "target.array.served_pair",
     "target.array.snapshots.pairs",

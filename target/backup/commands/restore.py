@@ -16,8 +16,8 @@ from target.backup.model.requests import (
 )
 from target.backup.restore.in_place import abort_in_place, check_options, find_volume, restore_in_place
 from target.backup.restore.new_volumes import add_new_volumes, adding_volumes, join_restore, plan_new_volumes
-from target.backup.restore.newer_backups import plan_beside_restore
 from target.backup.restore.recovery_points import describe_point, find_point, select_volumes
+from target.backup.source.newer_backups import plan_beside_restore
 from target.backup.vault.vault import Vault
 from target.configuration.volumes import Pending, PointUse
 from target.management.execution.context import Context, handles

@@ -43,7 +43,6 @@ from target.backup.restore.damaged_volumes import (
     plan_repair,
     take_over,
 )
-from target.backup.restore.newer_backups import plan_beside_promotion
 from target.backup.restore.point_source import PointOrder, PointSource
 from target.backup.restore.recovery_points import (
     describe_point,
@@ -53,6 +52,7 @@ from target.backup.restore.recovery_points import (
     select_volumes,
     verify_with_progress,
 )
+from target.backup.source.newer_backups import plan_beside_promotion
 from target.configuration.site_record import Store
 from target.configuration.volumes import VolumeConfig
 from target.management.commands.restore import (

@@ -34,7 +34,6 @@ from target.backup.data_path.transfer import name_point
 from target.backup.data_path.transport import VaultClient
 from target.backup.model.protocol import LEASE, LIST, ListRequest, PointRequest, RecoveryPoint, VaultAccess, VolumeShape
 from target.backup.model.requests import BackupRestoreResult, PromoteRequest
-from target.backup.restore.newer_backups import plan_beside_promotion
 from target.backup.restore.recovery_points import (
     describe_point,
     download_point,
@@ -43,6 +42,7 @@ from target.backup.restore.recovery_points import (
     plan_damage,
     release_after_restore,
 )
+from target.backup.source.newer_backups import plan_beside_promotion
 from target.backup.vault.copied_vault import CopiedVault
 from target.catalog.groups import Member
 from target.catalog.settings import AUTO_FAILOVER, Mode, VolumeSettings

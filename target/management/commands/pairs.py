@@ -34,7 +34,7 @@ from target.api.commands.pair import (
 )
 from target.api.commands.status import HEALTH, STATUS, HealthRequest, Status, StatusRequest
 from target.api.plan import Plan
-from target.backup.restore.newer_backups import present_with_backups
+from target.backup.source.newer_backups import present_with_backups
 from target.management.commands.array_pairs import ArrayPairs, gather_usage
 from target.management.execution.context import Context, handles
 from target.management.pair_control import commands, status

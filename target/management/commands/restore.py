@@ -23,7 +23,7 @@ from target.array.served_volume import ServedVolume
 from target.array.snapshots.operations import find_snapshot, find_volumes
 from target.array.snapshots.pairs import SETTLE_SECONDS, RestoredPairs
 from target.array.snapshots.sources import RestoreSource, RestoreSubject, SnapshotSource
-from target.backup.restore.newer_backups import list_backup_jobs
+from target.backup.source.newer_backups import list_backup_jobs
 from target.catalog.catalog import Catalog
 from target.catalog.groups import Groups
 from target.management.commands.other_site import advise_running_at

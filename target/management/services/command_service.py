@@ -155,7 +155,7 @@ class ManagementService:
 
             _ = self._spawn(Reconciler(self._array, self._reloader, self._catalog).run())
         if self.scheduler is not None and self.scheduler.vault_service is not None:
-            from target.backup.commands.flatten import flatten_forever  # see import_deferred_modules
+            from target.backup.vault.flatten import flatten_forever  # see import_deferred_modules
 
             _ = self._spawn(flatten_forever(self.new_context("the array")))
         if self._intents is not None:
@@ -163,7 +163,7 @@ class ManagementService:
 
     async def _resume(self, name: str, stored: StoredIntent) -> None:
         """Make one attempt to end the interrupted command ``name``, as a job. Raises only UserError."""
-        from target.management.commands.table import INTENTS  # see import_deferred_modules
+        from target.assembly.command_table import INTENTS  # see import_deferred_modules
 
         job = Job(name, "the array, after an interruption")
         context = replace(self.new_context(job.origin, is_local=True), job=job)
@@ -363,7 +363,7 @@ def _may_change(command: Operation, arguments: JsonObject) -> bool:
 
 def _load_tables() -> tuple[Mapping[str, Operation], Mapping[str, Step[Any, Any]]]:
     """Return the commands, and the steps that the peer may run, by name."""
-    from target.management.commands.table import COMMANDS, PEER_STEPS  # see import_deferred_modules
+    from target.assembly.command_table import COMMANDS, PEER_STEPS  # see import_deferred_modules
 
     return COMMANDS, PEER_STEPS
 

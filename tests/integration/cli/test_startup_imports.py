@@ -11,7 +11,7 @@ from target.testing.harness.processes import ROOT
 
 NOT_FOR_SCRATCH_ARRAYS = """
     aiomqtt cryptography crc32c importlib.metadata target.ceph target.cli.check target.replication.failover
-    target.replication.link.transport target.management.commands.table target.replication.control.control
+    target.replication.link.transport target.assembly.command_table target.replication.control.control
     target.array.peer target.replication.replica.replica target.management.setup rich
 """.split()
 LOADED_BY_CONFIGURATION = {

@@ -16,7 +16,7 @@ from storage_model.options.address import Address, split_address
 from storage_model.options.token import VaultToken, WitnessToken
 from target.api.client import ApiClient
 from target.api.protocol import OPENAPI_PATH, JsonObject
-from target.management.commands.table import COMMANDS, COMMANDS_BY_PATH
+from target.assembly.command_table import COMMANDS, COMMANDS_BY_PATH
 from target.network.dialer import dial
 from target.network.http import HttpClientStream
 from target.testing.harness.processes import free_port

@@ -13,7 +13,7 @@ import pytest
 from scripts.harness.managed_sites import ManagedSites
 from storage_model.process.locations import ADMIN_SOCKET, short_socket_path
 from target.api.protocol import MAX_REQUEST_BYTES, OPENAPI_PATH, STREAM_TYPE
-from target.management.commands.table import COMMANDS, COMMANDS_BY_PATH
+from target.assembly.command_table import COMMANDS, COMMANDS_BY_PATH
 from target.network.http import HttpClientStream
 from target.testing.harness.arrays import ArrayProgram
 from target.testing.harness.waiting import wait_until

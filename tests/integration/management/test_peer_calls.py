@@ -10,7 +10,7 @@ import pytest
 from storage_model.errors import UserError
 from storage_model.protocol.link_frames import Frame
 from target.api.command import Request
-from target.management.commands.table import COMMANDS, PEER_STEPS
+from target.assembly.command_table import COMMANDS, PEER_STEPS
 from target.management.execution import jobs
 from target.management.execution.context import LOCK, STEP, UNLOCK, Step
 from target.management.execution.jobs import Job

@@ -16,8 +16,8 @@ from target.api.command import CommandSpec, Request
 from target.api.commands.pair import PAIR_USAGE
 from target.api.plan import Loss, LossKind, Plan, SpaceNeed
 from target.api.protocol import JsonObject
+from target.assembly.command_table import COMMANDS
 from target.cli.table import load_commands
-from target.management.commands.table import COMMANDS
 from target.management.execution.context import CommandHandler, Context, handles, step
 from target.management.services.command_service import ManagementService
 

@@ -10,8 +10,8 @@ import pytest
 from storage_model.errors import UserError
 from target.api.protocol import JsonObject
 from target.array.reload import Reloader
+from target.assembly.command_table import COMMANDS
 from target.management.commands import snapshots
-from target.management.commands.table import COMMANDS
 from target.management.execution import space
 from target.management.execution.context import Context
 from target.management.services.command_service import ManagementService

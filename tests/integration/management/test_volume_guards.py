@@ -18,11 +18,11 @@ from storage_model.nexus import ITNexus
 from target.api.protocol import JsonObject
 from target.array.array import Array
 from target.array.reload import Reloader
+from target.assembly.command_table import COMMANDS
 from target.configuration.config import ArrayConfig, read_document
 from target.configuration.derivation import Sources, derive_config, keep_closed
 from target.configuration.schema import Document
 from target.iscsi.access import NOBODY
-from target.management.commands.table import COMMANDS
 from target.management.commands.volume.facts import open_volume
 from target.management.execution import context, space
 from target.management.services.command_service import ManagementService

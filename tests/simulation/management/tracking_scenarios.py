@@ -13,13 +13,13 @@ from unittest.mock import patch
 
 from storage_model.options.token import VaultToken
 from storage_model.pair.dirty_bitmap import REGION_BYTES
+from target.assembly.command_table import PEER_STEPS
 from target.backup.data_path import transfer
 from target.backup.data_path.copier import Copier
 from target.backup.data_path.transport import VaultClient
 from target.backup.model.protocol import LIST, ListRequest, RecoveryPoint
 from target.backup.source.job import COMPARISON_DELAY_SECONDS
 from target.catalog.periods import DAY_SECONDS
-from target.management.commands.table import PEER_STEPS
 from target.snapshots.change_tracker import ChangeTracker, FullComparison
 from tests.simulation.management.world import START_SECONDS, World
 from tests.support.fake_disk import FakeDisk

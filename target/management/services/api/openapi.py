@@ -12,7 +12,7 @@ from storage_model.process.version import VERSION
 from target.api.command import ACCEPT, ADVICE, DRY_RUN, FORCE, IS_CHANGED
 from target.api.plan import Plan
 from target.api.protocol import HTTP_STATUSES, JSON_TYPE, STREAM_TYPE, Failure, JsonObject, StreamLine
-from target.management.commands.table import COMMANDS_BY_PATH
+from target.assembly.command_table import COMMANDS_BY_PATH
 from target.management.execution.context import CommandHandler
 
 _SCHEMAS = "#/components/schemas/"

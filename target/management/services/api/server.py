@@ -26,10 +26,10 @@ from target.api.protocol import (
     JsonObject,
     StreamLine,
 )
+from target.assembly.command_table import COMMANDS_BY_PATH
 from target.catalog.catalog import ApiToken
 from target.configuration.api_listener import ApiListener
 from target.configuration.config import ArrayConfig
-from target.management.commands.table import COMMANDS_BY_PATH
 from target.management.services.api.openapi import encode_openapi
 from target.management.services.command_service import Caller, ManagementService, RunningCommand
 from target.network.http import HttpError, HttpServerStream, RequestHead

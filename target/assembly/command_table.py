@@ -3,12 +3,13 @@
 from typing import Any, TypeVar
 
 from target.api.protocol import command_path
-from target.backup.commands import flatten, schedules, stored_points, vault_policy
 from target.backup.commands import restore as backup_restore
+from target.backup.commands import schedules, stored_points, vault_policy
 from target.backup.restore import damaged_volumes
 from target.backup.restore import in_place as backup_in_place
 from target.backup.restore import new_volumes as restored_volumes
 from target.backup.source import linked_trackers as backup_tracking
+from target.backup.vault import flatten
 from target.management.commands import (
     api_access,
     array_pairs,
