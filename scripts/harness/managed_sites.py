@@ -12,7 +12,7 @@ from storage_model.options.address import Address
 from storage_model.options.token import JoinToken
 from target.api.commands.witness import WitnessSettings
 from target.api.protocol import JsonObject
-from target.faults.proxy import LinkProxy
+from target.emulator.faults.proxy import LinkProxy
 from target.management.setup import commands
 from target.testing.harness.arrays import NamedTarget
 from target.testing.harness.processes import ProcessResult, free_port, run_to_end

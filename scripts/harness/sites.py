@@ -9,7 +9,7 @@ from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.pair_client import report_pair_status
 from scripts.harness.configuration import PairSpec, section
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
-from target.faults.proxy import LinkProxy
+from target.emulator.faults.proxy import LinkProxy
 from target.testing.harness.arrays import ArrayProgram, NamedTarget
 from target.testing.harness.processes import ROOT, free_port
 from target.testing.harness.waiting import wait_until

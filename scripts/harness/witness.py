@@ -9,7 +9,7 @@ from typing import Self
 
 from storage_model.options.secret import Secret
 from storage_model.process.locations import SECRETS_DIRECTORY, WITNESS_IDENTITY_FILE
-from target.faults.proxy import LinkProxy
+from target.emulator.faults.proxy import LinkProxy
 from target.management.setup.witness_service import WitnessDirectory
 from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials

@@ -80,7 +80,7 @@ class PairOut(IntEnum):
     SET_COPY_RATE = 0x08
     """Throttle this array's copies and verifies of the pair, until it exits or its configured rate changes."""
     SET_FAULTS = 0x09
-    """Replace the injected faults of the logical unit (``storage_model.faults``). The unit need not have a pair."""
+    """Replace the injected faults of the logical unit (``pairvol fault``). The unit need not have a pair."""
     ACTIVATE = 0x0A
     """Make this array the active gateway of a Ceph volume. Unlike SET TARGET PORT GROUPS, it ignores reservations."""
 

@@ -1,7 +1,7 @@
 """REPORT ARRAY parameter data: an array's identity, volumes, sessions and health, as UTF-8 JSON."""
 
 from storage_model.formats import Message
-from target.model.health.report import Health
+from target.api.health_report import Health
 
 
 class FaultReport(Message, frozen=True):

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 from storage_model.nexus import ITNexus
 from storage_model.process.locations import ISCSI_SOCKET
 from target.api.array_report import ArrayReport
+from target.api.health_report import Health
 from target.api.protocol import JsonObject
-from target.array.health import HealthMonitor
 from target.array.portals import list_portals_for_peer
 from target.array.quorum_hosts import list_quorum_hosts
 from target.array.remote_sites import RemoteSites
@@ -22,19 +22,19 @@ from target.array.snapshots.restore import Restores
 from target.array.storage import Storage
 from target.array.verify_schedule import VerifySchedule
 from target.array.volumes import ServedVolumes
-from target.checks.results import CheckResults
-from target.checks.scsi import describe_disk
 from target.configuration.array_identity import default_iqn
 from target.configuration.config import ArrayConfig
 from target.configuration.credentials import Secrets, load_configured_witness, load_secrets
 from target.configuration.portals import PortalGroupConfig, all_portal_groups
+from target.emulator.checks.results import CheckResults
+from target.emulator.checks.scsi import describe_disk
+from target.emulator.faults.injector import FaultInjector
 from target.events.command_log import CommandLog
 from target.events.history import EventHistory
-from target.faults.injector import FaultInjector
+from target.health.monitor import HealthMonitor
 from target.iscsi.access import AccessControl
 from target.iscsi.events import TargetDescription
 from target.iscsi.portal import IscsiPortal
-from target.model.health.report import Health
 from target.network.listening_sockets import ListeningSockets, probe_addresses
 from target.replication.data_path.status_report import build_pair_status
 from target.replication.link.rpc import RpcConnection, RpcHandler, reject_call

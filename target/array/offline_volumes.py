@@ -15,14 +15,14 @@ from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
 from storage_model.standards.scsi_sense import AscAscq
 from storage_model.volume import Buffer, NotReady
-from target.array.emulation import make_features, make_identity
+from target.api.site_facts import CauseKind
 from target.array.storage import Storage
 from target.array.store_identity import StoreRefused
 from target.catalog.groups import Member
 from target.configuration.config import ArrayConfig
 from target.configuration.pair_parameters import PairParameters, StoredPair
 from target.configuration.volumes import VolumeConfig
-from target.model.health.facts import CauseKind
+from target.emulator.device_profiles.emulation import make_features, make_identity
 from target.scsi.unit.logical_unit import LogicalUnit, Offline, UnitIdentity
 from target.snapshots.file_store import SnapshotsUnavailable
 from target.state.metadata_store import MetadataStore

@@ -30,10 +30,10 @@ from storage_model.protocol.hello_frames import (
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.site_names import SiteNames
 from storage_model.volume import VolumeError
+from target.api.site_facts import GreetingFacts
 from target.array.peer_fact import PeerFact
 from target.array.shared_target import SharedTarget
 from target.configuration.remote_copy import RemoteCopyConfig
-from target.model.health.facts import GreetingFacts
 from target.network.listening_sockets import ListeningSockets
 from target.replication.control.alua_sync import AluaSync
 from target.replication.control.control import PairControl

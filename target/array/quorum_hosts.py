@@ -2,9 +2,9 @@
 
 from storage_model.nexus import normalise_name
 from storage_model.protocol.pair_cdb import is_host_name
+from target.api.site_facts import QuorumHost
 from target.iscsi.access import ALLOW_ALL
 from target.iscsi.portal import IscsiPortal
-from target.model.health.facts import QuorumHost
 from target.scsi.unit.lun_mask import NO_RULES, LunMask
 
 

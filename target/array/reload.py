@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING
 from storage_model.errors import UserError
 from storage_model.pair.states import PairRole
 from storage_model.volume import VolumeError
+from target.api.site_facts import CauseKind
 from target.array.array import Array
 from target.array.backends import is_ceph_reachable
 from target.array.peer_release import check_supports_pairs
@@ -47,7 +48,6 @@ from target.configuration.reload import (
 from target.configuration.schema import Document
 from target.configuration.site_record import SiteRecord
 from target.configuration.volume_files import base_directory, keep_equivalent_paths
-from target.model.health.facts import CauseKind
 from target.replication.link.tls import LinkTls
 from target.replication.witness.store import NoWitness, WitnessClient
 from target.runtime.background_tasks import gather_all

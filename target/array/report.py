@@ -12,11 +12,11 @@ from storage_model.nexus import ITNexus
 from storage_model.process.version import VERSION
 from storage_model.protocol.pair_cdb import is_host_name
 from target.api.array_report import ArrayReport, FaultReport, SessionReport, UnitReport
+from target.api.health_report import Health
 from target.configuration.config import ArrayConfig
 from target.configuration.volume_files import base_directory
-from target.faults.injector import FaultInjector
+from target.emulator.faults.injector import FaultInjector
 from target.iscsi.portal import IscsiPortal
-from target.model.health.report import Health
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.io_statistics import IoStatistics
 from target.scsi.unit.logical_unit import LogicalUnit

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING
 
 from storage_model.pair.states import PairRole
 from storage_model.volume import VolumeError
-from target.array.health import HealthMonitor
+from target.api.verification import Outcome, Verification, VerifyResult, is_verify_due
 from target.array.volumes import ServedVolumes
-from target.model.health.verification import Outcome, Verification, VerifyResult, is_verify_due
+from target.health.monitor import HealthMonitor
 from target.replication.replica.throttle import CopyProgress, VerifyProgress
 from target.runtime.background_tasks import BackgroundTasks
 from target.state.verifications import Verifications

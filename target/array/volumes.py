@@ -21,7 +21,6 @@ from storage_model.pair.states import PairRole
 from storage_model.volume import VolumeError
 from target.array.backends import Backend, backing_size_bytes
 from target.array.disk_usage import DiskUsage
-from target.array.emulation import is_same_disk
 from target.array.offline_volumes import (
     ACCEPTABLE,
     OfflineSet,
@@ -51,6 +50,7 @@ from target.configuration.pairs import PairConfig
 from target.configuration.reload import check_new_size
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
+from target.emulator.device_profiles.emulation import is_same_disk
 from target.runtime.background_tasks import BackgroundTasks, gather_all
 from target.runtime.pacer import Pacer
 from target.scsi.device_server import DeviceServer

@@ -13,11 +13,11 @@ from storage_model.errors import UserError
 from storage_model.process.locations import default_state_dir, is_witness_dir
 from target.configuration.config import ArrayConfig, assign_default_files, parse_toml, read_document
 from target.configuration.derivation import Sources, derive_config, keep_closed
-from target.configuration.device_profiles.files import attach_device_profile
 from target.configuration.lun_history import LunRecord, assign_numbers
 from target.configuration.options import apply_options
 from target.configuration.schema import Document, write_table
 from target.configuration.volume_files import load_volume_option
+from target.emulator.device_profiles.files import attach_device_profile
 from target.state.metadata_store import check_state_format
 from target.state.site_files import SiteFiles
 

@@ -14,10 +14,10 @@ from importlib import import_module
 from storage_model import checksum
 from storage_model.process.locations import ADMIN_SOCKET
 from target.array.array import Array
-from target.array.fault_control.control import Testbed
 from target.array.reload import Reloader
 from target.assembly.config_source import ConfigSource
 from target.configuration.config import ArrayConfig
+from target.emulator.control.testbed import Testbed
 from target.management.services.command_service import ManagementService
 from target.management.services.web_ui import serving_web_ui
 from target.runtime.background_tasks import RunningTasks

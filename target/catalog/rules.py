@@ -16,12 +16,12 @@ from storage_model.formats import Message, Unsigned
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.agreement import MAX_GROUP_PAIRS
 from storage_model.pair.record import MAX_PAIRED_BYTES
+from target.api.health_report import list_names
 from target.api.plan import LossKind, format_accept
+from target.api.site_facts import Conflict, InstallationRule, SiteFacts
 from target.catalog.catalog import BACKUP, SCHEDULE, Catalog, Schedule, name_entry
 from target.catalog.groups import Group, Groups, Member
 from target.catalog.settings import Mode
-from target.model.health.facts import Conflict, InstallationRule, SiteFacts
-from target.model.health.report import list_names
 
 MAX_VOLUMES = 4096
 MAX_ACCESS_RULES = 1024

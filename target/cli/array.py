@@ -19,12 +19,12 @@ from storage_model.process.service import configure_logging, sd_notify
 from storage_model.process.standard_streams import non_blocking_streams, print_checked
 from storage_model.process.tcp import log_accept_failures
 from storage_model.volume import VolumeError
-from target.array.fault_control.control import Testbed
 from target.assembly.config_source import ConfigSource
 from target.assembly.running_array import RunningArray, running_array
 from target.cli.command import print_error
 from target.configuration.config import ArrayConfig
 from target.configuration.schema import parse_address
+from target.emulator.control.testbed import Testbed
 from target.management.pair_control.exit_codes import OK, USER_ERROR
 from target.runtime.background_tasks import RunningTasks
 from target.runtime.event_loop import new_event_loop
@@ -105,7 +105,7 @@ def parse_fault_control(options: argparse.Namespace, allows_faults: bool) -> Fau
 def _serve_fault_control(testbed: Testbed | None, control: FaultControl | None) -> AbstractAsyncContextManager[str]:
     if testbed is None or control is None:
         return nullcontext("")
-    from target.array.fault_control import http_control  # imported lazily: aiohttp is slow to import
+    from target.emulator.control import http_control  # imported lazily: aiohttp is slow to import
 
     return http_control.serving_http_control(http_control.ArrayResources(testbed).list_routes(), *control)
 

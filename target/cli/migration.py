@@ -5,7 +5,7 @@ import os
 from storage_model.disk_identity import DiskIdentity
 from storage_model.errors import UserError
 from storage_model.standards.scsi_pages import DesignatorType, VpdPage
-from target.configuration.device_profiles.files import load_device_profile
+from target.emulator.device_profiles.files import load_device_profile
 
 
 def read_identity_options(path: str, file: str | None) -> dict[str, object]:

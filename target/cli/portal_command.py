@@ -6,6 +6,7 @@ from contextlib import closing
 
 from initiator_shim.initiator.transport import IscsiSession
 from storage_model.formats import to_json_value
+from target.api.advice_binding import check_advice
 from target.api.command import (
     COMMON_ARGUMENTS,
     IS_CHANGED,
@@ -22,7 +23,6 @@ from target.cli.scsi_pairs import ScsiPairs
 from target.management.pair_control.access import PairAccess
 from target.management.pair_control.commands import Operator
 from target.management.pair_control.exit_codes import OK
-from target.model.health.binding import check_advice
 
 
 def run_with_cdbs(

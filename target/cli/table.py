@@ -18,9 +18,12 @@ WORDS = tuple(word for words in TASKS.values() for word in words)
 _MODULES = {
     "init": "target.cli.commands.setup",
     "join": "target.cli.commands.setup",
-    "health": "target.cli.commands.status",
     "cci": "target.cli.commands.cci.table",
     "backup": "target.backup.cli",
+    "health": "target.health.cli.status",
+    "status": "target.health.cli.status",
+    "fault": "target.emulator.cli.fault",
+    "capture": "target.emulator.cli.capture",
 }
 """The module whose ``COMMANDS`` has a word's rows, unless it is ``target.cli.commands.WORD``."""
 

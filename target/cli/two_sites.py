@@ -10,7 +10,6 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from storage_model.errors import UserError
-from target.array.fault_control.http_control import serving_http_control
 from target.cli.array import parse_fault_control
 from target.cli.commands.serve import parse_array_arguments
 from target.configuration.access import AccessConfig, check_luns
@@ -18,6 +17,7 @@ from target.configuration.config import ArrayConfig
 from target.configuration.options import apply_options, parse_access_option, parse_volume_option
 from target.configuration.portals import all_portal_groups
 from target.configuration.schema import Origin, parse_address
+from target.emulator.control.http_control import serving_http_control
 from target.testing.faults import UnusedFaultWarning
 from target.testing.http_sites import SiteResources
 from target.testing.sites import ActiveActivePair, ArrayPair, TwoSites

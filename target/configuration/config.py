@@ -20,6 +20,7 @@ from storage_model.options.sizes import format_exact_size, parse_size
 from storage_model.options.toml_errors import explain_toml_error
 from storage_model.reservations.replicated import SECOND_ARRAY_PORT_OFFSET
 from storage_model.site_names import SiteNames
+from target.api.verification import DEFAULT_INTERVAL_SECONDS
 from target.catalog.groups import Member
 from target.catalog.periods import format_interval, parse_interval
 from target.catalog.rules import MAX_ACCESS_RULES, MAX_VOLUMES
@@ -49,7 +50,6 @@ from target.configuration.schema import (
 from target.configuration.site_record import Setup
 from target.configuration.volumes import NAME, VolumeConfig
 from target.configuration.witness import WitnessConfig
-from target.model.health.verification import DEFAULT_INTERVAL_SECONDS
 from target.runtime.pacer import CopyPriority
 
 _PREFIX = re.compile(r"\$(CREDENTIALS_DIRECTORY|\{CREDENTIALS_DIRECTORY\})/")

@@ -9,9 +9,9 @@ from pathlib import Path
 from storage_model.errors import UserError
 from storage_model.process.locations import SECRETS_DIRECTORY, VAULT_DIRECTORY
 from target.configuration.config import ArrayConfig
-from target.configuration.device_profiles.files import attach_device_profile
 from target.configuration.options import parse_volume_option
 from target.configuration.volumes import VolumeConfig
+from target.emulator.device_profiles.files import attach_device_profile
 from target.volumes.store_access import access_store
 
 _AUTO_NAMED_FILE = re.compile(r"volume[0-9]+\.img")

@@ -9,7 +9,7 @@ from msgspec import Meta, field
 from storage_model.errors import UserError
 from storage_model.formats import Stored, Unsigned
 from storage_model.options.sizes import check_whole_blocks, format_exact_size, parse_size
-from target.configuration.device_profiles.profile import DeviceProfile
+from target.api.site_facts import VolumeVerb
 from target.configuration.schema import (
     FILE_ONLY,
     NOT_A_KEY,
@@ -21,7 +21,7 @@ from target.configuration.schema import (
     Table,
     one_of,
 )
-from target.model.health.facts import VolumeVerb
+from target.emulator.device_profiles.profile import DeviceProfile
 from target.scsi.unit.limits import MAXIMUM_TRANSFER_BYTES
 
 MAX_LUN = 16383

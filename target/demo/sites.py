@@ -12,10 +12,10 @@ from storage_model.options.secret import Secret
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_status import PairStatus
+from target.api.health_report import Kind
 from target.catalog.catalog import Account
 from target.demo.disk import DemoDisk
 from target.demo.transcript import Transcript
-from target.model.health.report import Kind
 from target.testing.harness.arrays import NamedTarget, Shim
 from target.testing.harness.site import SiteProcess
 from target.testing.harness.waiting import wait_until

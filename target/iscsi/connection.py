@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar
 
 from storage_model.errors import RemoteProtocolError
-from storage_model.faults.requests import ImplicitStatus
+from storage_model.requests import ImplicitStatus
 from storage_model.standards.iscsi_pdu import (
     NO_LUN,
     RESERVED_TAG,

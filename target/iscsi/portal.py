@@ -13,8 +13,8 @@ from storage_model.options.address import Address, split_address
 from storage_model.process.connection_limits import ConnectionLimits, PortalLimits
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, SESSION_LOG_BURSTS, RateLimitedLog
 from storage_model.protocol.pair_cdb import is_shim_name
-from target.checks.scsi import DiskProperties, FindDisk
-from target.faults.injector import FaultInjector
+from target.emulator.checks.scsi import DiskProperties, FindDisk
+from target.emulator.faults.injector import FaultInjector
 from target.iscsi.access import AccessControl, AccessRule
 from target.iscsi.events import Limits, ScsiTarget, TargetDescription
 from target.iscsi.outstanding_commands import BufferUsage
@@ -27,7 +27,7 @@ from target.runtime.background_tasks import RunningTasks
 from target.scsi.unit.lun_mask import LunMask, Role
 
 if TYPE_CHECKING:
-    from target.checks.results import CheckResults
+    from target.emulator.checks.results import CheckResults
     from target.iscsi.tracing import Trace
 
 

@@ -16,15 +16,15 @@ from storage_model.options.address import ISCSI_PORT
 from storage_model.standards.pcapng import TcpConversation, file_header, packet_block
 from storage_model.standards.scsi_cdb import cdb_length
 from storage_model.volume import FileRange
-from target.checks.observer import ConnectionObserver
-from target.checks.results import CheckResults
-from target.checks.scsi import FindDisk
-from target.faults.history import RequestHistory, RequestRecord
+from target.emulator.checks.observer import ConnectionObserver
+from target.emulator.checks.results import CheckResults
+from target.emulator.checks.scsi import FindDisk
+from target.emulator.faults.scsi_effects import describe_command
 from target.iscsi.connection import Connection
+from target.iscsi.request_history import RequestHistory, RequestRecord
 from target.iscsi.transport import PortalConnection, PortalConnectionOwner
 from target.runtime.sendable import Sendable
 from target.runtime.socket_writing import FileRangeUnreadable, read_ranges
-from target.scsi.fault_effects import describe_command
 from target.scsi.unit.task import OUTCOME_UNKNOWN, InjectedOutcome, ScsiTask, TaskOutcome, TaskResult
 
 log = logging.getLogger("pairvol.trace")

@@ -17,7 +17,8 @@ from storage_model.standards.iscsi_codes import BHS_LENGTH
 from storage_model.standards.iscsi_pdu import AsyncEvent, LoginStatus
 from storage_model.standards.scsi_sense import AscAscq, SenseData, SenseKey, encode_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction, TaskFunctionResponse
-from target.faults.injector import FaultInjector
+from target.emulator.faults.injector import FaultInjector
+from target.emulator.faults.iscsi_effects import RequestFaults
 from target.iscsi.access import AccessControl
 from target.iscsi.command_batch import BatchCallbacks, CommandBatch
 from target.iscsi.connection import Connection, Event, Phase
@@ -32,7 +33,6 @@ from target.iscsi.events import (
     TargetDescription,
     TaskManagementReceived,
 )
-from target.iscsi.fault_effects import RequestFaults
 from target.iscsi.outstanding_commands import BufferUsage, OutstandingCommand
 from target.iscsi.session import SessionKey, SessionParameters, SessionTable
 from target.iscsi.task_management import TARGET_RESETS

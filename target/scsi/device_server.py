@@ -7,7 +7,7 @@ A command reaches its handler if these conditions hold, in this order:
    mapping of the nexus is not stale.
 3. No reset unit attention is pending, and the command has a row in the command table (SPC-4 4.2.5).
 4. The command passes the admission check (``target.scsi.admission``), which the row controls.
-5. No injected fault takes the command over (``target.scsi.fault_effects``).
+5. No injected fault takes the command over (``target.emulator.faults.scsi_effects``).
 """
 
 import logging
@@ -31,7 +31,8 @@ from storage_model.volume import (
     VolumeError,
 )
 from target.api.array_report import ArrayReport
-from target.faults.injector import FaultInjector
+from target.emulator.faults.injector import FaultInjector
+from target.emulator.faults.scsi_effects import inject_faults, make_row_for_reply
 from target.runtime.completion import Completion
 from target.runtime.host_load import HostLoad
 from target.scsi.admission import Admission
@@ -40,7 +41,6 @@ from target.scsi.commands.block import synchronize_cache
 from target.scsi.commands.supported import reject_command, restrict_row
 from target.scsi.commands.table import COMMAND_ROWS, ROWS_BY_OPCODE, find_row
 from target.scsi.fast_path_unit import FastPathUnit
-from target.scsi.fault_effects import inject_faults, make_row_for_reply
 from target.scsi.forwarding import forward_command
 from target.scsi.unit.activity import ArrayActivity
 from target.scsi.unit.alua import TargetPortGroups

@@ -26,8 +26,8 @@ from storage_model.release import Release
 from storage_model.reservations.persistent import PersistentReservation
 from storage_model.reservations.replicated import ReservationProposal, ReservationRecord, ReservationUpdate
 from storage_model.snapshot import PointRestore, SnapshotRecord
+from target.api.verification import Verification
 from target.configuration.pair_parameters import PairParameters, StoredPair
-from target.model.health.verification import Verification
 from target.replication.witness.signed_store import Signer
 from target.runtime.state_watchdog import StateWatchdog
 from target.scsi.unit.attachments import Attachment

@@ -5,7 +5,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from storage_model.volume import VolumeError
-from target.model.health.verification import Verification
+from target.api.verification import Verification
 from target.state.metadata_store import MetadataStore
 
 

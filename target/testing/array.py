@@ -12,20 +12,20 @@ from typing import Self
 
 from initiator_shim.device import Device, Rewrite
 from storage_model.errors import UserError
-from storage_model.faults.requests import RequestKind
-from storage_model.faults.syntax import parse_fault
 from storage_model.nexus import is_full_name
 from storage_model.process.loop_thread import LoopThread
+from storage_model.requests import RequestKind
 from storage_model.volume import Buffer
 from target.array.array import Array
-from target.array.fault_control.control import Testbed
-from target.array.fault_control.lookup import find_unit
 from target.assembly.config_source import ConfigSource
 from target.assembly.running_array import running_array
-from target.checks.results import SessionRecord, Violation
-from target.checks.rules import parse_rules
-from target.faults.history import RequestRecord
-from target.faults.injector import SetFault
+from target.emulator.checks.results import SessionRecord, Violation
+from target.emulator.checks.rules import parse_rules
+from target.emulator.control.lookup import find_unit
+from target.emulator.control.testbed import Testbed
+from target.emulator.faults.injector import SetFault
+from target.emulator.faults.syntax import parse_fault
+from target.iscsi.request_history import RequestRecord
 from target.testing.faults import InjectedFault, Option, UnusedFaultWarning, format_fault
 
 _HOST_PREFIX = "iqn.2026-11.org.pairvol:"

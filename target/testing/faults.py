@@ -8,7 +8,7 @@ from typing import Protocol, Self, TypeAlias
 
 from storage_model.errors import UserError
 from storage_model.process.loop_thread import LoopThread
-from target.faults.injector import FaultInjector, SetFault
+from target.emulator.faults.injector import FaultInjector, SetFault
 
 
 class _Port(Protocol):

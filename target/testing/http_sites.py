@@ -11,8 +11,8 @@ from typing import TypeVar, cast
 from aiohttp import web
 
 from storage_model.errors import UserError
-from storage_model.faults.syntax import parse_seconds
-from target.array.fault_control.http_control import ArrayResources, Handler, describe_routes, read_text
+from target.emulator.control.http_control import ArrayResources, Handler, describe_routes, read_text
+from target.emulator.faults.syntax import parse_seconds
 from target.testing.site import Site
 from target.testing.sites import WAIT_SECONDS, ActiveActivePair, ArrayPair
 

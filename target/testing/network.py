@@ -9,7 +9,7 @@ from pathlib import Path
 from storage_model.errors import UserError
 from storage_model.options.address import Address
 from storage_model.process.loop_thread import LoopThread
-from target.faults.proxy import CutMode, LinkProxy
+from target.emulator.faults.proxy import CutMode, LinkProxy
 from target.replication.witness.server import WitnessServer
 
 MAX_DELAY_SECONDS = 60.0

@@ -15,10 +15,10 @@ from storage_model.protocol.pair_status import PairStatus
 from target.api.client import ApiClient
 from target.api.command import CommandSpec, RequestT, ResultT
 from target.api.commands.hosts import HOST_ADD, HostAddRequest
-from target.array.fault_control.control import Testbed
-from target.array.fault_control.lookup import find_unit
 from target.array.peer import Peer
 from target.assembly.config_source import ConfigSource
+from target.emulator.control.lookup import find_unit
+from target.emulator.control.testbed import Testbed
 from target.replication.control.control import PairControl
 from target.testing.array import IscsiArray, expand_host_name
 

@@ -4,7 +4,7 @@ from functools import partial
 from itertools import product
 
 from scripts.harness.managed_sites import ManagedSite
-from target.model.health.report import Level
+from target.api.health_report import Level
 from target.testing.harness.waiting import WaitTimeout, wait_until
 from tests.drills.installation import GROUP, Copy, Point, Shop
 from tests.matrix.hosts import GOOD, Contents, Host

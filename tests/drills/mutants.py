@@ -110,14 +110,14 @@ MUTANTS = [
     ),
     Mutant(
         "advice-never-expires",
-        "target/model/health/binding.py",
+        "target/api/advice_binding.py",
         "if not _DISCARDS_DATA.search(line):",
         "if True:",
         "harmless-late-mount/one-site/file/at-once",
     ),
     Mutant(
         "stale-site-is-told-to-restore",
-        "target/model/health/schedule_findings.py",
+        "target/health/findings/schedules.py",
         "not status.is_active:  # a restore",
         "False:  # a restore",
         "harmless-link-loss-spans-backup/active-active/file/at-once",

@@ -20,7 +20,7 @@ from typing import Any
 from scripts.harness.configuration import section
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from scripts.harness.witness import WitnessProcess
-from target.faults.proxy import LinkProxy
+from target.emulator.faults.proxy import LinkProxy
 from target.testing.harness.processes import ProcessFailed, ProcessResult, run_to_end, running
 from target.testing.harness.waiting import wait_until
 from tests.matrix import instruments

@@ -18,7 +18,7 @@ from collections import Counter
 from pathlib import Path
 
 from scripts.harness.managed_sites import ManagedSite
-from target.faults.proxy import CutMode
+from target.emulator.faults.proxy import CutMode
 from tests.matrix.advice import is_success, recover, run_confirmed, take_over
 from tests.matrix.checks import check_data, check_healthy_volume, check_logs, check_snapshots
 from tests.matrix.hosts import REGIONS, VOLUME_BYTES, Contents

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.snapshot import TRANSFER_NAME, compute_reserve_bytes
-from target.faults.proxy import CutMode
+from target.emulator.faults.proxy import CutMode
 from target.testing.harness.processes import ChildProcess, ProcessResult
 from target.testing.harness.waiting import wait_until
 from tests.matrix.advice import run_confirmed, take_over

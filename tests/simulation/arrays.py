@@ -23,7 +23,6 @@ from storage_model.pair.states import FenceLevel
 from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.backends import Backend, BackingStore
-from target.array.health import HealthMonitor
 from target.array.storage import Storage
 from target.array.verify_schedule import VerifySchedule
 from target.configuration.config import ArrayConfig
@@ -34,6 +33,7 @@ from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.volumes import VolumeConfig
 from target.configuration.witness import WitnessConfig
 from target.events.history import EventHistory
+from target.health.monitor import HealthMonitor
 from target.iscsi.transport import PortalConnection
 from target.replication.control.control import PairControl
 from target.replication.replica import active_extents, dirty_regions

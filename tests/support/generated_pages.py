@@ -27,14 +27,14 @@ from storage_model.pair import timeouts
 from storage_model.pair.states import TRANSITIONS, PairVerb, Refusal
 from storage_model.site_names import SiteNames
 from target.api.commands.schedule import ScheduleKind, ScheduleStatus
-from target.checks.rules import RFC, Rule
+from target.api.health_report import ClusterHealth, NodeHealth, ScheduleSummary
 from target.cli.command import Command
 from target.cli.table import load_commands
 from target.configuration.config import list_sections
 from target.configuration.schema import Key, Table, list_keys, write_value
+from target.emulator.checks.rules import RFC, Rule
 from target.management.commands.status_document import build_status
 from target.management.services.web.metrics import render_metrics
-from target.model.health.report import ClusterHealth, NodeHealth, ScheduleSummary
 from tests.support.limits import LIMITS
 from tests.support.pages import ROOT, pages
 from tests.support.state_diagram import Transition, draw_states

@@ -16,7 +16,7 @@ from storage_model.pair.states import FenceLevel, PairState
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut, encode_claim
 from storage_model.protocol.pair_status import PairStatus
 from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
-from target.faults.proxy import CutMode
+from target.emulator.faults.proxy import CutMode
 from target.testing.harness.processes import ROOT
 from target.testing.harness.waiting import wait_until
 from tests.support.management import manage, reattach

@@ -4,11 +4,11 @@ import re
 
 from storage_model.pair.states import FenceLevel, PairRole, PairState
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
-from target.cli.health_view import present_health, present_status
-from target.model.health.binding import list_commands
-from target.model.health.evaluate import evaluate_health
-from target.model.health.facts import LinkFacts, Service, SiteFacts, VolumeFacts
-from target.model.health.report import Health
+from target.api.advice_binding import list_commands
+from target.api.health_report import Health
+from target.api.site_facts import LinkFacts, Service, SiteFacts, VolumeFacts
+from target.health.cli.view import present_health, present_status
+from target.health.evaluate import evaluate_health
 from target.runtime.output.blocks import (
     format_plain,
 )

@@ -7,7 +7,7 @@ import pytest
 
 from storage_model.errors import UserError
 from storage_model.standards.scsi_pages import vpd_page
-from target.configuration.device_profiles.replies import read_reply
+from target.emulator.device_profiles.replies import read_reply
 
 REPLIES = {
     "inquiry": bytes.fromhex("00 00 06 12 5b 10 00 02") + b"ACME    Array 9000      0100".ljust(88, b"\0"),

@@ -11,8 +11,8 @@ from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from storage_model.standards.scsi_sense_codes import AscAscq
+from target.api.health_report import Kind
 from target.management.pair_control.display import PairUnit, as_json
-from target.model.health.report import Kind
 from tests.model_check.invariants import CHECKED
 from tests.support.architecture_rules import PACKAGES
 from tests.support.generated_pages import DRAWINGS, GENERATORS, UPDATE_COMMAND, draw_chart, regenerate

@@ -64,7 +64,7 @@ _CONSTANTS = re.compile(
     r"|target\.backup\.vault\.packs\.NODE_BYTES"
 )
 """The qualified names of the constants that are part of a format."""
-_OPEN_ENUMS = frozenset({"target.model.health.report.Kind"})
+_OPEN_ENUMS = frozenset({"target.api.health_report.Kind"})
 """The enums that may gain values, because only reports to the operator contain them."""
 
 

@@ -22,7 +22,7 @@ from scripts.harness.managed_sites import ManagedSite, run_module
 from storage_model.formats import Stored
 from storage_model.options.secret import Secret
 from storage_model.pair.states import PairRole
-from target.model.health.report import Health, Kind, Level
+from target.api.health_report import Health, Kind, Level
 from target.testing.harness.arrays import Program
 from target.testing.harness.processes import ChildProcess, ProcessFailed, ProcessResult
 from target.testing.harness.waiting import wait_until

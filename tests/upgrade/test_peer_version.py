@@ -13,7 +13,7 @@ from storage_model.errors import UserError
 from storage_model.process.locations import SITE_RECORD_FILE
 from storage_model.process.version import VERSION
 from storage_model.protocol.hello_frames import AUTO_FAILOVER_VERSION, DISK_IDENTITY_VERSION, VERSIONS
-from target.model.health.report import Finding, Health, Kind, Level
+from target.api.health_report import Finding, Health, Kind, Level
 from target.replication.witness.key_file import FILE_NAME, KeyDatabase
 from target.testing.harness.processes import ProcessResult, run_to_end
 from target.testing.harness.waiting import wait_until

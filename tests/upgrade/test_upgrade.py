@@ -18,7 +18,7 @@ from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.process.version import VERSION
 from storage_model.protocol.hello_frames import AUTO_FAILOVER_VERSION, VERSIONS
-from target.model.health.report import Level
+from target.api.health_report import Level
 from target.testing.harness.processes import ROOT
 from target.testing.harness.waiting import wait_until
 from tests.matrix.hosts import CONFLICT, GOOD, REGION_BYTES, VOLUME_BYTES, Host

@@ -10,8 +10,8 @@ from storage_model.pair.states import Side
 from storage_model.protocol.pair_status import PairStatus
 from target.api.command import CommandSpec, Request
 from target.api.commands.hosts import WwidChanges
-from target.model.health.facts import QuorumHost
-from target.model.health.report import VolumeHealth
+from target.api.health_report import VolumeHealth
+from target.api.site_facts import QuorumHost
 
 VerifyPhase = Literal["running", "ended", "aborted"]
 WaitState = Literal["in-sync", "protected", "copying", "split", "suspended", "armed"]

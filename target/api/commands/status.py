@@ -2,8 +2,8 @@
 
 from target.api.array_report import ArrayReport
 from target.api.command import CommandSpec, Request
+from target.api.health_report import Health
 from target.api.progress import Progress
-from target.model.health.report import Health
 
 
 class HealthRequest(Request, frozen=True):

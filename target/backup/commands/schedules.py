@@ -23,6 +23,7 @@ from target.api.commands.schedule import (
     ScheduleResult,
 )
 from target.api.commands.snapshot import SnapshotListRequest
+from target.api.health_report import list_names
 from target.api.plan import Loss, LossKind, Plan
 from target.api.progress import Progress
 from target.array.served_volume import ServedVolume
@@ -46,15 +47,7 @@ from target.backup.restore.recovery_points import list_named
 from target.backup.source.job import BackupJob, describe_source, find_served, list_members
 from target.backup.vault.copied_vault import CopiedVault
 from target.backup.vault.service import VaultService
-from target.catalog.catalog import (
-    BACKUP,
-    SCHEDULE,
-    BackupSchedule,
-    Catalog,
-    Schedule,
-    SnapshotSchedule,
-    name_entry,
-)
+from target.catalog.catalog import BACKUP, SCHEDULE, BackupSchedule, Catalog, Schedule, SnapshotSchedule, name_entry
 from target.catalog.periods import (
     DAY_SECONDS,
     choose_time_of_day,
@@ -70,7 +63,6 @@ from target.management.commands.catalog_change import CatalogChange, changing_ca
 from target.management.commands.snapshots import list_snapshots, report_while
 from target.management.commands.volume.facts import open_volume
 from target.management.execution.context import Context, handles, step
-from target.model.health.report import list_names
 
 _ScheduleT = TypeVar("_ScheduleT", bound=Schedule)
 

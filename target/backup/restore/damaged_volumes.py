@@ -19,7 +19,9 @@ from storage_model.pair.states import PairRole, PairVerb
 from storage_model.pair.timeouts import WITNESS_POLL_INTERVAL_SECONDS, WITNESS_POLLS_PER_GENERATION
 from storage_model.volume import MediumFailure
 from target.api.command import Request
+from target.api.health_report import list_names
 from target.api.plan import Loss, LossKind, Plan
+from target.api.site_facts import CauseKind
 from target.array.array import Array
 from target.array.offline_volumes import OfflineCause
 from target.array.peer import Peer
@@ -43,8 +45,6 @@ from target.management.commands.volume.new_store import (
 from target.management.execution.context import Context, Wait, step
 from target.management.reconcile.site_volume import find_store
 from target.management.reconcile.stores import list_overwrite_losses
-from target.model.health.facts import CauseKind
-from target.model.health.report import list_names
 from target.replication.control.store_change import locked_for_store_change
 from target.replication.resync.data_scan import Content
 from target.snapshots.file_store import SnapshotsUnavailable

@@ -24,6 +24,7 @@ from storage_model.snapshot import PointRestore, RestoreSize, SnapshotKind, Snap
 from storage_model.volume import VolumeError
 from target.api.command import Request
 from target.api.commands.snapshot import SnapshotInfo
+from target.api.health_report import list_names
 from target.api.plan import Loss, LossKind, Plan, SpaceNeed
 from target.api.progress import Progress
 from target.array.array import Array
@@ -68,7 +69,6 @@ from target.management.commands.snapshots import list_space_needs, report_while
 from target.management.commands.volume.facts import open_volume
 from target.management.execution.context import Context, intent
 from target.management.execution.space import list_store_needs
-from target.model.health.report import list_names
 from target.replication.resync.images import describe_inconsistency
 
 log = logging.getLogger("pairvol.management")

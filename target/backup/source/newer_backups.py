@@ -5,12 +5,12 @@ from contextlib import suppress
 
 from storage_model.errors import UserError
 from target.api.commands.schedule import NewerPoint
+from target.api.health_report import list_names
 from target.api.plan import Loss, LossKind, Plan
 from target.backup.model.protocol import LIST, Inventory, ListRequest, RecoveryPoint, VaultAccess
 from target.backup.source.job import BackupJob
 from target.backup.vault.vault import Vault
 from target.management.execution.context import Context
-from target.model.health.report import list_names
 
 VAULT_TIMEOUT_SECONDS = 2.0
 """How long a vault may delay a takeover. After that, its last reply is used."""

@@ -14,6 +14,7 @@ from storage_model.process.locations import SECRETS_DIRECTORY, VAULT_DIRECTORY
 from storage_model.volume import VolumeError
 from target.api.command import CommandSpec, RequestT, ResultT
 from target.api.commands.schedule import ScheduleKind, ScheduleStatus
+from target.api.site_facts import AbandonedRestore, DamagedBackup, VaultFacts
 from target.array.array import Array
 from target.array.reload import Reloader
 from target.backup.data_path.transport import VaultServer
@@ -23,7 +24,6 @@ from target.backup.vault.scrub import Scrubber
 from target.backup.vault.settings import CERTIFICATE_FILE, VaultSettings, save_settings
 from target.backup.vault.source_access import SourceAccess
 from target.backup.vault.vault import Vault
-from target.model.health.facts import AbandonedRestore, DamagedBackup, VaultFacts
 from target.network.key_pair import KeyPair
 from target.network.tls import create_context, read_pem
 from target.runtime.background_tasks import BackgroundTasks

@@ -22,6 +22,7 @@ from target.api.commands.pair import (
     VolumeVerify,
     WaitState,
 )
+from target.api.health_report import VolumeHealth
 from target.cli.client import add_name, array_command
 from target.cli.command import SURPLUS_WORD
 from target.cli.connection import SiteRule, parse_seconds
@@ -29,7 +30,6 @@ from target.cli.selection import add_owner
 from target.management.pair_control.commands import check_resync
 from target.management.pair_control.exit_codes import NOT_REACHED, OK
 from target.management.pair_control.steps import parse_owner
-from target.model.health.report import VolumeHealth
 
 _SPLIT_EPILOG = """\
 The secondary replica keeps its data, so the split itself needs no confirmation. New writes have only one copy until you

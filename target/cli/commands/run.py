@@ -16,13 +16,13 @@ from urllib.parse import urlsplit
 from storage_model.errors import UserError
 from storage_model.pair.states import FenceLevel
 from storage_model.process.service import configure_logging
-from target.array.fault_control.control import Testbed
 from target.array.served_volume import profile_log
 from target.assembly.config_source import ConfigSource
-from target.checks.rules import MUST, Rule, parse_rules
 from target.cli.array import parse_fault_control, serving
 from target.cli.command import LocalCommand
 from target.cli.commands.serve import VOLUME_SETTING_ADVICE, add_array_arguments
+from target.emulator.checks.rules import MUST, Rule, parse_rules
+from target.emulator.control.testbed import Testbed
 from target.runtime.event_loop import new_event_loop
 from target.runtime.signals import handle_signals
 

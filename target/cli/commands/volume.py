@@ -38,8 +38,8 @@ from target.cli.client import Call, array_command, choosing_command
 from target.cli.command import SURPLUS_WORD
 from target.cli.commands.pair import VERIFY
 from target.cli.connection import SiteRule
-from target.cli.health_view import style_state
 from target.cli.portal_command import run_with_cdbs
+from target.health.cli.view import style_state
 from target.management.pair_control.commands import activate
 from target.management.pair_control.exit_codes import NOT_REACHED, OK
 from target.runtime.output.blocks import Output, Table

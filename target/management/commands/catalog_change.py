@@ -6,11 +6,11 @@ from dataclasses import dataclass
 
 from storage_model.errors import ErrorCode, UserError
 from storage_model.process.locations import SECRETS_DIRECTORY
+from target.api.site_facts import name_volume
 from target.catalog.catalog import ApiToken, Catalog, Host, Reconfiguration, VolumeEntry
 from target.management.execution.context import Context, PeerSession, PeerUnavailable, Site, Wait
 from target.management.reconcile.revocations import publish_outline
 from target.management.reconcile.shared_catalog import HOSTS, PassResult
-from target.model.health.facts import name_volume
 from target.replication.link.interface import LinkDown
 from target.replication.witness.store import StoreUnreachable
 from target.state.site_files import CATALOG_FILE

@@ -33,14 +33,15 @@ from target.api.commands.pair import (
     WaitRequest,
 )
 from target.api.commands.status import HEALTH, STATUS, HealthRequest, Status, StatusRequest
+from target.api.health_report import Health
 from target.api.plan import Plan
 from target.backup.source.newer_backups import present_with_backups
+from target.health import status
 from target.management.commands.array_pairs import ArrayPairs, gather_usage
 from target.management.execution.context import Context, handles
-from target.management.pair_control import commands, status
+from target.management.pair_control import commands
 from target.management.pair_control.commands import Operator
 from target.management.pair_control.selection import Selection, find_selected
-from target.model.health.report import Health
 
 
 def _make_operator(context: Context, verb: str, present: Callable[[Plan], Awaitable[None]] | None = None) -> Operator:

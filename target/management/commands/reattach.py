@@ -16,9 +16,9 @@ from target.api.commands.hosts import (
     ReattachedDisk,
     expand_short_name,
 )
+from target.api.health_report import list_names
 from target.api.plan import Loss, LossKind, Plan
 from target.management.execution.context import Context, PeerUnavailable, Site, handles, is_link_trusted, step
-from target.model.health.report import list_names
 
 
 class _Order(Request, frozen=True):

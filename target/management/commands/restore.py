@@ -17,6 +17,7 @@ from storage_model.snapshot import RestoreSize, describe_lost_regions, describe_
 from target.api.command import Request
 from target.api.commands.hosts import list_replacement_steps
 from target.api.commands.snapshot import SNAPSHOT_RESTORE, RestoreRequest, RestoreResult, SnapshotInfo
+from target.api.health_report import list_names
 from target.api.plan import Loss, LossKind, Plan, SpaceNeed
 from target.array.array import Array
 from target.array.served_volume import ServedVolume
@@ -37,7 +38,6 @@ from target.management.commands.snapshots import (
 )
 from target.management.execution.context import Context, PeerUnavailable, Wait, handles, intent, is_link_trusted, step
 from target.management.pair_control.progress import GroupProgress
-from target.model.health.report import list_names
 from target.replication.control.control import PairControl
 from target.replication.data_path.status_report import build_pair_status
 from target.replication.replica.replica import Replica

@@ -22,6 +22,7 @@ from target.api.commands.site import (
     SiteReplaceResult,
     SiteRequest,
 )
+from target.api.health_report import list_names
 from target.api.plan import Loss, LossKind, Plan
 from target.array.peer import Peer
 from target.array.portals import list_portals
@@ -29,7 +30,6 @@ from target.configuration.config import ArrayConfig
 from target.management.commands.link import is_this_site, require_setup, wait_until
 from target.management.execution.context import Context, handles, require_second_site, step
 from target.management.setup.site_directory import Joins, Outage, SiteDirectory
-from target.model.health.report import list_names
 from target.replication.control.first_contact import Hold
 
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Generic, Protocol, TypeAlias, get_type_hints
 
 from storage_model.errors import ErrorCode, UserError
 from storage_model.formats import Message, from_json_value, to_json_value
+from target.api.advice_binding import check_advice
 from target.api.command import (
     ACCEPT,
     ADVICE,
@@ -33,7 +34,6 @@ from target.management.execution.jobs import LOCK_TIMEOUT_SECONDS, Job, Jobs
 from target.management.execution.space import SpaceLedger
 from target.management.reconcile.intents import Intents, RunningIntent, StoredIntent
 from target.management.reconcile.shared_catalog import SharedCatalog
-from target.model.health.binding import check_advice
 from target.replication.link.interface import LinkDown
 from target.replication.link.rpc import RpcConnection
 

@@ -34,10 +34,12 @@ from target.api.commands.pair import (
     WaitRequest,
     WaitState,
 )
+from target.api.health_report import Kind, VolumeHealth
 from target.api.plan import Loss, LossKind, Plan
 from target.api.progress import Progress
 from target.management.pair_control.access import PairAccess, Reporter, refresh_status
 from target.management.pair_control.display import PairUnit, format_protection, is_in_target_state
+from target.management.pair_control.group_advice import find_resync_tear, format_recreation
 from target.management.pair_control.hints import general_hint
 from target.management.pair_control.operations import (
     change_pairs,
@@ -70,8 +72,6 @@ from target.management.pair_control.steps import (
     take_over_and_restore,
 )
 from target.management.pair_control.takeover import TakeoverImpossible
-from target.model.health.group_advice import find_resync_tear, format_recreation
-from target.model.health.report import Kind, VolumeHealth
 
 _SETTLE_SECONDS = 0.9
 """How long a command waits for the end of a resync that has nothing to copy, or for the peer's commit of a swap."""

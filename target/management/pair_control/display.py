@@ -12,7 +12,7 @@ from storage_model.pair.states import Arbiter, PairRole, PairState
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
 from storage_model.protocol.pair_json import pair_as_json
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
-from target.model.health.report import list_names
+from target.api.health_report import list_names
 
 _HEADER = "(Port#,TID, LU),Seq#,LDEV#.P/S,Status,Fence, %,P-LDEV# M"
 STATES = {state.name: state for state in PairState} | {"SSUS": PairState.PSUS}

@@ -12,8 +12,8 @@ from storage_model.nexus import ITNexus, is_full_name
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from target.api.commands.hosts import expand_short_name
 from target.api.commands.pair import PairUsage, ReplicaUsage
-from target.model.health.facts import QuorumHost, list_candidates
-from target.model.health.report import MAX_LISTED_NAMES
+from target.api.health_report import MAX_LISTED_NAMES
+from target.api.site_facts import QuorumHost, list_candidates
 
 _UNKNOWN_USAGE = ReplicaUsage(quorum_hosts=(QuorumHost("*"),))
 """The usage to assume if the array does not show its access rules to this session."""

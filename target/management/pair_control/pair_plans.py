@@ -14,9 +14,9 @@ from storage_model.pair.states import PairRole, Side
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from target.api.commands.pair import PairUsage, ReplicaUsage
+from target.api.health_report import list_names
 from target.api.plan import Loss, LossKind, Plan
 from target.management.pair_control.takeover import TakeoverMethod
-from target.model.health.report import list_names
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,9 +6,9 @@ from dataclasses import replace
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import ImageState, PairStatus, VerifyState, WorkBytes
+from target.api.health_report import list_names
 from target.api.progress import Progress
 from target.management.pair_control.display import PairUnit
-from target.model.health.report import list_names
 
 
 def is_copying(status: PairStatus) -> bool:

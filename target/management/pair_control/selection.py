@@ -7,11 +7,11 @@ from storage_model.errors import UnknownName, UserError, suggest_name
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import StatusFlag
 from target.api.array_report import ArrayReport, UnitReport
+from target.api.health_report import Health, list_names
 from target.catalog.groups import Groups, Member
+from target.health.headline import select_volumes
 from target.management.pair_control.access import PairAccess
 from target.management.pair_control.display import PairUnit, select_by_name, select_group
-from target.model.health.headline import select_volumes
-from target.model.health.report import Health, list_names
 
 
 @dataclass(frozen=True, slots=True)

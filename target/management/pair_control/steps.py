@@ -14,17 +14,17 @@ from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairControlOut
 from storage_model.protocol.pair_status import ImageState, PairStatus, StatusFlag
 from target.api.commands.pair import PairUsage
+from target.api.health_report import list_names
 from target.api.plan import Plan
 from target.management.pair_control.access import PairAccess, Reporter, refresh_status
 from target.management.pair_control.display import PairUnit
 from target.management.pair_control.exit_codes import EX_VOLCUR, OK
+from target.management.pair_control.group_advice import find_takeover_tear
 from target.management.pair_control.new_owner import resolve_owner
 from target.management.pair_control.operations import select_changed, take_over
 from target.management.pair_control.pair_plans import plan_change, plan_new_owner, plan_promotion
 from target.management.pair_control.progress import GroupProgress, is_restoring, measure_progress
 from target.management.pair_control.takeover import TakeoverResult, find_claim, plan_takeover
-from target.model.health.group_advice import find_takeover_tear
-from target.model.health.report import list_names
 
 POLL_SECONDS = 0.2
 _FIRST_POLL_SECONDS = 0.01

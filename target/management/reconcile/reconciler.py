@@ -37,6 +37,7 @@ from storage_model.standards.scsi_sense import SenseKey
 from storage_model.volume import VolumeError
 from target.api.plan import LossKind, format_accept
 from target.api.protocol import Failure
+from target.api.site_facts import CatalogProblem, name_volume
 from target.array.array import Array
 from target.array.reload import Reloader
 from target.catalog.catalog import Catalog, Creation, Reconfiguration, Removal, VolumeEntry
@@ -47,7 +48,6 @@ from target.configuration.volumes import Pending
 from target.management.reconcile.revocations import watch_witness
 from target.management.reconcile.shared_catalog import HOSTS, WITNESS, PassResult, SharedCatalog
 from target.management.reconcile.site_volume import SiteVolume
-from target.model.health.facts import CatalogProblem, name_volume
 from target.replication.control.control import PairControl
 from target.replication.link.interface import LinkDown
 from target.volumes.volume_identity import generate_volume_id

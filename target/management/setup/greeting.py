@@ -15,10 +15,10 @@ from storage_model.formats import Message
 from storage_model.options.address import Address
 from storage_model.options.token import certificate_fingerprint
 from storage_model.volume import VolumeError
+from target.api.site_facts import GreetingFacts
 from target.array.array import Array
 from target.array.peer import Peer
 from target.management.setup.exchange import call_join_listener
-from target.model.health.facts import GreetingFacts
 from target.network.certificates import is_self_signed
 
 GREETING_INTERVAL_SECONDS = 1.0

@@ -10,7 +10,6 @@ from dataclasses import replace
 from enum import Enum
 
 from storage_model.errors import CheckCondition, UserError
-from storage_model.faults.syntax import parse_faults
 from storage_model.nexus import ITNexus
 from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
@@ -31,6 +30,7 @@ from storage_model.site_names import SiteNames
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer, VolumeError
+from target.emulator.faults.syntax import parse_faults
 from target.scsi.commands.reserve import reservation_conflict
 from target.scsi.unit.command_context import CommandContext, invalid_field
 from target.scsi.unit.logical_unit import LogicalUnit, PairCoordinator

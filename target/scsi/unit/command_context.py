@@ -12,7 +12,7 @@ from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_target_port_groups import AccessState
 from storage_model.volume import Buffer
 from target.api.array_report import ArrayReport
-from target.faults.injector import FaultInjector
+from target.emulator.faults.injector import FaultInjector
 from target.scsi.unit.alua import TargetPortGroups
 from target.scsi.unit.attachments import Attachments
 from target.scsi.unit.command_row import CommandRow

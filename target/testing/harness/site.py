@@ -11,8 +11,8 @@ from storage_model.process.locations import ISCSI_SOCKET
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.protocol.pair_status import PairStatus
 from target.api.client import ApiClient
+from target.api.health_report import Health
 from target.api.protocol import JsonObject
-from target.model.health.report import Health
 from target.testing.harness.arrays import ArrayProgram
 from target.testing.harness.processes import ProcessResult, run_to_end
 

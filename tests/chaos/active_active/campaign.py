@@ -17,7 +17,7 @@ from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import Arbiter, PairState
 from storage_model.pair.timeouts import P_VOL_HEAD_START_SECONDS, STARTUP_GRACE_SECONDS
 from storage_model.protocol.pair_status import HostService, StatusFlag
-from target.faults.proxy import CutMode
+from target.emulator.faults.proxy import CutMode
 from target.testing.harness.waiting import wait_until
 from tests.chaos.active_active import pausable_array
 from tests.chaos.active_active.history import Operation, around, first_impossible

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from random import Random
 
 from storage_model.pair.timeouts import PEER_TIMEOUT_SECONDS
-from target.faults.proxy import CutMode, Direction
+from target.emulator.faults.proxy import CutMode, Direction
 from target.testing.harness.arrays import Program
 from tests.chaos.pairs.stage import Site, Stage
 from tests.chaos.pairs.volumes import SITES

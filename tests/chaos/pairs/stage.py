@@ -12,7 +12,7 @@ from initiator_shim.pair_client import report_pair_status
 from scripts.harness.configuration import PairSpec
 from scripts.harness.sites import STATUS_SECONDS, SiteArray, TwoSites
 from storage_model.protocol.pair_status import PairStatus
-from target.faults.proxy import CutMode
+from target.emulator.faults.proxy import CutMode
 from target.testing.harness.arrays import ArrayProgram, NamedTarget, Shim
 from target.testing.harness.processes import ChildProcess, ProcessFailed, free_port
 from tests.chaos.pairs.volumes import VOLUMES, PairedVolume

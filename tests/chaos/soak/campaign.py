@@ -10,7 +10,7 @@ from random import Random
 from typing import TypeVar
 
 from storage_model.errors import PairvolError, UserError
-from target.model.health.report import Level
+from target.api.health_report import Level
 from target.testing.harness.waiting import WaitTimeout, wait_until
 from tests.chaos.pairs.cluster_hosts import OwnershipRecorder, short_name
 from tests.chaos.pairs.journal import Journal

@@ -7,8 +7,8 @@ from pathlib import Path
 
 from storage_model.errors import PairvolError
 from target.api.client import ApiClient
+from target.api.health_report import Health
 from target.api.protocol import JsonObject
-from target.model.health.report import Health
 from tests.chaos.pairs.journal import Journal
 from tests.chaos.soak.records import RING_BYTES
 from tests.system.linux.guest import Guest

@@ -23,8 +23,8 @@ from storage_model.errors import UserError
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, PairRole, PairState
 from storage_model.protocol.pair_status import HostService, StatusFlag
+from target.api.site_facts import SiteFacts
 from target.cli.main import main as cli
-from target.model.health.facts import SiteFacts
 
 READ_10 = "28 00 00000000 00 0001 00"
 at_each_site = pytest.mark.parametrize("name", ["a", "b"])
@@ -71,7 +71,7 @@ def test_start_waits_for_no_periodic_timer(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setattr("target.replication.witness.registers.WITNESS_POLL_INTERVAL_SECONDS", 3600)
     monkeypatch.setattr("target.replication.failover.monitor.HEARTBEAT_INTERVAL_SECONDS", 3600)
     monkeypatch.setattr("target.replication.failover.arbiter_selection.ARBITER_POLL_SECONDS", 3600)
-    monkeypatch.setattr("target.array.health.SAMPLE_SECONDS", 3600)
+    monkeypatch.setattr("target.health.monitor.SAMPLE_SECONDS", 3600)
     with closing(ActiveActivePair(tmp_path)) as pair:
         assert pair.b.status().protection is Protection.PROTECTED
         pair.wait_until(lambda: (facts := pair.a.peer.received_facts) and SiteFacts.decode(facts).volumes)

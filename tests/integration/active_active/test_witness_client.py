@@ -14,7 +14,7 @@ import pytest
 
 from scripts.harness.witness import EtcdProcess
 from storage_model.options.secret import Secret
-from target.faults.proxy import CutMode, LinkProxy
+from target.emulator.faults.proxy import CutMode, LinkProxy
 from target.network.certificates import parse_certificates
 from target.network.tls import read_pem
 from target.replication.witness import cluster, member

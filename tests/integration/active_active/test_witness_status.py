@@ -14,7 +14,7 @@ from storage_model.pair.states import Arbiter
 from storage_model.standards.scsi_task import ScsiStatus
 from target.configuration.credentials import load_witness
 from target.configuration.witness import WitnessConfig
-from target.faults.proxy import CutMode
+from target.emulator.faults.proxy import CutMode
 from target.management.pair_control.takeover import TakeoverResult
 from target.replication.witness.store import NoWitness, WitnessEndpoint
 from target.testing.harness.processes import free_port

@@ -10,8 +10,8 @@ import pytest
 
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.errors import UserError
+from target.api.health_report import Health, Kind
 from target.management.execution.context import FIRST_CONNECTION_SECONDS
-from target.model.health.report import Health, Kind
 from target.testing.harness.processes import running
 from target.testing.harness.waiting import wait_until
 from tests.support.backups import (

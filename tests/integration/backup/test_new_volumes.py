@@ -12,8 +12,8 @@ from storage_model.errors import UserError
 from storage_model.options.address import Address
 from storage_model.options.token import VaultToken
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from target.faults.proxy import LinkProxy
-from target.model.health.report import Kind
+from target.api.health_report import Kind
+from target.emulator.faults.proxy import LinkProxy
 from target.testing.harness.waiting import wait_until
 from tests.matrix.installation import run_tool
 from tests.support.backups import (

@@ -17,7 +17,7 @@ NOT_FOR_SCRATCH_ARRAYS = """
 LOADED_BY_CONFIGURATION = {
     f"target.{name}"
     for name in """
-        array.fault_control.http_control cli.check cli.command_advice cli.option_advice events.mqtt iscsi.tracing
+        emulator.control.http_control cli.check cli.command_advice cli.option_advice events.mqtt iscsi.tracing
         management.services.web.server
         replication.witness.etcd replication.witness.member
     """.split()
@@ -79,7 +79,7 @@ def test_other_arrays_leave_no_import_for_later(option: str, tmp_path: Path) -> 
 @pytest.mark.parametrize(
     ("line", "expected"),
     [
-        ("status", {"status"}),
+        ("status", set()),
         ("-a DIR pair split db", {"pair"}),
         ("host list", {"host"}),
         ("config reload", {"config"}),

@@ -18,7 +18,7 @@ from pairvol.testing import (
     start_array,
 )
 from storage_model.standards.scsi_cdb import PrOutAction
-from target.faults import write_cache
+from target.emulator.faults import write_cache
 from target.testing.harness.waiting import wait_until
 from tests.support.fault_commands import (
     FLUSH,

@@ -15,11 +15,11 @@ from storage_model.standards.scsi_copy import CopyRequest, Cscd, ListIdUsage, Se
 from storage_model.standards.scsi_pages import decode_designators, unmap_parameter_list, vpd_page
 from target.cli.commands.serve import load_configuration
 from target.cli.main import main
-from target.configuration.device_profiles.files import SHIPPED, load_device_profile
-from target.configuration.device_profiles.identifiers import anonymize
-from target.configuration.device_profiles.profile import DeviceProfile
 from target.configuration.login import LoginConfig
 from target.configuration.reload import volume_changes
+from target.emulator.device_profiles.files import SHIPPED, load_device_profile
+from target.emulator.device_profiles.identifiers import anonymize
+from target.emulator.device_profiles.profile import DeviceProfile
 from target.scsi.unit.limits import BlockLimits
 from target.testing.harness.processes import ROOT
 

@@ -10,7 +10,7 @@ import pytest
 
 from pairvol.testing import ArrayFactory, IscsiArray, SessionLost
 from storage_model.options.address import Address
-from target.array.fault_control.http_control import ArrayResources, serving_http_control
+from target.emulator.control.http_control import ArrayResources, serving_http_control
 from tests.support.fault_commands import read, read_cdb, read_letters, write
 
 

@@ -16,7 +16,7 @@ from storage_model.standards import iscsi_pdu as pdus
 from storage_model.standards.iscsi_stream import encode_pdu
 from storage_model.standards.iscsi_text import format_text
 from storage_model.standards.scsi_pages import vpd_page
-from target.checks.observer import ConnectionObserver
+from target.emulator.checks.observer import ConnectionObserver
 from target.scsi.unit.limits import BlockLimits
 from target.testing.harness.waiting import wait_until
 from tests.support.array_command import run

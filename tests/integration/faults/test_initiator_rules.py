@@ -12,8 +12,8 @@ from pairvol.testing import ArrayFactory, Device, IscsiArray, SessionError, Task
 from storage_model.standards import iscsi_pdu as pdus
 from storage_model.standards.iscsi_pdu import DataOutPdu, LoginRequestPdu, NopOutPdu, Pdu, ScsiCommandPdu
 from storage_model.standards.iscsi_stream import encode_pdu
-from target.checks import observer
-from target.checks.rules import Rule
+from target.emulator.checks import observer
+from target.emulator.checks.rules import Rule
 from target.testing.harness.waiting import wait_until
 
 Action = Callable[[IscsiArray, Device], object]

@@ -29,8 +29,8 @@ from storage_model.standards.iscsi_pdu import (
     NopOutPdu,
     ScsiCommandPdu,
 )
+from target.emulator.faults.iscsi_effects import MAX_PAUSED_REQUESTS
 from target.iscsi.connection import Connection
-from target.iscsi.fault_effects import MAX_PAUSED_REQUESTS
 from tests.support.client_tools import run_tool
 from tests.support.fault_commands import read, read_letters, write, write_cdb
 from tests.support.raw_initiator import RUDE, RawInitiator

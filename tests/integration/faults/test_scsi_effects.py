@@ -16,10 +16,10 @@ from pairvol.testing import (
     UserError,
     start_array,
 )
-from storage_model.faults.fault import MAX_FAULTS
-from storage_model.faults.requests import COMMANDS
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, PairControlOut, PairOut
+from storage_model.requests import COMMANDS
 from storage_model.standards.scsi_cdb import PrOutAction
+from target.emulator.faults.fault import MAX_FAULTS
 from target.scsi.commands.table import COMMAND_ROWS
 from target.scsi.unit.command_row import CommandRow, DataDirection
 from tests.support.fault_commands import (

@@ -20,9 +20,9 @@ from scripts.harness.witness import WitnessProcess
 from storage_model.errors import UserError
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState
+from target.api.health_report import Kind
 from target.api.protocol import JsonObject
 from target.configuration.site_record import Setup
-from target.model.health.report import Kind
 from target.network import certificates
 from target.state.site_files import SiteFiles
 from target.testing.harness.processes import free_port

@@ -12,7 +12,7 @@ import pytest
 
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from storage_model.options.address import Address
-from target.model.health.report import Kind, Level
+from target.api.health_report import Kind, Level
 from target.state.site_files import SiteFiles
 from target.testing.harness.processes import ProcessFailed, free_port
 from target.testing.harness.waiting import wait_until

@@ -13,7 +13,7 @@ from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import TIMEOUT_SECONDS
 from storage_model.pair.states import PairRole
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
-from target.model.health.report import Health
+from target.api.health_report import Health
 from target.testing.harness.waiting import WaitTimeout, wait_until
 from tests.support.hand_written_sites import BLOCK, read_cdb, write_cdb
 from tests.support.health import format_health

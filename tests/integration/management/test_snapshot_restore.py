@@ -22,6 +22,7 @@ from storage_model.protocol.pair_status import StatusFlag
 from storage_model.snapshot import RestoreSize, SnapshotRecord, SnapshotState
 from storage_model.volume import Buffer, MediumFailure, SpaceExhausted, Volume
 from target.api.commands.volumes import VOLUME_ADD, VolumeAddRequest
+from target.api.health_report import Level
 from target.api.plan import LossKind
 from target.array.array import Array
 from target.array.snapshots.operations import create_snapshot, delete_snapshot, find_snapshot
@@ -31,7 +32,6 @@ from target.catalog.settings import Mode
 from target.management.commands.restore import _find_peer_effects
 from target.management.commands.snapshots import list_abort_losses
 from target.management.commands.volume.move import check_source
-from target.model.health.report import Level
 from target.snapshots import write_back
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.file_store import SideFileDirectory

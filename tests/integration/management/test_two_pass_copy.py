@@ -11,7 +11,7 @@ import pytest
 
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite
-from target.model.health.report import Level
+from target.api.health_report import Level
 from target.replication.witness.key_file import KeyDatabase
 from target.testing.harness.waiting import wait_until
 from tests.support.hand_written_sites import BLOCK, write_cdb

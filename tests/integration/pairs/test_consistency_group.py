@@ -15,7 +15,7 @@ from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
-from target.faults.proxy import CutMode
+from target.emulator.faults.proxy import CutMode
 from target.management.pair_control.takeover import TakeoverResult
 from target.testing.harness.waiting import wait_until
 from tests.support.cli import cli

@@ -16,7 +16,7 @@ from scripts.harness.sites import SERIALS
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOut
-from target.faults.proxy import CutMode
+from target.emulator.faults.proxy import CutMode
 from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites, hand_written_sites
 
 RESYNC = PairOut.RESYNC

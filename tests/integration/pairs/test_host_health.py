@@ -8,11 +8,11 @@ import pytest
 from initiator_shim.pair_client import send_pair_control
 from storage_model.nexus import ITNexus
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
-from target.array import health
+from target.api.health_report import Kind
 from target.array.array import Array
 from target.configuration.config import ArrayConfig, parse_config
+from target.health import monitor as health
 from target.iscsi.access import AccessRule
-from target.model.health.report import Kind
 from target.scsi.unit.lun_mask import LunMask
 from target.scsi.unit.task import ScsiTask
 from target.testing.harness.processes import free_port

@@ -21,7 +21,7 @@ from storage_model.process.loop_thread import LoopThread
 from storage_model.standards.iscsi_pdu import DataInPdu, NopInPdu, NopOutPdu, Pdu, ScsiCommandPdu, ScsiResponsePdu
 from storage_model.standards.iscsi_stream import encode_pdu
 from storage_model.standards.scsi_task import ScsiStatus
-from target.array.fault_control import control
+from target.emulator.control import testbed as control
 from target.runtime import loop_handoff
 from target.testing import array, sites
 from tests.support.hand_written_sites import read_cdb, write_cdb

@@ -9,7 +9,7 @@ import pytest
 from initiator_shim.initiator.session_errors import SessionError
 from storage_model.pair.states import PairRole, PairState
 from storage_model.standards.scsi_task import TaskFunction
-from target.faults.proxy import CutMode
+from target.emulator.faults.proxy import CutMode
 from target.testing.harness.waiting import wait_until
 from tests.support.hand_written_sites import BLOCK, write_cdb
 from tests.support.quorum_cluster import DATA, DEADLINE, QUORUM, cluster

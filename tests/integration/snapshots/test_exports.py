@@ -16,8 +16,8 @@ from scripts.harness.managed_sites import ManagedSites
 from storage_model.errors import UserError
 from storage_model.snapshot import SnapshotExport
 from storage_model.volume import SpaceExhausted
+from target.api.health_report import Kind
 from target.api.protocol import JsonObject
-from target.model.health.report import Kind
 from target.scsi.unit.attachments import Attachment
 from target.snapshots import file_store
 from target.testing.harness.arrays import ArrayProgram

@@ -17,11 +17,11 @@ from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.volume import MediumFailure
+from target.api.health_report import Kind, Level
+from target.api.verification import Outcome
 from target.array import store_content
 from target.array.array import Array
 from target.array.snapshots.operations import create_snapshot
-from target.model.health.report import Kind, Level
-from target.model.health.verification import Outcome
 from target.snapshots.rollback import SnapshotRollback
 from target.testing.harness.processes import running as running_site
 from target.testing.harness.waiting import wait_until

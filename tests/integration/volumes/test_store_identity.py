@@ -15,9 +15,9 @@ from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import StatusFlag
+from target.api.site_facts import CauseKind
 from target.array.array import Array
 from target.cli.check import check_start
-from target.model.health.facts import CauseKind
 from target.volumes.volume_identity import generate_volume_id, read_volume_id, write_volume_id
 from tests.support.array_process import running_array
 from tests.support.array_reload import reload_array

@@ -17,8 +17,8 @@ from storage_model.process.locations import ISCSI_SOCKET
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.standards.scsi_task import ScsiStatus
 from target.api.commands.hosts import format_reattach
-from target.management.pair_control import advice as planned_advice
-from target.model.health.group_advice import format_recreation
+from target.health import advice as planned_advice
+from target.management.pair_control.group_advice import format_recreation
 from tests.simulation.event_loop import Process
 from tests.simulation.management.invocations import NODE
 from tests.simulation.management.steps import (

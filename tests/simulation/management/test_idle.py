@@ -15,15 +15,15 @@ from unittest.mock import patch
 import pytest
 
 from storage_model.pair.timeouts import DISK_IO_TIMEOUT_TICKS, HEARTBEAT_INTERVAL_SECONDS
-from target.array import health_pace
-from target.array.health import SAMPLE_SECONDS, HealthMonitor
-from target.array.health_pace import QUIET_SECONDS, HealthPace
+from target.api.health_report import Level
 from target.array.peer import Peer
 from target.array.verify_schedule import VerifySchedule
 from target.configuration.volumes import Pending
+from target.health import evaluate
+from target.health import pace as health_pace
+from target.health.monitor import SAMPLE_SECONDS, HealthMonitor
+from target.health.pace import QUIET_SECONDS, HealthPace
 from target.management.commands.status_document import build_status
-from target.model.health import evaluate
-from target.model.health.report import Level
 from target.scsi.unit.lun_mask import LunMask, Role
 from tests.simulation.management.steps import Scenario
 from tests.simulation.management.world import World
@@ -118,7 +118,7 @@ async def peer_gets_reports_although_the_evaluation_fails(world: World) -> None:
     await asyncio.sleep(_IDLE_SECONDS)
     with (
         patch.object(evaluate.PeriodicEvaluation, "update", side_effect=KeyError),
-        patch("target.array.health.log") as log,
+        patch("target.health.monitor.log") as log,
     ):
         await asyncio.sleep(3 * SAMPLE_SECONDS)
         world.sites["berlin"].array.remote.join_problem = "the token has expired"

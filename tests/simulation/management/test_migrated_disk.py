@@ -13,10 +13,10 @@ from initiator_shim.initiator.transport import IscsiSession
 from storage_model.process.locations import ISCSI_SOCKET
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
 from storage_model.standards.scsi_pages import VpdPage
-from target.cli.disk_reader import DiskReader
-from target.configuration.device_profiles.files import SHIPPED, load_device_profile
-from target.configuration.device_profiles.profile import DeviceProfile
 from target.configuration.schema import Origin, read_table
+from target.emulator.cli.disk_reader import DiskReader
+from target.emulator.device_profiles.files import SHIPPED, load_device_profile
+from target.emulator.device_profiles.profile import DeviceProfile
 from tests.simulation.event_loop import Process
 from tests.simulation.management.invocations import NODE
 from tests.simulation.management.steps import SETTLE_SECONDS, Scenario

@@ -23,18 +23,18 @@ from typing import Any, cast
 from unittest.mock import patch
 
 import target.array.array
-import target.array.health
 import target.array.reload
+import target.health.monitor
 import target.iscsi.portal
 from storage_model.errors import PairvolError
 from storage_model.process.locations import ADMIN_SOCKET, ISCSI_SOCKET
 from target.array.array import Array
-from target.array.health import HealthMonitor
 from target.array.verify_schedule import VerifySchedule
 from target.assembly.config_source import ConfigSource
 from target.assembly.running_array import running_array
 from target.cli.arguments import parse_arguments
 from target.cli.main import report_error
+from target.health.monitor import HealthMonitor
 from target.iscsi.portal import AdminConnection, IscsiPortal
 from target.management.commands import listener_probe
 from target.management.pair_control.exit_codes import USER_ERROR
@@ -245,7 +245,7 @@ class World(Environment):
             (file_system, "read_cached", _read_as_if_cached),
             (file_volume, "read_cached", _read_as_if_cached),
             (PageCache, "is_clean", _has_no_data),
-            (target.array.health, "count_allocated_bytes", lambda status: status.st_size),  # writeback changes it
+            (target.health.monitor, "count_allocated_bytes", lambda status: status.st_size),  # writeback changes it
             (os, "statvfs", partial(_report_constant_space, os.statvfs)),
             (os, "fsync", self._fsync),
             (os, "fdatasync", self._fdatasync),

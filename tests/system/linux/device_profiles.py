@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from storage_model.standards.scsi_mode import WRITE_PROTECT
-from target.configuration.device_profiles.files import load_device_profile
+from target.emulator.device_profiles.files import load_device_profile
 from target.testing.harness.arrays import ArrayProgram
 from tests.system.linux.guest import Guest
 from tests.system.linux.linux_array import PORTAL, TARGET

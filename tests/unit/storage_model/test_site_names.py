@@ -13,7 +13,7 @@ from storage_model.site_names import SiteNames
 ROOT = Path(__file__).parents[3]
 UNNAMED_REFERENCE = re.compile(r"\bthe peer\b|\barray (%s|\{)")
 PACKAGES_WITH_NAMES = (
-    "target/model/health",
+    "target/health",
     "storage_model/pair",
     "target/array",
     "target/events",

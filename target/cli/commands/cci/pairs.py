@@ -8,12 +8,12 @@ from initiator_shim.initiator.transport import IscsiSession
 from storage_model.errors import UserError
 from storage_model.pair.states import FenceLevel
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
+from target.api.advice_binding import check_advice
 from target.api.plan import Consent, Loss, LossKind, Plan
 from target.cli.client import ScsiCommand, add_json, print_plan
 from target.cli.command import print_error
 from target.cli.confirmation import add_advice
 from target.cli.connection import SiteRule
-from target.cli.health_view import present_findings
 from target.cli.progress_view import ProgressView, format_progress
 from target.cli.scsi_pairs import ScsiPairs
 from target.cli.scsi_session import open_session
@@ -26,6 +26,7 @@ from target.cli.selection import (
     parse_selection,
     selected_name,
 )
+from target.health.cli.view import present_findings
 from target.management.pair_control.access import PairAccess, Reporter, refresh_status
 from target.management.pair_control.cci import format_cli_table
 from target.management.pair_control.display import (
@@ -47,7 +48,6 @@ from target.management.pair_control.operations import (
 from target.management.pair_control.progress import format_copy_details, is_copying_or_verifying, list_progress
 from target.management.pair_control.selection import fetch_problems, select_health
 from target.management.pair_control.steps import check_can_become_writable, follow_progress, plan_changes
-from target.model.health.binding import check_advice
 from target.runtime.output.blocks import format_plain
 
 _CHANGE_EPILOG = """\

@@ -18,6 +18,7 @@ from target.api.command import Request
 from target.api.commands.volumes import VolumeAddRequest, VolumeAtSite, VolumeResult
 from target.api.plan import Loss, LossKind, Plan
 from target.api.progress import Progress
+from target.api.site_facts import name_volume
 from target.array.backends import measure_backend
 from target.array.snapshots.exports import HIGHEST_EXPORT_LUN
 from target.catalog.catalog import Creation, Removal, VolumeEntry
@@ -62,7 +63,6 @@ from target.management.execution.space import list_store_needs, measure_allocati
 from target.management.pair_control.progress import measure_progress
 from target.management.reconcile.shared_catalog import HOSTS
 from target.management.reconcile.stores import list_overwrite_losses, probe_file_data
-from target.model.health.facts import name_volume
 from target.replication.data_path.status_report import build_pair_status
 from target.replication.replica.replica import Replica
 from target.replication.resync.data_scan import Content

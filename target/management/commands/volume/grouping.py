@@ -5,6 +5,7 @@ from dataclasses import replace
 
 from storage_model.errors import UserError
 from target.api.commands.volumes import VolumeResult
+from target.api.health_report import list_names
 from target.api.plan import Loss, LossKind, Plan
 from target.array.peer_release import check_supports_auto_failover
 from target.catalog.catalog import Creation, VolumeEntry
@@ -14,7 +15,6 @@ from target.catalog.settings import AUTO_FAILOVER, Mode, Reads, VolumeSettings, 
 from target.configuration.pairs import name_fence
 from target.management.commands.volume.facts import InspectedSite, list_replicas
 from target.management.execution.context import Context
-from target.model.health.report import list_names
 
 
 def plan_membership(context: Context, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings) -> Plan:

@@ -17,13 +17,13 @@ from target.api.command import Request
 from target.api.commands.volumes import VOLUME_GROW, VolumeGrowRequest, VolumeGrowResult
 from target.api.plan import Plan
 from target.api.progress import Progress
+from target.api.site_facts import name_volume
 from target.configuration.pair_parameters import check_sizes
 from target.management.commands.catalog_change import CatalogChange, Unfinished, changing_catalog
 from target.management.commands.volume.facts import open_volume
 from target.management.execution.context import Context, Site, Wait, handles, step
 from target.management.execution.space import list_store_needs
 from target.management.reconcile.site_volume import SiteVolume
-from target.model.health.facts import name_volume
 from target.replication.control.control import PairControl
 from target.replication.control.growth import RETRY_SECONDS
 from target.replication.data_path.status_report import build_pair_status

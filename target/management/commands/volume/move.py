@@ -45,10 +45,10 @@ from target.management.commands.volume.new_store import (
 from target.management.commands.volume.relocation import try_relocate
 from target.management.execution.context import Context, Site, Wait, handles, intent, require_trusted_link, step
 from target.management.execution.space import list_store_needs
+from target.management.pair_control.group_advice import find_resync_tear
 from target.management.pair_control.progress import measure_progress
 from target.management.reconcile.site_volume import find_store
 from target.management.reconcile.stores import list_overwrite_losses
-from target.model.health.group_advice import find_resync_tear
 from target.replication.control.control import PairControl
 from target.replication.control.store_change import (
     check_settled,

@@ -15,11 +15,11 @@ from target.array.store_identity import Examination
 from target.configuration.site_record import Store
 from target.configuration.volume_files import check_not_reserved
 from target.configuration.volumes import VolumeConfig
+from target.health.findings.service import DELETED_FILE_FIX
 from target.management.commands.volume.accept import find_cause
 from target.management.commands.volume.facts import open_volume
 from target.management.execution.context import Context
 from target.management.reconcile.site_volume import find_store
-from target.model.health.service_findings import DELETED_FILE_FIX
 from target.volumes.companion_files import KEY_SUFFIX, REGION_MAP_SUFFIX, SIDE_DIRECTORY_SUFFIX
 from target.volumes.file_volume import FileVolume
 from target.volumes.path_errors import FileMissing

@@ -15,6 +15,7 @@ from target.api.commands.volumes import (
     VolumeRemoveResult,
 )
 from target.api.plan import Loss, LossKind, Plan
+from target.api.site_facts import name_volume
 from target.catalog.catalog import (
     Catalog,
     Removal,
@@ -38,7 +39,6 @@ from target.management.commands.volume.facts import (
 from target.management.execution.context import Context, handles, intent, step
 from target.management.reconcile.shared_catalog import HOSTS
 from target.management.reconcile.site_volume import SiteVolume
-from target.model.health.facts import name_volume
 from target.replication.resync.data_scan import Content, scan_content
 from target.volumes.file_volume import FileVolume
 from target.volumes.network_volume import REQUEST_TIMEOUT_SECONDS

@@ -11,12 +11,9 @@ from dataclasses import replace
 from storage_model.errors import UnknownName, UserError, suggest_name
 from storage_model.pair.states import PairRole, PairState
 from target.api.commands.hosts import WwidChanges
-from target.api.commands.volumes import (
-    VOLUME_SET,
-    VolumeResult,
-    VolumeSetRequest,
-)
+from target.api.commands.volumes import VOLUME_SET, VolumeResult, VolumeSetRequest
 from target.api.plan import Loss, LossKind, Plan
+from target.api.site_facts import name_volume
 from target.catalog.catalog import Reconfiguration, Removal
 from target.catalog.groups import Group
 from target.catalog.settings import Mode, VolumeSettings, describe_fence
@@ -52,7 +49,6 @@ from target.management.commands.volume.remove import (
 )
 from target.management.execution.context import Context, handles, step
 from target.management.execution.space import measure_allocation
-from target.model.health.facts import name_volume
 from target.volumes.volume_identity import generate_volume_id
 
 

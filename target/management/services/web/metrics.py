@@ -16,8 +16,8 @@ from prometheus_client.metrics_core import (
 from prometheus_client.registry import Collector
 
 from storage_model.pair.states import PairState
-from target.model.health.facts import SnapshotFacts
-from target.model.health.report import ClusterHealth, Health, Kind, ScheduleSummary
+from target.api.health_report import ClusterHealth, Health, Kind, ScheduleSummary
+from target.api.site_facts import SnapshotFacts
 from target.scsi.unit.io_statistics import LATENCY_BUCKETS_SECONDS
 from target.scsi.unit.logical_unit import LogicalUnit
 

@@ -21,8 +21,8 @@ from storage_model.standards.iscsi_codes import LoginStatus
 from storage_model.standards.iscsi_pdu import DataOutPdu, LoginRequestPdu, Pdu, ScsiCommandPdu
 from storage_model.standards.scsi_sense import Sense, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction, TaskFunctionResponse
-from target.checks.results import SessionRecord, Violation
-from target.faults.history import RequestRecord
+from target.emulator.checks.results import SessionRecord, Violation
+from target.iscsi.request_history import RequestRecord
 from target.testing.array import IscsiArray, Port, Snapshot, VolumeData
 from target.testing.faults import InjectedFault, UnusedFaultWarning
 from target.testing.network import Link, Witness, running_witness

@@ -17,16 +17,8 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.process.tcp import HTTP_CONNECTION_LIMITS
 from target.backup.data_path import transport
 from target.backup.data_path.transport import PROTOCOL_VERSION, VaultClient, VaultServer
-from target.backup.model.protocol import (
-    BATCH_REGIONS,
-    COMMIT,
-    LIST,
-    READ,
-    ListRequest,
-    PointRequest,
-    RegionsRequest,
-)
-from target.faults.proxy import LinkProxy
+from target.backup.model.protocol import BATCH_REGIONS, COMMIT, LIST, READ, ListRequest, PointRequest, RegionsRequest
+from target.emulator.faults.proxy import LinkProxy
 from target.network import listener as shared_listener
 from target.network.certificates import generate_service_certificate
 from target.network.listening_sockets import ListeningSockets

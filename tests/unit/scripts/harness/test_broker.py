@@ -7,7 +7,7 @@ import aiomqtt
 import pytest
 
 from scripts.harness.broker import start_broker
-from target.faults.proxy import CutMode, LinkProxy
+from target.emulator.faults.proxy import CutMode, LinkProxy
 
 DEADLINE = 30.0
 

@@ -1,0 +1,275 @@
+"""The findings on the service that hosts get from a volume, and on its disks."""
+
+import shlex
+from collections.abc import Iterator
+
+from storage_model.nexus import shorten_name
+from storage_model.pair.states import PairRole, PairState
+from storage_model.protocol.pair_json import sides_needing_force
+from storage_model.protocol.pair_status import HostService, ImageState, PairStatus, StatusFlag
+from target.api.commands.hosts import format_reattach
+from target.api.commands.schedule import ScheduleKind
+from target.api.health_report import MAX_LISTED_NAMES, Finding, Fix, Kind, Level, list_names
+from target.api.plan import Consent, Loss, LossKind, Plan, format_accept
+from target.api.site_facts import CauseKind, DiskState, Service, VolumeFacts
+from target.health.findings.volume_view import VolumeView
+from target.management.pair_control.group_advice import find_resync_tear
+
+DELETED_FILE_FIX = 'do not stop the array, and see "A volume file was deleted" in the recovery guide'
+_REFUSALS = {
+    Service.READ_ONLY: "hosts can only read",
+    Service.HELD: "hosts are waiting",
+    Service.REFUSED: "hosts are refused",
+    Service.OFFLINE: "offline",
+}
+_STALE_FLAGS = StatusFlag.STALE | StatusFlag.SUPERSEDED | StatusFlag.ROLLED_BACK
+
+
+def check_service(view: VolumeView) -> Iterator[Finding]:
+    """Yield a finding for each site that does not serve the volume although it should."""
+    volume = view.volume
+    peer_service = view.peer_service
+    is_group_served = _is_group_served(view)
+    if view.is_failing_over:
+        text = f"{_REFUSALS[Service.HELD]} at {view.site}"
+        detail = "a tiebreak is deciding which site continues"
+        yield view.report(Kind.NOT_SERVED, text, detail, site=view.site, since=volume.service_since)
+        return
+
+    if volume.service in _REFUSALS:
+        level = Level.AT_RISK if is_group_served else Level.NO_SERVICE
+        yield _report_refusal(view, view.site, volume, level, *suggest_takeover(view, _find_needed_owner(view)))
+    elif volume.service is Service.STANDBY and view.status is not None and view.is_peer_missing:
+        is_readable = view.status.host_service is not HostService.NONE
+        yield view.report(
+            Kind.NOT_SERVED,
+            f"{_REFUSALS[Service.READ_ONLY if is_readable else Service.REFUSED]} at {view.site}",
+            _add_risk(view, "this is the secondary"),
+            *suggest_takeover(view, _find_needed_owner(view)),
+            site=view.site,
+            since=view.status.suspended_at or None,
+            level=Level.AT_RISK if is_group_served or (is_readable and not view.link.is_up) else Level.NO_SERVICE,
+        )
+    if view.remote is not None and peer_service in _REFUSALS:
+        level = Level.AT_RISK if volume.service is Service.READ_WRITE else Level.NO_SERVICE
+        yield _report_refusal(view, view.peer, view.remote, level)
+
+
+def _is_group_served(view: VolumeView) -> bool:
+    """Return True if the hosts of a cluster, or of a group that fails over, do not need this replica's service."""
+    if view.quorum_disk is None and not view.has_passive_failover:
+        return False
+    return view.peer_service is Service.READ_WRITE or view.volume.has_lost_tiebreak or view.is_only_renewed
+
+
+def _report_refusal(view: VolumeView, site: str, volume: VolumeFacts, level: Level, *fixes: Fix) -> Finding:
+    kind = Kind.NOT_SERVED
+    detail = volume.cause
+    if volume.service is Service.OFFLINE:
+        kind = Kind.OFFLINE
+        fixes = (Fix(f"After fixing the cause, at {site}", "pairvol config reload"),)
+        accept = f"pairvol volume accept {volume.name}"
+        accept += f" {format_accept(LossKind.SNAPSHOTS, volume.name)}" if volume.has_snapshots else ""
+        if volume.cause_kind is CauseKind.SIDE_FILES:
+            fixes += (Fix(f"If the side files are lost, and with them the snapshots, at {site}", accept),)
+        elif volume.pair and volume.cause_kind is not CauseKind.GROUP:
+            fixes += suggest_replacement(view, site)
+        elif volume.cause_kind is CauseKind.FOREIGN_STORE:
+            accept += f" {format_accept(LossKind.HOST_DISK, volume.name)}"
+            accept += f" {format_accept(LossKind.DATA, volume.name)}" if _is_backed_up(view, volume) else ""
+            fixes += (Fix(f"To serve that disk's data instead, with a new WWID and no snapshots, at {site}", accept),)
+        if volume.is_managed and volume.cause_kind in (CauseKind.OTHER, CauseKind.FOREIGN_STORE):
+            fixes += (Fix(f"If the store has a new path, at {site}", f"pairvol volume move {volume.name} --file PATH"),)
+        fixes += tuple(_suggest_restore(view, site, volume))
+    elif volume.cause_kind is CauseKind.RESTORE:
+        fixes = tuple(_suggest_end_of_restore(view, site, volume))
+    elif volume is view.volume:
+        detail = _add_risk(view, detail)
+    text = f"{_REFUSALS[volume.service]} at {site}"
+    return view.report(kind, text, detail, *fixes, site=site, since=volume.service_since, level=level)
+
+
+def _suggest_restore(view: VolumeView, site: str, volume: VolumeFacts) -> Iterator[Fix]:
+    """Yield the restore of an offline volume from its backup, unless the other site has a replica."""
+    other = view.remote if site == view.site else view.volume
+    has_replica = bool(volume.pair) and other is not None and other.service is not Service.OFFLINE
+    is_lost = volume.cause_kind in (CauseKind.OTHER, CauseKind.FOREIGN_STORE)
+    if has_replica or not (is_lost and _is_backed_up(view, volume)):
+        return
+
+    name = volume.pair or volume.name
+    condition = "If both replicas are lost" if volume.pair else "If the disk is lost"
+    command = f"pairvol backup restore {name} latest {format_accept(LossKind.DATA, name)}"
+    if volume.pair:  # the restore takes over
+        command += f" {format_accept(LossKind.DATA, view.peer if site == view.site else view.site)}"
+    if volume.has_snapshots:
+        condition += ", with the snapshots"
+        command += f" {format_accept(LossKind.SNAPSHOTS, name)}"
+    yield Fix(f"{condition}, to restore the newest recovery point to a new store, at {site}", command)
+
+
+def _is_backed_up(view: VolumeView, volume: VolumeFacts) -> bool:
+    names = volume.name, volume.pair, volume.group
+    return any(each.name in names and each.kind is ScheduleKind.BACKUP for each in view.local.schedules)
+
+
+def _suggest_end_of_restore(view: VolumeView, site: str, volume: VolumeFacts) -> Iterator[Fix]:
+    if not (command := volume.restore_command):
+        yield Fix("To see the state of the snapshot", "pairvol snapshot list")
+        return
+    if volume.can_continue_restore:
+        yield Fix(f"To wait for it or, after fixing an error, to continue it, at {site}", command)
+    if volume.disk is not DiskState.STALLED:  # an abort waits for the disk
+        connected = f", once {view.peer} is connected" if volume.pair and not view.link.is_up else ""
+        accept = format_accept(LossKind.DATA, command.split()[3])  # the volume or group
+        yield Fix(f"If it cannot finish, to abort it{connected}, at {site}", f"{command} --abort {accept}")
+
+
+def _is_known_bad(status: PairStatus) -> bool:
+    has_image = status.image is not None and status.image.state is not ImageState.KEPT
+    return has_image or bool(status.flags & _STALE_FLAGS) or status.own_side in sides_needing_force(status)
+
+
+def _add_risk(view: VolumeView, cause: str) -> str:
+    """Return ``cause`` with a warning of lost writes after a forced takeover, if the array cannot rule them out."""
+    if view.status is None or view.status.role is PairRole.SMPL or view.has(StatusFlag.LINK_UP):
+        return cause
+    if view.has_passive_failover and view.volume.has_lost_tiebreak:
+        return f"{view.peer} won the tiebreak and has continued alone, so no takeover is needed while it runs"
+    if _is_known_bad(view.status) or view.volume.service is Service.READ_ONLY:
+        return cause
+    risk = f"this replica may be stale, if {view.peer} has continued alone"
+    return f"{cause}; {risk}" if cause else risk
+
+
+def _find_needed_owner(view: VolumeView) -> str:
+    """Return the host to name in a takeover of the volume's group, or "" if the hosts can race after it.
+
+    They cannot for a quorum disk that was never armed. A split one would not be taken over, or might lose its WWID.
+    """
+    disk = view.quorum_disk
+    if disk is None or disk.status is None or disk.status.local_owner:
+        return ""
+    is_in_service = disk.status.owner is not None or disk.volume.should_arm
+    return "" if is_in_service and disk.status.replication_state is not PairState.PSUS else disk.find_candidate()
+
+
+def suggest_takeover(view: VolumeView, owner: str, premise: str = "") -> tuple[Fix, ...]:
+    """Return the forced takeover of the volume's group, if one can help.
+
+    ``owner`` is the host to name as the owner of the quorum disk, or "". ``premise`` is a further condition for that.
+    """
+    takeover = _find_takeover(view)
+    if takeover is None:
+        return ()
+    if not owner:
+        return (takeover,)
+
+    condition = f"{takeover.condition}, and {premise}" if premise else takeover.condition
+    command = f"{takeover.command} --owner {shlex.quote(owner)}"
+    return (Fix(f"{condition}, to continue on {shorten_name(owner)}", command),)
+
+
+def _find_takeover(view: VolumeView) -> Fix | None:
+    status = view.status
+    if status is None or status.role is PairRole.SMPL or not view.is_peer_missing:
+        return None
+    if view.link.rebuild_commands or view.link.retirement or view.link.greeting or status.is_isolated:
+        return None  # a takeover is not needed, or would be wrong
+    command = f"pairvol pair takeover {status.group_name or status.pair_name}"
+    condition = f"If the volume at {view.peer} is lost" if view.link.is_up else f"If {view.peer} is certainly off"
+    members = [each for each in view.group if each.role is not PairRole.SMPL]
+    images = {each.pair_name: each.image.state for each in members if each.image is not None}
+    if {ImageState.RESTORING, ImageState.RESTORE_FAILED}.intersection(images.values()):
+        return None  # the takeover has happened
+    if ImageState.RESTORABLE in images.values():  # --incomplete would discard the images of the whole group
+        return Fix(f"{condition}, and you accept the older data of the resync image", command)
+    if any(map(_is_known_bad, members)):
+        return Fix(f"{condition}, and you accept the loss of its newer data", f"{command} --incomplete")
+    if view.has_passive_failover and view.volume.has_lost_tiebreak:
+        return Fix(f"{condition}, and you accept the loss of any newer data", command)
+    if status.role is PairRole.P_VOL and status.host_service is HostService.NONE:  # for example, after a restart
+        condition += ", and has not taken over"
+    if view.volume.has_lost_power:
+        condition += ", and you accept the loss of unflushed writes"
+    return Fix(condition, command)
+
+
+def suggest_replacement(view: VolumeView, site: str) -> tuple[Fix, ...]:
+    """Return the command that rebuilds the replica at ``site`` on a new disk."""
+    argument = view.local.argument if site == view.site else view.link.peer_argument
+    command = f"pairvol volume move {view.volume.name} --site {argument}"
+    volume = view.remote
+    other = view.site
+    is_other_stale = view.has(StatusFlag.STALE | StatusFlag.SUPERSEDED)
+    if site == view.site:
+        volume = view.volume
+        other = view.peer
+        is_other_stale = view.has(StatusFlag.PEER_STALE | StatusFlag.PEER_SUPERSEDED)
+
+    losses = []
+    if volume is not None and volume.has_snapshots:
+        losses.append(Loss(LossKind.SNAPSHOTS, volume.name, "the snapshots there"))
+    if is_other_stale:
+        losses.append(Loss(LossKind.DATA, view.volume.pair, f"the writes that {other} lacks"))
+        losses.append(Loss(LossKind.HOST_DISK, view.volume.pair, "the WWID"))
+    if (
+        view.status is not None
+        and find_resync_tear([view.status], view.group, other)
+        and not view.status.is_active_active
+    ):
+        group = view.status.group_name
+        losses.append(Loss(LossKind.DATA, group, f"the consistency of group {group}"))
+
+    condition = f"If the disk at {site} is lost"
+    if losses:
+        condition = f"{condition}, and with it {' and '.join(loss.text for loss in losses)}"
+        command = f"{command} {Plan(losses=tuple(losses)).format_missing(Consent())}"
+    if volume is not None and not volume.is_managed and volume.service is not Service.OFFLINE:
+        condition += ", after naming a new one in its configuration file and restarting that array"
+    return (Fix(condition if view.link.is_up else f"{condition}, once {view.peer} is connected", command),)
+
+
+def list_stalled_sites(view: VolumeView) -> list[str]:
+    """Return the sites at which the volume's disk hangs."""
+    volumes = (view.site, view.volume), (view.peer, view.remote)
+    return [site for site, volume in volumes if volume is not None and volume.disk is DiskState.STALLED]
+
+
+def check_disks(view: VolumeView) -> Iterator[Finding]:
+    """Yield the findings on faulty disks, deleted files and hosts with a stale LUN mapping, at both sites."""
+    is_paired = view.status is not None and view.status.state is not PairState.SMPL
+    for site, volume in ((view.site, view.volume), (view.peer, view.remote)):
+        if volume is None:
+            continue
+        since = volume.disk_since
+        if volume.disk is DiskState.SLOW:
+            yield view.report(Kind.DISK_SLOW, f"the disk at {site} is slow", site=site, since=since)
+        elif volume.disk is DiskState.STALLED:
+            fixes = suggest_replacement(view, site) if is_paired and list_stalled_sites(view) == [site] else ()
+            yield view.report(Kind.DISK_STALLED, f"disk I/O is stalled at {site}", "", *fixes, site=site, since=since)
+        elif volume.disk is DiskState.FAILED and not is_paired:
+            detail = "fix the disk, then rewrite the lost blocks from a host or a backup"
+            accept = f"pairvol volume accept {volume.name} {format_accept(LossKind.DATA, volume.name)}"
+            fix = Fix(f"If you have checked the data, at {site}", accept)
+            text = f"disk failed: {site} has lost writes"
+            yield view.report(Kind.DISK_FAILED, text, detail, fix, site=site, since=since)
+        if volume.is_file_deleted:
+            yield _report_deleted_file(view, site)
+        if volume.stale_hosts:
+            hosts = list_names([shorten_name(host) for host in volume.stale_hosts])
+            text = f"stale LUN mapping of {hosts} at {site}"
+            detail = "the WWID has changed, and the old disk may still be mounted, so I/O is rejected"
+            fixes = tuple(_suggest_reattach(host, volume.name, site) for host in volume.stale_hosts[:MAX_LISTED_NAMES])
+            yield view.report(Kind.STALE_LUN_MAPPING, text, detail, *fixes, site=site)
+
+
+def _report_deleted_file(view: VolumeView, site: str) -> Finding:
+    text = f"the volume file at {site} was deleted while in use"
+    detail = f"stopping {site} would discard its data; {DELETED_FILE_FIX}"
+    return view.report(Kind.FILE_DELETED, text, detail, site=site)
+
+
+def _suggest_reattach(host: str, volume: str, site: str) -> Fix:
+    condition = f"After detaching the old disk on {shorten_name(host)}, at {site}"
+    return Fix(condition, format_reattach(host, [volume]))

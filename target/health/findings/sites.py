@@ -1,0 +1,294 @@
+"""The findings that concern a whole site: the link, the state directory, the witness, free space and certificates."""
+
+from collections.abc import Iterator, Sequence
+
+from storage_model.options.sizes import format_bytes
+from storage_model.release import Release
+from storage_model.snapshot import compute_reserve_bytes
+from target.api.health_report import Finding, Fix, Kind, Level, list_names
+from target.api.site_facts import (
+    CertificateFacts,
+    EndpointFacts,
+    FileSystemFacts,
+    GreetingFacts,
+    InstallationRule,
+    Service,
+    SiteFacts,
+    name_volume,
+)
+from target.catalog.rules import find_shared_wwids
+from target.health.findings.snapshots import suggest_freeing_space
+
+LOW_SPACE_RATIO = 0.05
+STATE_DIRECTORY_RESERVE_BYTES = 256 << 20
+"""The free space that suffices for a state directory, however large its file system is."""
+CERTIFICATE_WARNING_DAYS = 30
+_SECONDS_PER_DAY = 86400
+_SERVING = (Service.READ_WRITE, Service.READ_ONLY)
+_REKEY = Fix("If pairvol has generated the certificate", "pairvol site rekey link")
+_ROTATE_WITNESS = Fix(
+    "For the built-in witness, on its machine", "pairvol witness token --rotate --accept redundancy:witness"
+)
+_RELOAD_CERTIFICATE = Fix("After installing a new certificate file", "pairvol config reload")
+_RULES_OF_ONE_SITE = (
+    InstallationRule.NAME,
+    InstallationRule.LUN,
+    InstallationRule.PARTLY_REPLICATED,
+    InstallationRule.SCHEDULE_SUBJECT,
+)
+
+
+def check_site(site: SiteFacts) -> Iterator[Finding]:
+    """Yield the problems of one site's state directory, stored pairs, file systems and link settings."""
+    name = site.name
+    if site.isolation:
+        detail = f"{site.isolation}; repair or free its file system, and do not force a takeover at {name}"
+        yield Finding(Kind.ISOLATED, name, "self-fenced", detail, site.isolation_since, site=name)
+    if site.join_problem:
+        yield Finding(Kind.NOT_JOINED, name, "has not joined the other site", site.join_problem, site=name)
+    for problem in site.catalog_problems:
+        peer = site.link and (site.link.peer_site or site.link.peer_serial)
+        repairs = tuple(Fix(*choice) for choice in problem.choices)
+        repairs += (Fix(f"To resolve that, run at {peer}", problem.peer_command),) if problem.peer_command else ()
+        text = f"a change is pending at {name}"
+        yield Finding(Kind.NOT_APPLIED, problem.subject, text, problem.text, site=name, fixes=repairs)
+    for message in site.orphans:
+        yield Finding(Kind.OFFLINE, name, message, site=name)
+    for each in site.file_systems:
+        if risk := _describe_space_risk(site, each):
+            text = f"{each.path} has only {format_bytes(each.free_bytes)} free, of {format_bytes(each.total_bytes)}"
+            fixes = suggest_freeing_space(site, each)
+            yield Finding(Kind.LOW_SPACE, name, text, f"free space there, or {risk}", site=name, fixes=fixes)
+    if site.link is not None and site.link.settings_problem:
+        yield Finding(Kind.LINK_SETTINGS, name, site.link.settings_problem, site=name)
+
+
+def check_addresses(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
+    """Yield a finding for each address on which a site cannot listen. The local site is the first."""
+    for site in sites:
+        for each in site.unavailable_addresses:
+            refused = tuple(volume.name for volume in site.volumes) if each.blocks_logins and site is sites[0] else ()
+            yield Finding(
+                Kind.NOT_LISTENING,
+                site.name,
+                f"cannot listen on its {each.name}",
+                f"{each.problem}; the array keeps trying",
+                level=Level.NO_SERVICE if refused else Level.AT_RISK,
+                site=site.name,
+                volumes=refused,
+                fixes=tuple(Fix(f"{condition}, at {site.name}", command) for condition, command in each.choices),
+            )
+
+
+def check_conflicts(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
+    """Yield the broken rules of the catalog, and its overridden values. The local site's list has precedence."""
+    local, *others = sites
+    # The peer's report may predate a command that has just resolved a conflict of both sites.
+    remote = [each for site in others for each in site.conflicts if each.rule in _RULES_OF_ONE_SITE]
+    shared = [each for site in others for each in find_shared_wwids(local, site)]
+    for conflict in dict.fromkeys((*local.conflicts, *remote, *shared)):
+        fixes = tuple(Fix(*choice) for choice in conflict.choices)
+        effect = "no snapshot or recovery point of it expires meanwhile" if conflict.held else ""
+        if conflict.rule is InstallationRule.OVERRIDDEN:
+            text = "both sites changed it while disconnected"
+            detail = "; ".join(filter(None, (f"overridden: {conflict.text}", effect)))
+            yield Finding(Kind.OVERRIDDEN, conflict.subject, text, detail, fixes=fixes)
+        else:
+            yield Finding(Kind.CONFLICT, conflict.subject, conflict.text, effect, fixes=fixes)
+
+
+def check_certificates(sites: Sequence[SiteFacts], now: float) -> Iterator[Finding]:
+    """Yield a finding for each certificate that expires soon. One that both sites depend on is reported once.
+
+    ``now`` is a Unix time.
+    """
+    users: dict[CertificateFacts, SiteFacts] = {}
+    for site in sites:
+        for certificate in site.certificates:
+            users.setdefault(certificate, site)
+    for certificate, site in users.items():
+        days = (certificate.expires_at - now) / _SECONDS_PER_DAY
+        if days >= CERTIFICATE_WARNING_DAYS:
+            continue
+        text = "has expired" if days <= 0 else f"expires in {days:.0f} days" if days >= 2 else "expires within 2 days"
+        fixes = _REKEY if certificate in site.link_certificates else _ROTATE_WITNESS, _RELOAD_CERTIFICATE
+        yield Finding(Kind.CERTIFICATE, site.name, f"the {certificate.name} {text}", site=site.name, fixes=fixes)
+
+
+def _describe_space_risk(site: SiteFacts, file_system: FileSystemFacts) -> str:
+    """Return the consequence if a file system that is low on space fills further, or "" if it is not low."""
+    reserve_bytes = compute_reserve_bytes(file_system.total_bytes)
+    risks = ["the oldest snapshots will be lost"] if file_system.snapshot_volumes else []
+    if site.vault is not None and file_system.has_state_directory:
+        risks.append("the vault will refuse transfers")
+    if risks and file_system.free_bytes < 2 * reserve_bytes:
+        return f"{' and '.join(risks)} below {format_bytes(reserve_bytes)}"
+    return "writes will fail" if _is_low_on_space(file_system) else ""
+
+
+def _is_low_on_space(file_system: FileSystemFacts) -> bool:
+    """Return True if the file system is nearly full, and the array could fill the rest. Either alone is no risk."""
+    needed = file_system.unallocated_bytes + file_system.has_state_directory * STATE_DIRECTORY_RESERVE_BYTES
+    return file_system.free_bytes < min(needed, file_system.total_bytes * LOW_SPACE_RATIO)
+
+
+def check_link(local: SiteFacts) -> Iterator[Finding]:
+    """Yield a finding if the link is down, unless this array has dropped it."""
+    link = local.link
+    if link is None or link.is_up or local.isolation:
+        return
+    peer = link.peer_name
+    if link.retirement:
+        yield Finding(Kind.RETIRED, local.name, link.retirement, site=local.name)
+        return
+    if link.greeting is not None:
+        yield _report_refusal(local, peer, link.greeting)
+        return
+    if link.rebuild_commands:
+        text = "its state directory was lost or replaced"
+        detail = "a rebuild keeps the WWIDs and reservations"
+        condition = f"To rebuild it from {local.name}"
+        if not all(each.is_current and each.service in _SERVING for each in local.volumes if each.pair):
+            detail += f", but overwrites the volumes at {peer}, which may be newer; recover the directory if possible"
+            condition = f"If the data of {peer} is lost, to rebuild it from {local.name}"
+        rebuilds = tuple(Fix(condition, command) for command in link.rebuild_commands)
+        yield Finding(Kind.PEER_LOST_STATE, peer, text, detail, site=peer, fixes=rebuilds)
+        return
+    if link.is_replacement_awaited:
+        detail = "start its array, and the volumes are copied to it" + (link.down_reason and f" ({link.down_reason})")
+        yield Finding(Kind.LINK_DOWN, peer, "the replacement has not connected yet", detail, site=peer)
+        return
+    is_serving = all(volume.service is Service.READ_WRITE for volume in local.volumes if volume.pair)
+    replace_site = Fix(f"If {peer} is lost for good", f"pairvol site replace {link.peer_argument}")
+    fixes = (replace_site,) if is_serving else ()
+    if local.release and link.peer_release and not local.release.can_connect_to(link.peer_release):
+        text = f"cannot connect: it last ran {link.peer_release}, and {local.name} runs {local.release}"
+        older, newer = _order_by_protocol(local.name, local.release, peer, link.peer_release)
+        detail = f"install the version of {newer} at {older}, and restart the array there"
+        yield Finding(Kind.INCOMPATIBLE, peer, text, detail, link.since, site=peer, fixes=fixes)
+        return
+    detail = f"it may be down, or {'cut off' if is_serving else 'serving alone'}"
+    detail += link.down_reason and f" ({link.down_reason})"
+    yield Finding(Kind.LINK_DOWN, peer, "no answer", detail, link.since, site=peer, fixes=fixes)
+
+
+def check_versions(local: SiteFacts) -> Iterator[Finding]:
+    """Yield a finding if the connected peer runs another version. That is a risk only if its link protocol differs."""
+    link = local.link
+    own = local.release
+    if link is None or not link.is_up or own is None or link.peer_release is None or link.peer_release == own:
+        return
+    peer = link.peer_name
+    other = link.peer_release
+    level = Level.HEALTHY
+    detail = "install the same version at both sites"
+    if own.newest_protocol != other.newest_protocol:
+        older, newer = _order_by_protocol(local.name, own, peer, other)
+        level = Level.AT_RISK
+        detail = f"upgrade {older}, because the next upgrade of {newer} may cut it off"
+    yield Finding(Kind.VERSIONS_DIFFER, peer, f"runs {other}, and {local.name} runs {own}", detail, level=level)
+
+
+def _order_by_protocol(site: str, release: Release, peer: str, peer_release: Release) -> tuple[str, str]:
+    """Return both sites, first the one with the older link protocol."""
+    return (site, peer) if release.newest_protocol < peer_release.newest_protocol else (peer, site)
+
+
+def _report_refusal(local: SiteFacts, peer: str, greeting: GreetingFacts) -> Finding:
+    """Return the finding for a running peer that refuses this site, or whose certificate this site refuses.
+
+    The outdated site must trust its peer first. That replaces its own certificate, which may have been revoked.
+    """
+    unknown = greeting.unknown_fingerprint
+    refused = greeting.refused_fingerprint
+    if unknown and (greeting.is_outdated or not refused):
+        text = "is running, but its certificate is unknown here"
+        fix = Fix(
+            f"If pairvol site list --credentials at {peer} shows this fingerprint",
+            f"pairvol site set --trust {unknown}",
+        )
+    elif refused:
+        text = f"is running, but does not accept the certificate of {local.name}"
+        fix = Fix(f"At {peer}", f"pairvol site set --trust {refused}")
+    else:
+        text = f"is running, but no longer shares its pairs with this state of {local.name}"
+        fix = Fix(f"Stop this array. To rebuild it, at {peer}", f"pairvol site replace {local.argument}")
+    detail = f"the state of {local.name} is outdated, as after the restore of a backup" if greeting.is_outdated else ""
+    return Finding(Kind.LINK_REFUSED, peer, text, detail, site=peer, fixes=(fix,))
+
+
+def check_witness(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
+    """Yield the problems that ``sites`` have with the witness. A problem that both sites have is reported once."""
+    found: dict[tuple[Kind, str, str], dict[str, float | None]] = {}
+    for site in sites:
+        for kind, text, detail, since in _list_witness_problems(site):
+            found.setdefault((kind, text, detail), {})[site.name] = since
+    link = sites[0].link
+    order = f", after {link.peer_name} has returned or been replaced" if link is not None and not link.is_up else ""
+    replace_witness = Fix(f"If the witness is lost for good{order}", "pairvol witness set TOKEN")
+    level = Level.AT_RISK if any(site.witness.is_needed for site in sites) else Level.HEALTHY
+    if informed := [site for site in sites if site.witness.false_key]:
+        yield _report_false_record(informed[0])
+    for (kind, text, detail), times in found.items():
+        only_at = next(iter(times)) if len(times) < len(sites) else ""
+        yield Finding(
+            kind,
+            "witness",
+            text,
+            "; ".join(filter(None, (only_at and f"seen from {only_at}", detail))),
+            min(filter(None, times.values()), default=None),
+            level,
+            site=only_at,
+            fixes=(replace_witness,) if kind is Kind.WITNESS_UNUSABLE and not only_at else (),
+        )
+
+
+def _report_false_record(site: SiteFacts) -> Finding:
+    detail = f"{site.name} has ignored {site.witness.false_key}; the witness is faulty, or somebody else has its token"
+    fixes = _ROTATE_WITNESS, Fix("Then, or with another witness", "pairvol witness set TOKEN")
+    return Finding(Kind.WITNESS_FALSE_RECORD, "witness", "has returned a false record", detail, fixes=fixes)
+
+
+def _list_witness_problems(site: SiteFacts) -> Iterator[tuple[Kind, str, str, float | None]]:
+    witness = site.witness
+    failed = [endpoint for endpoint in witness.endpoints if endpoint.error]
+    if failed and len(failed) < len(witness.endpoints):
+        for each in failed:
+            yield Kind.WITNESS_ENDPOINT, _describe_failure(site, each), "the other endpoints are used", each.since
+    if witness.reason and failed and len(failed) == len(witness.endpoints):
+        yield from ((Kind.WITNESS_UNUSABLE, _describe_failure(site, each), "", each.since) for each in failed)
+    elif witness.reason:
+        yield Kind.WITNESS_UNUSABLE, "cannot be used", witness.reason, witness.since
+
+
+def _describe_failure(site: SiteFacts, endpoint: EndpointFacts) -> str:
+    address = endpoint.url.partition("://")[2]
+    if endpoint.url in site.refusing_endpoints:
+        return f"{address} has refused connections"
+    return f"{address} has failed ({endpoint.error})"
+
+
+def check_pair_lists(local: SiteFacts, peer: SiteFacts | None) -> Iterator[Finding]:
+    """Yield a finding for the pairs that only this site has, and one for those that only the peer has.
+
+    Pairs that are missing because their volume is offline, or whose removal waits for a decision, are left out.
+    """
+    if (link := local.link) is None:
+        return
+    undecided = {each.subject for site in (local, peer) if site for each in site.catalog_problems if each.choices}
+    for names, site, other, other_facts in (
+        (link.pairs_only_here, local.name, link.peer_name, peer),
+        (link.pairs_only_at_peer, link.peer_name, local.name, local),
+    ):
+        offline = {each.pair for each in other_facts.volumes if each.service is Service.OFFLINE} if other_facts else ()
+        if missing := [name for name in names if name not in offline and name_volume(name) not in undecided]:
+            is_misnamed = link.pairs_only_here and link.pairs_only_at_peer
+            advice = "if the pair is hand-written, add its [[pairs]] section there"
+            yield Finding(
+                Kind.ONE_SITE_ONLY,
+                list_names(missing),
+                f"the pair is configured at {site}, but not at {other}",
+                "give each pair the same name at both sites" if is_misnamed else advice,
+                site=other,
+                volumes=tuple(each.name for each in local.volumes if each.pair in missing),
+            )

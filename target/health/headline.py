@@ -1,0 +1,93 @@
+"""The headline of a health report, for all volumes or for some."""
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from target.api.health_report import Finding, Health, Kind, Level, VolumeHealth, list_names
+
+_VOLUME_CAUSES = (Kind.SPLIT_BRAIN, Kind.DISK_FAILED, Kind.DISK_STALLED, Kind.ROLLED_BACK)
+_SITE_CAUSES = (
+    Kind.ISOLATED,
+    Kind.RETIRED,
+    Kind.PEER_LOST_STATE,
+    Kind.NOT_JOINED,
+    Kind.LINK_REFUSED,
+    Kind.INCOMPATIBLE,
+    Kind.LINK_DOWN,
+)
+
+
+def add_headline(health: Health) -> Health:
+    """Return ``health`` with the level, title and summary that follow from its findings.
+
+    The summary names the cause of the worst finding first, although the cause alone may have a lower level.
+    """
+    if all(finding.level is Level.HEALTHY for finding in health.findings):
+        return replace(health, summary=_describe_healthy(health))
+    first = health.findings[0]
+    worst = [finding for finding in health.findings if finding.level is first.level]
+    title = first.level.label
+    summary = f"{first.subject}: {first.text}"
+    since = first.since
+    if first.level is Level.NO_SERVICE:
+        title += f" at {' and '.join(dict.fromkeys(finding.site for finding in worst))}"
+        names = list_names(list(dict.fromkeys(name for finding in worst for name in finding.volumes)))
+        summary = f"not served: {names}"
+        since = find_start(worst)
+    if cause := _describe_cause(health, first):
+        summary = f"{cause}; {summary}"
+    return replace(health, level=first.level, title=title, summary=summary, since=since)
+
+
+def _describe_cause(health: Health, effect: Finding) -> str:
+    """Return the reason why the volumes of ``effect`` are not served, or "" if it is another kind of finding."""
+    if effect.kind is Kind.OFFLINE:
+        return effect.detail
+    if effect.kind is Kind.NOT_LISTENING and effect.volumes:
+        return effect.text
+    if effect.kind is not Kind.NOT_SERVED:
+        return ""
+    names = set(effect.volumes)
+    causes = [each for each in health.findings if each.kind in _VOLUME_CAUSES and names.intersection(each.volumes)]
+    if any(volume.pair for volume in health.volumes if volume.name in names):
+        causes += (each for each in health.findings if each.kind in _SITE_CAUSES)
+    if not causes:
+        return effect.detail
+    return causes[0].text if causes[0].volumes else f"{causes[0].subject}: {causes[0].text}"
+
+
+def _describe_healthy(health: Health) -> str:
+    count = len(health.volumes)
+    sites = " and ".join(site.name for site in health.sites)
+    volumes = "no volumes" if not count else "1 volume" if count == 1 else f"{count} volumes"
+    return f"{volumes} at {sites}" if len(health.sites) < 2 else f"{sites} are connected; {volumes}"
+
+
+def find_start(findings: Iterable[Finding]) -> float | None:
+    """Return the time of the earliest finding, if any is known."""
+    return min((finding.since for finding in findings if finding.since), default=None)
+
+
+def select_volumes(health: Health, selection: Iterable[str]) -> Health:
+    """Return ``health`` for only the volumes named in ``selection``, and for the sites as a whole."""
+    wanted = set(selection)
+    volumes = tuple(volume for volume in health.volumes if volume.name in wanted)
+    names = {volume.name for volume in volumes}
+    findings = []
+    hidden = _command_names(health.volumes) - _command_names(volumes)
+    for finding in health.findings:
+        if selected := tuple(name for name in finding.volumes if name in names):
+            fixes = tuple(fix for fix in finding.fixes if hidden.isdisjoint(fix.command.split()[3:5]))
+            findings.append(replace(finding, subject=list_names(selected), volumes=selected, fixes=fixes))
+        elif not finding.volumes:
+            findings.append(finding)
+    schedules = tuple(each for each in health.schedules if each.status.name not in hidden)
+    groups = {volume.group for volume in volumes}
+    clusters = tuple(each for each in health.clusters if each.group in groups)
+    return add_headline(
+        Health(findings=tuple(findings), sites=health.sites, volumes=volumes, schedules=schedules, clusters=clusters)
+    )
+
+
+def _command_names(volumes: Iterable[VolumeHealth]) -> set[str]:
+    return {name for volume in volumes for name in (volume.name, volume.pair, volume.group)}

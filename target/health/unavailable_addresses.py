@@ -1,0 +1,57 @@
+"""The addresses on which the array cannot listen, each with the command that changes it. [IO]"""
+
+import errno
+from collections.abc import Iterator
+
+from storage_model.options.address import Address
+from target.api.site_facts import UnavailableAddress
+from target.configuration.config import ArrayConfig
+from target.configuration.site_record import Setup
+from target.network.listening_sockets import ListeningSockets, Purpose, describe_listen_error
+
+_PLACEHOLDER = "ADDRESS"
+_IF_CHANGED = "If the address has changed"
+
+
+def list_unavailable_addresses(sockets: ListeningSockets, config: ArrayConfig) -> Iterator[UnavailableAddress]:
+    """Yield the facts on each socket at which clients cannot connect."""
+    failed = [(each, error) for each in sockets if (error := each.find_error())]
+    portals = [each.address for each in sockets if each.purpose is Purpose.PORTAL]
+    failed_portals = [each.address for each, _ in failed if each.purpose is Purpose.PORTAL]
+
+    for each, error in failed:
+        problem = describe_listen_error(error)
+        choices = tuple(_suggest_changes(each.purpose, each.address, config, failed_portals))
+        if error.errno == errno.EADDRINUSE:
+            problem += "; stop the program that ss -ltnp shows there"
+            choices = ()
+        blocks_logins = each.purpose is Purpose.PORTAL and failed_portals == portals
+        yield UnavailableAddress(f"{each.purpose} {each.address}", problem, choices, blocks_logins)
+
+
+def _suggest_changes(
+    purpose: Purpose, address: Address, config: ArrayConfig, failed_portals: list[Address]
+) -> Iterator[tuple[str, str]]:
+    """Yield conditions, each with its command."""
+    setup = config.setup
+    if purpose is Purpose.API:
+        yield _IF_CHANGED, f"pairvol site set --api {_PLACEHOLDER}:{address.port}"
+    elif purpose is Purpose.WEB and "listen" not in config.http.origin.given_keys:
+        yield _IF_CHANGED, f"pairvol site set --http {_PLACEHOLDER}:{address.port}"
+    elif setup is None or _is_hand_written(purpose, address, setup):
+        yield "After correcting it in the configuration file", "pairvol config reload"
+    elif setup.listen_host:
+        # Behind NAT, site set changes only the public addresses.
+        command = f"pairvol init {setup.site} --address {setup.link_address.host} --listen {_PLACEHOLDER}"
+        yield f"{_IF_CHANGED}, after stopping the array", f"{command} --vault" if purpose is Purpose.VAULT else command
+    elif purpose is Purpose.PORTAL:
+        working = [str(each) for each in setup.portals if each not in failed_portals]
+        yield _IF_CHANGED, " ".join(("pairvol site set --portal", *working, f"{_PLACEHOLDER}:{address.port}"))
+        if working:
+            yield "If it is gone for good", " ".join(("pairvol site set --portal", *working))
+    else:
+        yield _IF_CHANGED, f"pairvol site set {setup.site} --link-address {_PLACEHOLDER}"
+
+
+def _is_hand_written(purpose: Purpose, address: Address, setup: Setup) -> bool:
+    return purpose is Purpose.WEB or (purpose is Purpose.PORTAL and address not in map(setup.localize, setup.portals))

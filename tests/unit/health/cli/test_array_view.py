@@ -1,0 +1,42 @@
+"""The output of ``pairvol status -v``."""
+
+from dataclasses import replace
+
+import pytest
+
+from target.api.array_report import ArrayReport, SessionReport, UnitReport
+from target.health.cli.array_view import format_array_report
+from target.runtime.output.blocks import (
+    format_plain,
+)
+
+DISK = UnitReport(0, "disk", 64 << 20, 512, "/srv/disk.img", "data0", "RESERVE by iqn.example:a", 10, 40960, 2, 1024)
+REPORT = ArrayReport(
+    "iqn.example:array", "30095", "0.2.0", 1000.0, 4661.0, (DISK,),
+    (SessionReport("iqn.example:a", "800000000001", "192.0.2.1:5000", 2, 4600.0),),
+)  # fmt: skip
+
+
+def test_first_report_shows_totals() -> None:
+    assert format_plain(format_array_report(REPORT)) == [
+        "iqn.example:array  version 0.2.0, up 1:01:01",
+        "",
+        "LUN  VOLUME  SIZE      READ               WRITTEN          RESERVED                  BACKING STORE",
+        "0    disk    64.0 MiB  10 cmds, 40.0 KiB  2 cmds, 1.0 KiB  RESERVE by iqn.example:a  /srv/disk.img",
+        "",
+        "HOST           ADDRESS         PORTAL GROUP  UPTIME",
+        "iqn.example:a  192.0.2.1:5000  2             0:01:01",
+    ]
+
+
+def test_a_second_report_shows_rates() -> None:
+    later = replace(REPORT, now=4663.0, units=(replace(DISK, reads=210, read_bytes=40960 + (2 << 20)),))
+    assert "100 cmds/s, 1.0 MiB/s  0 cmds/s, 0 B/s" in format_plain(format_array_report(later, REPORT))[3]
+
+
+def test_report_round_trips_and_malformed_input_is_rejected() -> None:
+    assert ArrayReport.decode(REPORT.encode()) == REPORT
+    with pytest.raises(ValueError, match="malformed array report"):
+        ArrayReport.decode(b'{"name": "x"}')
+    with pytest.raises(ValueError, match="Expecting"):
+        ArrayReport.decode(REPORT.encode()[:-1])

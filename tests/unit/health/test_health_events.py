@@ -1,0 +1,32 @@
+"""The events for changes of the health level."""
+
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from target.api.health_report import Finding, Health, Kind, Level
+from target.health.events import TRANSIENT_SECONDS, HealthEvents
+from target.health.headline import add_headline
+
+ADDITION = [[Kind.ONE_SITE_ONLY], [Kind.NOT_CREATED], [Kind.NOT_CREATED, Kind.COPYING], []]
+RISK = [Level.AT_RISK, Level.HEALTHY]
+
+
+@pytest.mark.parametrize(
+    ("samples", "levels"),
+    [
+        (ADDITION * int(TRANSIENT_SECONDS), []),
+        ([[Kind.NOT_CREATED]] * (int(TRANSIENT_SECONDS) + 1) + [[]], RISK),
+        ([[Kind.NOT_CREATED, Kind.LINK_DOWN], [Kind.COPYING], []], RISK),
+    ],
+    ids=["normal additions", "stuck addition", "failure"],
+)
+def test_volume_command_causes_an_event_only_if_it_is_stuck(samples: list[list[Kind]], levels: list[Level]) -> None:
+    reports = [add_headline(Health(findings=tuple(Finding(kind, "db", "") for kind in each))) for each in samples]
+    recorded: list[Level] = []
+    history = SimpleNamespace(record=lambda log_level, category, level, text: recorded.append(level))
+    events = HealthEvents(cast(Any, history))
+    for now, health in enumerate(reports, 1):
+        events.record(health, now)
+    assert recorded == levels
