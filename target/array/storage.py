@@ -21,7 +21,7 @@ from target.snapshots.file_store import SideFileDirectory, TemporarySideFiles, d
 from target.snapshots.interfaces import SideFileStore
 from target.snapshots.memory_store import MemorySideFiles
 from target.state.closed_volumes import ClosedVolumes
-from target.state.data_generations import DataGenerations
+from target.state.incarnations import DataGenerations
 from target.state.lost_writes import LostWrites
 from target.state.metadata_store import METADATA_FILE, MetadataStore
 from target.state.point_restores import PointRestores

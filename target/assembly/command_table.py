@@ -15,7 +15,6 @@ from target.management.commands import (
     array_pairs,
     configuration,
     exports,
-    grants,
     hosts,
     jobs,
     link,
@@ -27,6 +26,7 @@ from target.management.commands import (
     snapshots,
     witness,
 )
+from target.management.commands import credentials as grants
 from target.management.commands.volume import accept, add, facts, grow, image_import, move, remove
 from target.management.commands.volume import set as volume_set
 from target.management.execution import context

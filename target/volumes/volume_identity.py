@@ -211,7 +211,7 @@ def write_samples_version(path: Path, inode: tuple[int, int], version: int, *, i
 
 
 class DataGeneration(NamedTuple):
-    """The record of its latest data generation that a file has (``target.state.data_generations``)."""
+    """The record of its latest data generation that a file has (``target.state.incarnations``)."""
 
     volume_id: str
     number: int

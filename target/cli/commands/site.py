@@ -18,7 +18,14 @@ from target.api.commands.configuration import (
     WebSetRequest,
     WebSetResult,
 )
-from target.api.commands.grants import GRANT_LIST, GRANT_REVOKE, GRANT_ROTATE, Grant, GrantListResult, GrantRotateResult
+from target.api.commands.credentials import (
+    GRANT_LIST,
+    GRANT_REVOKE,
+    GRANT_ROTATE,
+    Grant,
+    GrantListResult,
+    GrantRotateResult,
+)
 from target.api.commands.link import (
     LINK_MOVE,
     LINK_RECONNECT,

@@ -35,7 +35,7 @@ from target.management.setup import commands
 from target.replication.witness.etcd import Etcd
 from target.state.site_files import SiteFiles
 from target.testing.harness.waiting import wait_until
-from tests.support.grants import can_read, list_grants
+from tests.support.credentials import can_read, list_grants
 from tests.support.hand_written_sites import hand_written_sites, sense_of, write_cdb
 from tests.support.management import manage
 from tests.support.pair_reservations import REGISTER, RESERVE, WRITE_EXCLUSIVE_REGISTRANTS_ONLY

@@ -16,7 +16,7 @@ from target.configuration.witness import parse_witness
 from target.replication.witness.etcd import Etcd
 from target.state.metadata_store import METADATA_FILE, MetadataStore
 from target.testing.harness.waiting import wait_until
-from tests.support.grants import can_read, list_grants
+from tests.support.credentials import can_read, list_grants
 from tests.support.hand_written_sites import write_cdb
 
 pytestmark = pytest.mark.slow

@@ -9,7 +9,7 @@ import pytest
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 from storage_model.errors import UserError
 from target.testing.harness.waiting import wait_until
-from tests.support.grants import can_read, list_grants
+from tests.support.credentials import can_read, list_grants
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ from storage_model.errors import ErrorCode, UserError
 from storage_model.options.secret import SecretSource
 from storage_model.process.locations import SECRETS_DIRECTORY
 from target.api.command import Request
-from target.api.commands.grants import (
+from target.api.commands.credentials import (
     GRANT_LIST,
     GRANT_REVOKE,
     GRANT_ROTATE,
