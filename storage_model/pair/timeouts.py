@@ -127,8 +127,8 @@ WITNESS_FAST_POLLS: Final = 25
 """Number of polls at that shorter interval."""
 WITNESS_MAX_FAILED_POLLS: Final = 2
 """Number of consecutive failed polls after which an array treats the witness as lost."""
-WITNESS_POLLS_PER_GENERATION: Final = 10
-"""Number of polls between increments of an array's witness generation. A restore of the witness goes undetected if the
+WITNESS_POLLS_PER_INCREMENT: Final = 10
+"""Number of polls between increments of an array's witness counter. A restore of the witness goes undetected if the
 backup was taken after the last increment."""
 WITNESS_RETURN_POLLS: Final = 5
 """Number of successful polls after a start or an outage of the witness before an array that has not heard from its peer

@@ -161,7 +161,7 @@ class FrameType(IntEnum):
     """
     HEARTBEAT = 40
     """Array-level heartbeat, sent twice a second. ``epoch`` is its sequence number. It also carries ``heartbeat_ack``
-    and ``witness_generation`` (``target.replication.witness.registers``). ``flags``: :class:`HeartbeatFlag`.
+    and ``witness_counter`` (``target.replication.witness.registers``). ``flags``: :class:`HeartbeatFlag`.
     """
     RPC = 48
     """Array-level notification with a call or a reply of a management command (``target.replication.link.rpc``)."""
@@ -357,8 +357,8 @@ class Frame:
         return self.offset_bytes
 
     @property
-    def witness_generation(self) -> int:
-        """HEARTBEAT: the sender's witness generation."""
+    def witness_counter(self) -> int:
+        """HEARTBEAT: the sender's witness counter."""
         return self.length_bytes
 
     @property
@@ -594,9 +594,9 @@ def pair_status_frame(
     return Frame(FrameType.PAIR_STATUS, pair, 0, flags >> 8, statuses_left, pair_state, flags & 0xFF, payload)
 
 
-def heartbeat_frame(sequence: int, heartbeat_ack: int, witness_generation: int, flags: HeartbeatFlag) -> Frame:
+def heartbeat_frame(sequence: int, heartbeat_ack: int, witness_counter: int, flags: HeartbeatFlag) -> Frame:
     """Build the HEARTBEAT frame number ``sequence``, which acknowledges the peer's heartbeat ``heartbeat_ack``."""
-    return Frame(FrameType.HEARTBEAT, 0, 0, sequence, heartbeat_ack, witness_generation, flags)
+    return Frame(FrameType.HEARTBEAT, 0, 0, sequence, heartbeat_ack, witness_counter, flags)
 
 
 def confirm_refusal_frame(reservation_seq: int) -> Frame:

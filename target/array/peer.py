@@ -404,11 +404,11 @@ class Peer:
             self._witness_polls.cancel()
         self._witness_polls = None
 
-    async def read_peer_witness_generation(self) -> int:
+    async def read_peer_witness_counter(self) -> int:
         """Return the number that the peer increments at the witness while it has pairs, or 0 if that is unknown."""
         with suppress(StoreUnreachable):
             if self._has_witness:
-                return await self._registers.read_peer_generation()
+                return await self._registers.read_peer_counter()
         return 0
 
     async def check_witness(self) -> None:

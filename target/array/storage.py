@@ -21,7 +21,7 @@ from target.snapshots.file_store import SideFileDirectory, TemporarySideFiles, d
 from target.snapshots.interfaces import SideFileStore
 from target.snapshots.memory_store import MemorySideFiles
 from target.state.closed_volumes import ClosedVolumes
-from target.state.incarnations import DataGenerations
+from target.state.incarnations import Incarnations
 from target.state.lost_writes import LostWrites
 from target.state.metadata_store import METADATA_FILE, MetadataStore
 from target.state.point_restores import PointRestores
@@ -53,7 +53,7 @@ class Storage:
         """True if the metadata survives a restart."""
         self.served_files = ServedFiles(metadata, base_directory(config))
         self.closed_volumes = ClosedVolumes(metadata)
-        self.data_generations = DataGenerations(metadata)
+        self.incarnations = Incarnations(metadata)
         self.point_restores = PointRestores(metadata)
         self.verifications = Verifications(metadata)
         self.lost_writes = LostWrites(metadata)

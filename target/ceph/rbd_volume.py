@@ -34,7 +34,7 @@ class RbdVolume(NetworkVolume):
         self._close = close
         self._atomic_write_lock = asyncio.Lock()
         self._discarded_bytes = 0
-        self._lock_generation = 0  # the number of lock acquisitions
+        self._lock_count = 0  # the number of lock acquisitions
 
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
         data: bytes = await self._request(partial(self._submit, "aio_read", offset_bytes, length_bytes))
@@ -88,24 +88,24 @@ class RbdVolume(NetworkVolume):
         """
         async with self._atomic_write_lock:
             undo_record = offset_bytes.to_bytes(_OFFSET_BYTES) + await self.read(offset_bytes, len(data))
-            lock_generation = self._lock_generation
+            lock_count = self._lock_count
             new = bytes(data)
             try:
-                await self._request_in_thread(lambda: self._checked_image(lock_generation).write_undo(undo_record))
+                await self._request_in_thread(lambda: self._checked_image(lock_count).write_undo(undo_record))
                 await self._request(
-                    lambda done: self._checked_image(lock_generation).submit("aio_write", new, offset_bytes, done)
+                    lambda done: self._checked_image(lock_count).submit("aio_write", new, offset_bytes, done)
                 )
-                await self._request_in_thread(lambda: self._checked_image(lock_generation).write_undo(b""))
+                await self._request_in_thread(lambda: self._checked_image(lock_count).write_undo(b""))
             except BaseException:
                 self.request_reconnect()  # the next lock holder rolls the write back
                 raise
 
-    def _checked_image(self, lock_generation: int) -> RbdImage:
-        """Return the image for the next step of an atomic write that began at ``lock_generation``.
+    def _checked_image(self, lock_count: int) -> RbdImage:
+        """Return the image for the next step of an atomic write that began after ``lock_count`` acquisitions.
 
         Raises InTransition if the image's lock has been acquired again since then, because that rolled the write back.
         """
-        if lock_generation != self._lock_generation:
+        if lock_count != self._lock_count:
             raise InTransition(f"{self.name}: the lock was lost during an atomic write")
         return self.image
 
@@ -114,7 +114,7 @@ class RbdVolume(NetworkVolume):
 
     async def roll_back(self) -> None:
         """Restore the old data of an interrupted atomic write. Call with the image's lock held, before serving I/O."""
-        self._lock_generation += 1
+        self._lock_count += 1
         undo_record = await self.image.read_undo()
         offset = int.from_bytes(undo_record[:_OFFSET_BYTES])
         old = undo_record[_OFFSET_BYTES:]

@@ -342,7 +342,7 @@ class ArraySnapshots:
             await self.get_snapshots(volume).invalidate(record.number, reason)
 
     async def on_data_lost(self, volume: str, reason: str, *, is_suspected: bool = False) -> None:
-        """Durably invalidate the snapshots of a volume that has left its data generation. Waits for no side file.
+        """Durably invalidate the snapshots of a volume that has left its incarnation. Waits for no side file.
 
         With ``is_suspected``, only the array's state is known to be rolled back, so a verified store keeps them.
         """

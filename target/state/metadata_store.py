@@ -77,7 +77,7 @@ CREATE TABLE IF NOT EXISTS peer_portal (
 ) STRICT;
 -- The identities of former peers that were replaced, oldest first.
 CREATE TABLE IF NOT EXISTS retired_peer (identity TEXT NOT NULL) STRICT;
--- The highest generation number that this array may have written to the witness; detects a restored witness.
+-- The highest witness counter that this array may have written; detects a restored witness.
 CREATE TABLE IF NOT EXISTS witness_generation (generation INTEGER NOT NULL) STRICT;
 -- The URLs of the witness that the peer is known to use too, separated by spaces; empty while it is being replaced.
 CREATE TABLE IF NOT EXISTS witness_endpoints (urls TEXT NOT NULL) STRICT;
@@ -118,7 +118,7 @@ CREATE TABLE IF NOT EXISTS closed_tracker (
 ) STRICT;
 -- The stamp that each volume file is known to have reached since it was last opened.
 CREATE TABLE IF NOT EXISTS volume_stamp (volume_id TEXT PRIMARY KEY, stamp INTEGER NOT NULL) STRICT;
--- The number of the latest data generation of each volume file.
+-- The number of the latest incarnation of each volume file.
 CREATE TABLE IF NOT EXISTS data_generation (volume_id TEXT PRIMARY KEY, number INTEGER NOT NULL) STRICT;
 -- The ContentRecord of each store that has samples, as JSON.
 CREATE TABLE IF NOT EXISTS content (volume_id TEXT PRIMARY KEY, record TEXT NOT NULL) STRICT;
@@ -364,18 +364,18 @@ class MetadataStore:
         if self._has_recorded_startup:
             self._database.write_blocking("DELETE FROM running")
 
-    def load_witness_generation(self) -> int:
-        """Return the highest generation number that this array may have written to the witness, or 0."""
+    def load_witness_counter(self) -> int:
+        """Return the highest counter that this array may have written to the witness, or 0."""
         row = self._database.fetch_one("SELECT max(generation) FROM witness_generation")
         return row[0] or 0
 
-    async def save_witness_generation(self, generation: int) -> None:
-        """Durably store the highest generation number that this array writes to the witness. Raises MediumFailure."""
+    async def save_witness_counter(self, counter: int) -> None:
+        """Durably store the highest counter that this array writes to the witness. Raises MediumFailure."""
         statements: tuple[SqlStatement, ...] = (
             ("DELETE FROM witness_generation", ()),
-            ("INSERT INTO witness_generation VALUES (?)", (generation,)),
+            ("INSERT INTO witness_generation VALUES (?)", (counter,)),
         )
-        await self._database.execute_all("the witness generation", statements)
+        await self._database.execute_all("the witness counter", statements)
 
     def load_witness_endpoints(self) -> frozenset[str] | None:
         """Return the URLs of the verified witness, or None if this array has never written to a witness."""
@@ -635,14 +635,14 @@ class MetadataStore:
         if statements:
             await self._database.execute_all("the stamp of a volume file", statements)
 
-    def load_data_generations(self) -> dict[str, int]:
-        """Return the number of the latest data generation of each volume file, by volume ID."""
+    def load_incarnations(self) -> dict[str, int]:
+        """Return the number of the latest incarnation of each volume file, by volume ID."""
         return dict(self._database.fetch_all("SELECT volume_id, number FROM data_generation"))
 
-    async def save_data_generation(self, volume_id: str, number: int) -> None:
-        """Durably store the number of a file's data generation. Raises MediumFailure."""
+    async def save_incarnation(self, volume_id: str, number: int) -> None:
+        """Durably store the number of a file's incarnation. Raises MediumFailure."""
         await self._database.execute(
-            "a data generation", "REPLACE INTO data_generation VALUES (?, ?)", (volume_id, number)
+            "an incarnation", "REPLACE INTO data_generation VALUES (?, ?)", (volume_id, number)
         )
 
     def load_content(self, volume_id: str) -> ContentRecord:

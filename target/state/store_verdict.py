@@ -13,7 +13,7 @@ class StoreVerdict(StrEnum):
     NEW = "new"
     """It replaces nothing that could be lost. A replica counts as rolled back."""
     REWRITTEN = "rewritten"
-    """The volume's own file has other data, and starts a new data generation. A replica counts as rolled back."""
+    """The volume's own file has other data, and starts a new incarnation. A replica counts as rolled back."""
     EMPTY = "empty"
     CHANGED = "changed"
     FOREIGN = "foreign"

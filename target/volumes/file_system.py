@@ -231,7 +231,7 @@ class FileExtents:
         self._descriptor = descriptor
         self._block_length = block_length
         self._lock = Lock()
-        self._generation = 0
+        self._invalidations = 0
         self._cached_data_range = range(0)  # known to be data; invalidated by hole punching
 
     @contextmanager
@@ -245,7 +245,7 @@ class FileExtents:
 
     def _invalidate(self) -> None:
         with self._lock:
-            self._generation += 1
+            self._invalidations += 1
             self._cached_data_range = range(0)
 
     def query(self, offset_bytes: int, length_bytes: int) -> list[Extent]:
@@ -288,10 +288,10 @@ class FileExtents:
         cached = self._cached_data_range
         if position in cached:
             return cached.stop
-        generation = self._generation
+        invalidations = self._invalidations
         hole = self._seek(position, os.SEEK_HOLE)
         with self._lock:
-            if generation == self._generation:
+            if invalidations == self._invalidations:
                 self._cached_data_range = range(position, hole)
         return hole
 

@@ -31,8 +31,8 @@ _VOLUME_ID_PATTERN = re.compile(rb"[0-9a-f]{32}")
 PAIR_XATTR = "user.pairvol.paired"
 STAMP_XATTR = "user.pairvol.stamp"
 SAMPLES_XATTR = "user.pairvol.samples"
-GENERATION_XATTR = "user.pairvol.generation"
-_GENERATION_PATTERN = re.compile(rb"([0-9a-f]{32}) ([0-9]{1,19}) ([!-~]+)")
+INCARNATION_XATTR = "user.pairvol.generation"
+_INCARNATION_PATTERN = re.compile(rb"([0-9a-f]{32}) ([0-9]{1,19}) ([!-~]+)")
 
 
 def sidecar_path(volume: Path) -> Path:
@@ -210,8 +210,8 @@ def write_samples_version(path: Path, inode: tuple[int, int], version: int, *, i
         os.setxattr(descriptor, SAMPLES_XATTR, str(version).encode())
 
 
-class DataGeneration(NamedTuple):
-    """The record of its latest data generation that a file has (``target.state.incarnations``)."""
+class Incarnation(NamedTuple):
+    """The record of its latest incarnation that a file has (``target.state.incarnations``)."""
 
     volume_id: str
     number: int
@@ -219,21 +219,21 @@ class DataGeneration(NamedTuple):
     """The WWID that an array which has never served the file gives it, in place of the volume ID."""
 
 
-def read_generation(path: Path) -> DataGeneration | None:
-    """Return the data generation of a file, or None if it has no valid one. Blocks."""
+def read_incarnation(path: Path) -> Incarnation | None:
+    """Return the incarnation of a file, or None if it has no valid one. Blocks."""
     try:
-        match = _GENERATION_PATTERN.fullmatch(os.getxattr(path, GENERATION_XATTR))
+        match = _INCARNATION_PATTERN.fullmatch(os.getxattr(path, INCARNATION_XATTR))
     except OSError:
         return None
     if match is None or int(match[2]) >= 1 << 63:  # SQLite's limit
         return None
-    return DataGeneration(match[1].decode(), int(match[2]), match[3].decode())
+    return Incarnation(match[1].decode(), int(match[2]), match[3].decode())
 
 
-def write_generation(path: Path, inode: tuple[int, int], generation: DataGeneration) -> None:
-    """Durably replace the data generation of a file. ``inode`` is as for the stamp. Blocks; raises OSError."""
+def write_incarnation(path: Path, inode: tuple[int, int], incarnation: Incarnation) -> None:
+    """Durably replace the incarnation of a file. ``inode`` is as for the stamp. Blocks; raises OSError."""
     with _changing_attributes(path, inode) as descriptor:
-        os.setxattr(descriptor, GENERATION_XATTR, " ".join(map(str, generation)).encode())
+        os.setxattr(descriptor, INCARNATION_XATTR, " ".join(map(str, incarnation)).encode())
 
 
 @contextmanager

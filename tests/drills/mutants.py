@@ -41,7 +41,7 @@ MUTANTS = [
     Mutant(
         "rolled-back-witness-elects-again",
         "target/replication/witness/registers.py",
-        "if not claims or generation.text is None:",
+        "if not claims or counter.text is None:",
         "if True:",
         "witness-rolled-back/active-active/file/at-once",
     ),

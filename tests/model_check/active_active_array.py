@@ -99,7 +99,7 @@ class Kind:
     plain: bool = False
     """Whether writes use the fast path."""
     marked: bool = False
-    """Whether the array uses witness generations (``MarkedArray``)."""
+    """Whether the array uses witness counters (``MarkedArray``)."""
     leased: bool = False
     slow: bool = False
     """Whether disk reads at B are delayed."""
@@ -115,7 +115,7 @@ class ActiveActiveArray(ArrayMachine):
     looks = False
     """Whether a :meth:`look` is due, regardless of the witness's reachability."""
     looking: Task[None] | None = None
-    """The latest poll, if the array uses witness generations."""
+    """The latest poll, if the array uses witness counters."""
 
     def __init__(self, site: int, image: DiskImage, hosts: tuple[int, ...], kind: Kind) -> None:
         self.kind = kind
@@ -314,7 +314,7 @@ class ActiveActiveArray(ArrayMachine):
 
     @property
     def mark(self) -> int:
-        """The witness generation sent with each heartbeat; 0 if generations are not used."""
+        """The witness counter sent with each heartbeat; 0 if counters are not used."""
         return 0
 
     @property

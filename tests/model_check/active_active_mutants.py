@@ -202,8 +202,8 @@ def _last_mark_may_be_missing() -> Patches:
     async def named(self: WitnessRegisters, register: str, value: str) -> str | None:
         if name := await original(self, register, value):
             return name
-        expected = f"{self._max_generation - 1}/0"
-        return (await self._store.create_guarded(self._key(register), value, self._generation_key, expected))[1].text
+        expected = f"{self._max_counter - 1}/0"
+        return (await self._store.create_guarded(self._key(register), value, self._counter_key, expected))[1].text
 
     return [(WitnessRegisters, "set_if_absent", named)]
 
@@ -395,11 +395,11 @@ ACTIVE_ACTIVE = (
             SCOPES["active-active-full-link"], _queued_writes_overtake),
     Mutant("restored-witness-counts", "a witness that was restored from a backup is trusted",
             SCOPES["active-active-witness-restored"], _marks_do_not_count),
-    Mutant("last-mark-missing", "a witness that lost its latest generation is trusted",
+    Mutant("last-mark-missing", "a witness that lost its latest counter is trusted",
             SCOPES["active-active-witness-restored"], _last_mark_may_be_missing),
     Mutant("restored-array-counts", "a restored array runs the tiebreak on an obsolete register",
             SCOPES["active-active-restored"], _own_rollback_is_ignored),
-    Mutant("rollback-only-adopted", "a restored array adopts its later generation, but does not mark its replica",
+    Mutant("rollback-only-adopted", "a restored array adopts its later counter, but does not mark its replica",
             SCOPES["active-active-restored"], _rollback_is_only_adopted),
     Mutant("claims-not-restored", "the winner leaves a register empty that the witness has lost",
             SCOPES["active-active-witness-rewound"], lambda: [(WitnessRegisters, "_restore_claims", _does_nothing)]),

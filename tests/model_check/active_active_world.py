@@ -133,7 +133,7 @@ class ActiveActiveWorld(World):
         elif self.scope.before == "split":
             state = outlook.end(self._operate(state, "split", 0), LastingFaults())
         self._backup = state.beyond.names
-        if self.scope.budget.forgets:  # advance both witness generations past the backup, as regular polls do
+        if self.scope.budget.forgets:  # advance both witness counters past the backup, as regular polls do
             state = outlook.end(self._look(self._look(state, 0), 1), LastingFaults())
         return state._replace(budget=self.scope.budget.counts(), beyond=ActiveActiveState(state.beyond.names))
 

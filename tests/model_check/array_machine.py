@@ -76,7 +76,7 @@ class DiskImage:
     saves_fail: bool = False
     """Whether every write to the state directory fails."""
     witness_mark: int = 0
-    """The persisted witness generation."""
+    """The persisted witness counter."""
     reservations: tuple[str, ...] = ()
     """The encoded reservation record of an active/active quorum volume: the committed update, then any prepared one."""
     settings: PairSettings | None = None

@@ -1,4 +1,4 @@
-"""An array of an active/active pair that uses witness generations to detect a rollback of the witness or of itself.
+"""An array of an active/active pair that uses witness counters to detect a rollback of the witness or of itself.
 
 A poll of the witness is one atomic input that carries the stored keys. The requests of a tiebreak work as in
 ``ActiveActiveArray``.
@@ -20,7 +20,7 @@ from tests.model_check.array_machine import SERIALS, DiskImage, Output
 from tests.support.witness_stores import PlainSigner
 
 MARK = "/mark/"
-"""Substring that identifies the witness keys that hold generations."""
+"""Substring that identifies the witness keys that hold counters."""
 WITNESS_PUT = -5
 """Value of ``Output.to`` for a key that a poll has written. ``data`` is its value."""
 
@@ -34,7 +34,7 @@ async def _once(seconds: float) -> None:
 
 
 class MarkedArray(ActiveActiveArray):
-    """An array that also acts as the generation store and the ``KeyValueStore`` of its ``registers``."""
+    """An array that also acts as the counter store and the ``KeyValueStore`` of its ``registers``."""
 
     retired_peers = ()
 
@@ -52,7 +52,7 @@ class MarkedArray(ActiveActiveArray):
     # ----------------------------------------------------------------------------------------------------------- inputs
 
     def look(self, *marks: tuple[str, str]) -> None:
-        """Poll the witness, which holds the keys ``marks``, and advance this array's own generation."""
+        """Poll the witness, which holds the keys ``marks``, and advance this array's own counter."""
         self.found = dict(marks)
         self.looks = False
         self.looking = self._spawn(self._look())
@@ -75,7 +75,7 @@ class MarkedArray(ActiveActiveArray):
         self.looks = True
 
     def hear(self, frame: Frame) -> None:
-        """Receive a heartbeat. A new peer generation may require a poll to verify it at the witness."""
+        """Receive a heartbeat. A new peer counter may require a poll to verify it at the witness."""
         super().hear(frame)
         self.looks |= frame.length_bytes != self.heard_mark and not (
             self.is_usable and self.is_usable_by_peer and self.heard_mark
@@ -141,17 +141,17 @@ class MarkedArray(ActiveActiveArray):
     async def save_witness_endpoints(self, endpoints: frozenset[str]) -> None:
         raise AssertionError("the model has one witness, without endpoints")
 
-    def load_witness_generation(self) -> int:
+    def load_witness_counter(self) -> int:
         return self.saved_mark
 
-    async def save_witness_generation(self, mark: int) -> None:
+    async def save_witness_counter(self, mark: int) -> None:
         self.saved_mark = mark
 
     # ------------------------------------------------------------------------------------------------- state inspection
 
     @property
     def mark(self) -> int:
-        return self.registers.generation
+        return self.registers.counter
 
     @property
     def awaits_winner(self) -> bool:

@@ -85,7 +85,7 @@ class Budget:
     forgets: int = 0
     """The witness is restored from a backup taken before the initial state."""
     rewinds: int = 0
-    """The witness loses its registers, but not the generations, while the peer of a standalone array restarts."""
+    """The witness loses its registers, but not the counters, while the peer of a standalone array restarts."""
     forgeries: int = 0
     """The witness stores a record that no array has signed, and the arrays poll it. No link loss follows."""
     replays: int = 0

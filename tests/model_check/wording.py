@@ -99,7 +99,7 @@ def _array(entry: tuple[int, Output]) -> str:
             return f"array {_SITES[site]} sets register {output.what} to {output.data.decode()}"
         *_, kind, name = ("register", *output.what.split("/"))
         if kind == "mark":
-            return f"array {_SITES[site]} advances its witness generation to {output.data.decode()}"
+            return f"array {_SITES[site]} advances its witness counter to {output.data.decode()}"
         return f"array {_SITES[site]} asks the witness for register {name}"
     whom = f"host {output.to + 1}" if output.to < 90 else "the operator"
     read = output.what == READ and output.data[1] == ScsiStatus.GOOD

@@ -57,7 +57,7 @@ def test_array_does_not_enroll_at_witness_over_link_that_only_seems_up(seed: int
 
 @pytest.mark.parametrize("absence", ["restart", "outage"])
 def test_witness_that_has_lost_the_result_does_not_elect_the_returning_loser(absence: str) -> None:
-    """The loser reaches the witness first. No witness generation shows the rollback, and the winner has restarted."""
+    """The loser reaches the witness first. No witness counter shows the rollback, and the winner has restarted."""
 
     async def script(cluster: ActiveActiveCluster) -> None:
         sites = cluster.sites
@@ -288,8 +288,8 @@ def test_array_with_slow_state_directory_resumes_if_its_peer_has_not_taken_over(
 
 
 @pytest.mark.parametrize("witness", ["was unreachable", "is restored"])
-def test_generation_from_before_a_resync_does_not_mark_the_survivor_as_rolled_back(witness: str) -> None:
-    """An array is restored and resynced, and its peer stops. The witness then shows its generation from before."""
+def test_counter_from_before_a_resync_does_not_mark_the_survivor_as_rolled_back(witness: str) -> None:
+    """An array is restored and resynced, and its peer stops. The witness then shows its counter from before."""
 
     async def script(cluster: ActiveActiveCluster) -> None:
         sites = cluster.sites

@@ -16,15 +16,15 @@ T = TypeVar("T")
 WITNESS = "witness"
 _MARK = "/mark/"
 _ANSWER_SECONDS = 1.0
-_FORGED_GENERATION = "999999/999999"
+_FORGED_COUNTER = "999999/999999"
 _Data = dict[str, str]
 
 
-def _parse_generation(value: str) -> int:
-    """Return the witness generation in ``value``, or 0 if it has none or a forged one."""
+def _parse_counter(value: str) -> int:
+    """Return the witness counter in ``value``, or 0 if it has none or a forged one."""
     text = value.partition(" ")[0]
     number = text.partition("/")[0]
-    return int(number) if number.isdecimal() and text != _FORGED_GENERATION else 0
+    return int(number) if number.isdecimal() and text != _FORGED_COUNTER else 0
 
 
 class SimulatedEtcd:
@@ -47,17 +47,17 @@ class SimulatedEtcd:
 
     def restore(self) -> None:
         """Replace the data with nothing, or with a backup so old that both arrays can detect the rollback."""
-        marks = {key: _parse_generation(value) for key, value in self.data.items() if _MARK in key}
+        marks = {key: _parse_counter(value) for key, value in self.data.items() if _MARK in key}
         old = [
             data
             for data in self._backups
-            if all(_parse_generation(data.get(key, "")) < mark - 1 for key, mark in marks.items())
+            if all(_parse_counter(data.get(key, "")) < mark - 1 for key, mark in marks.items())
         ]
         self.data = self._random.choice([{}, *old])
         self._backups.clear()
 
     def lose_registers(self) -> None:
-        """Roll back so little that no witness generation shows it."""
+        """Roll back so little that no witness counter shows it."""
         self.data = {key: value for key, value in self.data.items() if _MARK in key}
 
     def forge(self) -> None:
@@ -66,7 +66,7 @@ class SimulatedEtcd:
             key = self._random.choice(tuple(self.data))
             identities = [each.partition(_MARK)[2] for each in self.data if _MARK in each and each != key]
             retirements = [f"retired by {each}" for each in identities]
-            texts = [_FORGED_GENERATION, *retirements] if _MARK in key else ["30095", "30096"]
+            texts = [_FORGED_COUNTER, *retirements] if _MARK in key else ["30095", "30096"]
             self.data[key] = f"{self._random.choice(texts)} {self.data[key].rpartition(' ')[2]}"
 
     def replay_log_entry(self) -> None:

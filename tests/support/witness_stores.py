@@ -43,9 +43,9 @@ class Store(NoWitness):
         return GuardedResult(self.data.get(guard), self.data.get(key))
 
 
-class GenerationStore:
+class CounterStore:
     def __init__(self) -> None:
-        self.generation = 0
+        self.counter = 0
         self.endpoints: frozenset[str] | None = None
 
     def load_witness_endpoints(self) -> frozenset[str] | None:
@@ -54,11 +54,11 @@ class GenerationStore:
     async def save_witness_endpoints(self, endpoints: frozenset[str]) -> None:
         self.endpoints = endpoints
 
-    def load_witness_generation(self) -> int:
-        return self.generation
+    def load_witness_counter(self) -> int:
+        return self.counter
 
-    async def save_witness_generation(self, generation: int) -> None:
-        self.generation = generation
+    async def save_witness_counter(self, counter: int) -> None:
+        self.counter = counter
 
 
 FORGED = "forged "

@@ -1,16 +1,16 @@
 """The lineage of recovery points: which point continues which, and where the history of a volume breaks.
 
 The points of one unbroken history share a *line*. Before each transfer, the source continues the line whose last point
-its own data includes (:func:`find_continued`), or else starts a new one. The line and the WWID together are the *data
-generation* of a volume in a point:
+its own data includes (:func:`find_continued`), or else starts a new one. The line and the WWID together are the *branch*
+of a volume in a point:
 
 - A new disk, a volume that was added again, a restore, and a takeover that is known to be stale change the WWID.
 - A rolled-back machine, an emptied local store, and a takeover that is stale without knowing it start a new line.
-- A takeover or a resync that loses only writes after the last point also changes the WWID, but keeps the generation.
+- A takeover or a resync that loses only writes after the last point also changes the WWID, but keeps the branch.
   So does the deletion of a pair, for a replica that is intact.
-- A restore that keeps the WWID raises ``restored_at``, which is a third part of the generation.
+- A restore that keeps the WWID raises ``restored_at``, which is a third part of the branch.
 
-The last point of a generation is an *end*, which the vault holds. An end is *unresolved* if it may have data that the
+The last point of a branch is an *end*, which the vault holds. An end is *unresolved* if it may have data that the
 later points lack by accident. ``latest`` does not pass such an end (:func:`choose_latest`).
 """
 
@@ -55,11 +55,11 @@ class Mark(Stored, frozen=True):
 
 
 class End(NamedTuple):
-    """The last point of the data ``generation`` of ``volume``, by its index."""
+    """The last point of the ``branch`` of ``volume``, by its index."""
 
     position: int
     volume: str
-    generation: str
+    branch: str
     is_unresolved: bool
 
 
@@ -140,11 +140,11 @@ def continue_line(
 
 def list_newer(points: Sequence[RecoveryPoint], provenance: Provenance) -> list[RecoveryPoint]:
     """Return those of the vault's ``points`` that would be unresolved ends after a transfer with ``provenance``."""
-    generations = [_Generations.of(each) for each in points]
-    old_ends = {(each.position, each.volume) for each in _find_ends(generations)}
+    branches = [_Branches.of(each) for each in points]
+    old_ends = {(each.position, each.volume) for each in _find_ends(branches)}
     positions = {
         each.position
-        for each in _find_ends([*generations, _Generations(provenance, {})])
+        for each in _find_ends([*branches, _Branches(provenance, {})])
         if each.is_unresolved
         and ((each.position, each.volume) not in old_ends or each.volume in points[each.position].unresolved)
     }
@@ -154,13 +154,13 @@ def list_newer(points: Sequence[RecoveryPoint], provenance: Provenance) -> list[
 # At the vault
 
 
-class _Generations(NamedTuple):
+class _Branches(NamedTuple):
     provenance: Provenance
     contents: dict[str, str]
 
     @staticmethod
-    def of(point: RecoveryPoint) -> "_Generations":
-        return _Generations(point.provenance, point.contents)
+    def of(point: RecoveryPoint) -> "_Branches":
+        return _Branches(point.provenance, point.contents)
 
 
 def check_continues(points: Sequence[RecoveryPoint], provenance: Provenance) -> None:
@@ -170,27 +170,27 @@ def check_continues(points: Sequence[RecoveryPoint], provenance: Provenance) -> 
         raise UserError(f"{in_line[-1].site} has just added another recovery point", fix="try again")
 
 
-def _list_generations(provenance: Provenance) -> dict[str, str]:
-    """Return the name of the data generation of each volume, without ``restored_at``."""
+def _list_branches(provenance: Provenance) -> dict[str, str]:
+    """Return the name of the branch of each volume, without ``restored_at``."""
     wwids = provenance.wwids.items()
     return {name: f"{provenance.line}/{provenance.first_wwids.get(name, wwid)}/{name}" for name, wwid in wwids}
 
 
 def find_ends(points: Sequence[RecoveryPoint]) -> list[End]:
     """Return the ends among ``points``, oldest first. The newest point has none."""
-    return sorted(_find_ends([_Generations.of(each) for each in points]))
+    return sorted(_find_ends([_Branches.of(each) for each in points]))
 
 
-def _find_ends(points: Sequence[_Generations]) -> Iterator[End]:
-    last_positions: dict[str, int] = {}  # by generation, without ``restored_at``
+def _find_ends(points: Sequence[_Branches]) -> Iterator[End]:
+    last_positions: dict[str, int] = {}  # by branch, without ``restored_at``
     ends: dict[tuple[str, int], int] = {}  # the same with it
     last_mentions: dict[str, int] = {}  # by volume, like the next one
     last_restores: dict[str, int] = {}
     wwids: set[str] = set()
     for position, (provenance, _) in enumerate(points):
-        generations = _list_generations(provenance).values()
-        last_positions |= dict.fromkeys(generations, position)
-        ends |= {(each, provenance.restored_at): position for each in generations}
+        branches = _list_branches(provenance).values()
+        last_positions |= dict.fromkeys(branches, position)
+        ends |= {(each, provenance.restored_at): position for each in branches}
         last_mentions |= dict.fromkeys((*provenance.wwids, *provenance.lacks), position)
         for volume, wwid in provenance.wwids.items():
             if wwid not in wwids and is_restored_wwid(wwid):
@@ -198,13 +198,13 @@ def _find_ends(points: Sequence[_Generations]) -> Iterator[End]:
         wwids.update(provenance.wwids.values(), provenance.first_wwids.values())
     for position in set(ends.values()) - {len(points) - 1}:
         provenance, contents = points[position]
-        for volume, generation in _list_generations(provenance).items():
-            if ends[generation, provenance.restored_at] == position:
+        for volume, branch in _list_branches(provenance).items():
+            if ends[branch, provenance.restored_at] == position:
                 has_left_group = last_mentions[volume] == position
-                was_restored = max(last_restores.get(volume, 0), last_positions[generation]) > position
+                was_restored = max(last_restores.get(volume, 0), last_positions[branch]) > position
                 is_redundant = contents.get(volume, "?") in ("", points[position + 1].contents.get(volume))
                 is_resolved = has_left_group or was_restored or is_redundant
-                yield End(position, volume, f"{generation}/{provenance.restored_at}", not is_resolved)
+                yield End(position, volume, f"{branch}/{provenance.restored_at}", not is_resolved)
 
 
 # For a restore

@@ -68,7 +68,7 @@ class Policy(Stored, frozen=True):
     released: frozenset[str] = frozenset()
     """The names of the manual points that the administrator has released."""
     resolved: dict[str, float] = field(default_factory=dict)
-    """The Unix time from which the hold on a resolved end counts, by its generation. The evidence may expire sooner."""
+    """The Unix time from which the hold on a resolved end counts, by its branch. The evidence may expire sooner."""
     began_at: float = 0.0
     """The Unix time of the first point, which may have expired, or 0."""
     restores: dict[str, RestoreHold] = field(default_factory=dict)
@@ -92,10 +92,10 @@ class Policy(Stored, frozen=True):
         readable = _list_readable(points)
         resolved = dict(self.resolved) if len(readable) < len(points) else {}
         for end in find_ends(readable):
-            if end.generation in self.resolved:
-                resolved[end.generation] = self.resolved[end.generation]
+            if end.branch in self.resolved:
+                resolved[end.branch] = self.resolved[end.branch]
             elif not end.is_unresolved and end.volume in readable[-1].provenance.wwids:  # else it may return
-                resolved[end.generation] = _find_hold_start(end, readable, _list_steady_times(readable))
+                resolved[end.branch] = _find_hold_start(end, readable, _list_steady_times(readable))
         return replace(
             self,
             shortest_seconds=self._find_shortest(readable),
@@ -125,7 +125,7 @@ class Policy(Stored, frozen=True):
     def without_holds(self, point: RecoveryPoint, points: Sequence[RecoveryPoint]) -> "Policy":
         """Release all holds on ``point``, which is one of ``points``. That also resolves its ends."""
         readable = _list_readable(points)
-        ended = (each.generation for each in find_ends(readable) if readable[each.position].id == point.id)
+        ended = (each.branch for each in find_ends(readable) if readable[each.position].id == point.id)
         return replace(
             self,
             held=self.held - {point.point},
@@ -161,7 +161,7 @@ class Policy(Stored, frozen=True):
         ]
 
     def _is_unresolved(self, end: End) -> bool:
-        return end.is_unresolved and end.generation not in self.resolved
+        return end.is_unresolved and end.branch not in self.resolved
 
     def _list_holds(
         self, points: Sequence[RecoveryPoint], steady: Sequence[float], hold_seconds: int
@@ -179,7 +179,7 @@ class Policy(Stored, frozen=True):
             if point.provenance.is_manual and point.point not in self.released:
                 manual[position] = Reason("held as a manual point", steady[position] + hold_seconds)
         for end in find_ends(points):
-            since = self.resolved.get(end.generation, _find_hold_start(end, points, steady))
+            since = self.resolved.get(end.branch, _find_hold_start(end, points, steady))
             if self._is_unresolved(end):
                 unresolved[end.position] = Reason("held as the last point before a break", None)
             elif since and points[end.position].contents.get(end.volume) != "":

@@ -75,7 +75,7 @@ class Provenance(Message, frozen=True):
     wwids: _Wwids = field(default_factory=dict)
     """The WWID of each volume, by name."""
     first_wwids: _Wwids = field(default_factory=dict)
-    """The WWID with which the data generation has begun, for each volume that has since kept its data under another."""
+    """The WWID with which the branch has begun, for each volume that has since kept its data under another."""
     restored_at: Unsigned = 0
     """The Unix time of the latest restore that has kept a WWID, or 0. It never decreases within a line."""
     sender: Sender = Sender()

@@ -16,7 +16,7 @@ from storage_model.errors import UserError
 from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairVerb
-from storage_model.pair.timeouts import WITNESS_POLL_INTERVAL_SECONDS, WITNESS_POLLS_PER_GENERATION
+from storage_model.pair.timeouts import WITNESS_POLL_INTERVAL_SECONDS, WITNESS_POLLS_PER_INCREMENT
 from storage_model.volume import MediumFailure
 from target.api.command import Request
 from target.api.health_report import list_names
@@ -50,8 +50,8 @@ from target.replication.resync.data_scan import Content
 from target.snapshots.file_store import SnapshotsUnavailable
 from target.state.store_verdict import StoreVerdict
 
-PEER_SILENCE_SECONDS = 1.5 * WITNESS_POLLS_PER_GENERATION * WITNESS_POLL_INTERVAL_SECONDS
-"""The time within which a running peer increments its witness generation."""
+PEER_SILENCE_SECONDS = 1.5 * WITNESS_POLLS_PER_INCREMENT * WITNESS_POLL_INTERVAL_SECONDS
+"""The time within which a running peer increments its witness counter."""
 
 
 class _PairsRequest(Request, frozen=True):
@@ -310,10 +310,10 @@ async def _watch_peer(context: Context, peer: Peer) -> str:
     """Return the reason why the disconnected ``peer`` may be running, or "" if the witness has lost it too."""
     site = context.array.config.peer_site_name
     wait = Wait(context)
-    first = latest = await peer.read_peer_witness_generation()
+    first = latest = await peer.read_peer_witness_counter()
     while first and latest == first and wait.idle_seconds < PEER_SILENCE_SECONDS:
         await wait.pause(f"checking at the witness whether {site} is running")
-        latest = await peer.read_peer_witness_generation()
+        latest = await peer.read_peer_witness_counter()
     if not latest:
         return f"no witness shows whether {site} is running"
     return "" if latest == first else f"the witness shows that {site} is running"

@@ -11,7 +11,7 @@ from contextlib import suppress
 from itertools import count
 
 from storage_model.errors import UserError
-from storage_model.pair.timeouts import WITNESS_POLL_INTERVAL_SECONDS, WITNESS_POLLS_PER_GENERATION
+from storage_model.pair.timeouts import WITNESS_POLL_INTERVAL_SECONDS, WITNESS_POLLS_PER_INCREMENT
 from target.array.array import Array
 from target.catalog.versions import Outline
 from target.management.reconcile.shared_catalog import SharedCatalog
@@ -29,7 +29,7 @@ async def watch_witness(array: Array, catalog: SharedCatalog) -> None:
         state = (catalog.version.digest, array.remote.witness.endpoints)
         with suppress(StoreUnreachable, UserError):  # health reports the witness and the state directory
             if peer is not None and array.config.witness is not None and catalog.version.history:
-                if state != published or polls % WITNESS_POLLS_PER_GENERATION == 0:  # the witness may have lost it
+                if state != published or polls % WITNESS_POLLS_PER_INCREMENT == 0:  # the witness may have lost it
                     await publish_outline(peer.witness, catalog)
                     published = state
                 if peer.identity and not peer.link.is_up:

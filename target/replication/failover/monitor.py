@@ -178,12 +178,12 @@ class FailoverMonitor:
             flags = HeartbeatFlag.WITNESS_REACHABLE if self._witness.is_usable else HeartbeatFlag.NONE
             if self._witness.is_responding:
                 flags |= HeartbeatFlag.WITNESS_RESPONDING
-            self._link.send(heartbeat_frame(sequence, acknowledged, self._witness.generation, flags))
+            self._link.send(heartbeat_frame(sequence, acknowledged, self._witness.counter, flags))
 
     def on_heartbeat(self, frame: Frame) -> None:
         """Record the peer's witness state, sequence number and acknowledgement from a HEARTBEAT frame."""
         self._witness.on_peer_heartbeat(
-            frame.witness_generation, there=bool(frame.flags & HeartbeatFlag.WITNESS_REACHABLE)
+            frame.witness_counter, there=bool(frame.flags & HeartbeatFlag.WITNESS_REACHABLE)
         )
         self._is_witness_responding_at_peer = bool(frame.flags & HeartbeatFlag.WITNESS_RESPONDING)
         self._heartbeat.last_received = frame.epoch

@@ -1,7 +1,7 @@
 """The members of the witness's etcd cluster: selection of a working one, and the check that they are one cluster. [IO]
 
 Requests go to one member, until it fails. They are never sent to all members, because endpoints that are separate etcd
-clusters by mistake would then all hold the array's witness generation, and each of them could decide a tiebreak.
+clusters by mistake would then all hold the array's witness counter, and each of them could decide a tiebreak.
 
 etcd's cluster ID does not reveal such a mistake: it is derived from the command line, so unrelated or restored
 instances can share it. Instead, a key that was written through one member is read back through all of them.

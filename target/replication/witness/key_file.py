@@ -1,7 +1,7 @@
 """The durable keys of the built-in witness. [IO]
 
-An empty witness is safe: the arrays miss their generations, and do not use it until both confirm that neither has taken
-over. A restored witness is not, if the backup was taken between the loser's last generation and the tiebreak, because
+An empty witness is safe: the arrays miss their counters, and do not use it until both confirm that neither has taken
+over. A restored witness is not, if the backup was taken between the loser's last counter and the tiebreak, because
 the loser could then win too. The witness therefore discards keys that come from a backup.
 
 Each commit records the time. In WAL mode, SQLite writes to the main file only directly after a commit, so a later ctime
@@ -72,7 +72,7 @@ class KeyDatabase:
         """Persist the entries atomically, then update :attr:`keys`. Raises RequestError.
 
         As in etcd, the write that reaches a limit succeeds, and all later ones fail. The arrays thus notice a full
-        witness at their next generation, and not only in a tiebreak.
+        witness at their next counter, and not only in a tiebreak.
         """
         size_bytes = sum(map(len, self.keys)) + sum(map(len, self.keys.values()))
         if len(self.keys) >= MAX_KEYS or size_bytes >= MAX_DATABASE_BYTES:

@@ -1,36 +1,36 @@
 """The array's view of the witness: write-once registers for tiebreaks, and rollback detection. [C]
 
-A witness restored from a backup silently loses registers. Each array therefore keeps a counter there, its witness
-generation, and increments it periodically. A value lower than the array has written means that the witness was rolled
+A witness restored from a backup silently loses registers. Each array therefore keeps a number there, its witness
+counter, and increments it periodically. A value lower than the array has written means that the witness was rolled
 back; a higher one means that the array was. In both cases the witness is not used until the peer confirms that it has
-not taken over any of the mirroring pairs, and the array has written a new generation. An array that was rolled back,
+not taken over any of the mirroring pairs, and the array has written a new counter. An array that was rolled back,
 and cannot connect, marks its replicas as rolled back instead.
 
-A connection handles every earlier rollback, but the witness may keep or repeat a higher generation from before it. The
+A connection handles every earlier rollback, but the witness may keep or repeat a higher counter from before it. The
 record therefore also has the array's generation number (``storage_model.pair.generation``), which each connection
 raises above all that the peer has received. A record with a lower one marks no replica.
 
-The arrays exchange their generations in heartbeats. An array uses a witness only if it finds the peer's generation
+The arrays exchange their counters in heartbeats. An array uses a witness only if it finds the peer's counter
 there too, because the peer could otherwise win the same tiebreak at another witness. A change of the
 configured endpoints needs a stronger check (see below).
 
-A backup can be too recent for the peer's generation to reveal it, and the peer could then win a register again. The
+A backup can be too recent for the peer's counter to reveal it, and the peer could then win a register again. The
 winner of a tiebreak therefore restores its claims at each poll, until the pairs have reconnected. An array that has
 been away from the witness leaves it time for that: it claims nothing for ``WITNESS_RETURN_POLLS`` polls.
 
-An array that has replaced its peer overwrites the generation of the retired one, which then cannot write any register.
+An array that has replaced its peer overwrites the counter of the retired one, which then cannot write any register.
 
 All records are signed (``target.replication.witness.signed_store``). A false register has no winner.
 
 Keys contain the arrays' random identities, not their serial numbers, so that installations can share one etcd.
 
-Witness generations alone cannot keep two arrays from using different witnesses while the witness is being replaced.
+Witness counters alone cannot keep two arrays from using different witnesses while the witness is being replaced.
 The new witness may be a copy of the old one, or have been used before, and
-then holds plausible generations of both arrays. An array that is configured with a new endpoint therefore uses no
+then holds plausible counters of both arrays. An array that is configured with a new endpoint therefore uses no
 register until it has *verified* the witness:
 
 1. Before its first write there, it durably records that it has no verified witness.
-2. It sees the peer's generation increase there, which proves that the peer writes to this witness now.
+2. It sees the peer's counter increase there, which proves that the peer writes to this witness now.
 3. The peer then confirms that it has not taken over, so no result at the previous witness matters.
 
 Of two arrays with different witnesses, the one that changed last cannot pass step 2, whatever the order of reloads,
@@ -49,7 +49,7 @@ from storage_model.pair.timeouts import (
     WITNESS_FAST_POLLS,
     WITNESS_MAX_FAILED_POLLS,
     WITNESS_POLL_INTERVAL_SECONDS,
-    WITNESS_POLLS_PER_GENERATION,
+    WITNESS_POLLS_PER_INCREMENT,
     WITNESS_RETURN_POLLS,
 )
 from storage_model.site_names import SiteNames
@@ -86,7 +86,7 @@ class WitnessBinding:
         self._verified = store.load_witness_endpoints()
         self._endpoints = frozenset[str]()
         self._changes = 0
-        self._first_peer_generation: int | None = None
+        self._first_peer_counter: int | None = None
 
     @property
     def is_verified(self) -> bool:
@@ -104,23 +104,23 @@ class WitnessBinding:
         self.restart()
 
     def restart(self) -> None:
-        """Discard the peer's generation that a verification in progress has seen."""
-        self._first_peer_generation = None
+        """Discard the peer's counter that a verification in progress has seen."""
+        self._first_peer_counter = None
 
     async def prepare_write(self) -> None:
-        """Do step 1. Call this immediately before writing a generation. Raises VolumeError."""
+        """Do step 1. Call this immediately before writing a counter. Raises VolumeError."""
         if self._verified is None and self._endpoints:
             await self._save(self._endpoints)
         if self._verified and not self.is_verified:
             await self._save(frozenset())
 
-    async def verify(self, peer_generation: int, confirm_mirroring: Callable[[], Awaitable[bool]]) -> None:
-        """Try steps 2 and 3 with the peer's generation that was just read from the witness. Raises VolumeError."""
+    async def verify(self, peer_counter: int, confirm_mirroring: Callable[[], Awaitable[bool]]) -> None:
+        """Try steps 2 and 3 with the peer's counter that was just read from the witness. Raises VolumeError."""
         endpoints = self._endpoints
         changes = self._changes
-        if self._first_peer_generation is None:
-            self._first_peer_generation = peer_generation
-        elif peer_generation > self._first_peer_generation and await confirm_mirroring() and changes == self._changes:
+        if self._first_peer_counter is None:
+            self._first_peer_counter = peer_counter
+        elif peer_counter > self._first_peer_counter and await confirm_mirroring() and changes == self._changes:
             await self._save(endpoints)
             log.info("witness: both arrays use %s; it can now decide tiebreaks", ", ".join(sorted(endpoints)))
 
@@ -129,13 +129,13 @@ class WitnessBinding:
         self._verified = endpoints
 
 
-class WitnessGenerationStore(BindingStore, Protocol):
-    """Local persistent storage for the array's witness generation."""
+class WitnessCounterStore(BindingStore, Protocol):
+    """Local persistent storage for the array's witness counter."""
 
-    def load_witness_generation(self) -> int: ...
+    def load_witness_counter(self) -> int: ...
 
-    async def save_witness_generation(self, generation: int) -> None:
-        """Durably store the witness generation. Raises VolumeError."""
+    async def save_witness_counter(self, counter: int) -> None:
+        """Durably store the witness counter. Raises VolumeError."""
         ...
 
 
@@ -178,14 +178,14 @@ class LocalArray(Protocol):
         ...
 
 
-class _GenerationRecord(NamedTuple):
-    """The text of an array's generation key: its witness generation, and its generation number at that time."""
+class _CounterRecord(NamedTuple):
+    """The text of an array's counter key: its witness counter, and its generation number at that time."""
 
     witness: int = 0
     link: int = 0
 
     @classmethod
-    def parse(cls, found: Record) -> "_GenerationRecord":
+    def parse(cls, found: Record) -> "_CounterRecord":
         """Return the numbers of ``found``, or zeros if it is absent, false or a retirement."""
         witness, _, link = (found.text or "").partition("/")
         return cls(int(witness), int(link)) if witness.isdecimal() and link.isdecimal() else cls()
@@ -197,19 +197,19 @@ class _GenerationRecord(NamedTuple):
 class WitnessTrust(Enum):
     """Whether the witness can be trusted, or whether it or this array was restored from a backup.
 
-    This is found by comparing this array's counter (generation) at the witness with the locally stored copy.
+    This is found by comparing this array's counter at the witness with the locally stored copy.
     """
 
     UNKNOWN = "not reached yet"
     TRUSTED = "trusted"
     WITNESS_ROLLED_BACK = "data lost: it was restored from a backup or replaced"
-    ARRAY_ROLLED_BACK = "generation is ahead of the local state: this array was rolled back"
+    ARRAY_ROLLED_BACK = "counter is ahead of the local state: this array was rolled back"
 
 
 class WitnessRegisters:
     """The write-once registers at the witness that decide tiebreaks, with detection of a restored witness.
 
-    A register is written only if this array's counter (generation) at the witness has the expected value.
+    A register is written only if this array's counter at the witness has the expected value.
     Before an untrusted witness is used again, the peer must confirm that it has not taken over.
 
     ``is_usable_by_peer`` is the peer's report of its :attr:`is_usable`.
@@ -218,39 +218,39 @@ class WitnessRegisters:
     def __init__(
         self,
         store: SignedStore,
-        generation_store: WitnessGenerationStore,
+        counter_store: WitnessCounterStore,
         array: LocalArray,
         sites: SiteNames,
         random_name: Callable[[], str],
         sleep: Callable[[float], Awaitable[None]],
     ) -> None:
         self._store = store
-        self._generation_store = generation_store
+        self._counter_store = counter_store
         self._array = array
-        self._generation_key = _generation_key(store.identity)
+        self._counter_key = _counter_key(store.identity)
         self._sites = sites
         self._random_name = random_name
         self._sleep = sleep
-        self._binding = WitnessBinding(generation_store)
+        self._binding = WitnessBinding(counter_store)
         self._fast_polls = 0  # remaining
-        self._max_generation = generation_store.load_witness_generation()
-        """The highest generation that this array has tried to write to the witness. That write may not have arrived."""
-        self._min_generation = max(1, self._max_generation - 1)
-        """The lowest generation that the witness can have unless it was rolled back."""
+        self._max_counter = counter_store.load_witness_counter()
+        """The highest counter that this array has tried to write to the witness. That write may not have arrived."""
+        self._min_counter = max(1, self._max_counter - 1)
+        """The lowest counter that the witness can have unless it was rolled back."""
         self._last_read = Record()
         self._polls_until_claim = WITNESS_RETURN_POLLS
         """The successful polls for which this array still waits, in case the peer has won while it was away."""
         self._failed_polls = 0
         self._last_error = ""  # of the most recent failed poll
         self._trust = WitnessTrust.UNKNOWN
-        self._peer_generation = 0
-        """The witness generation that the peer last reported; 0 if it has no trusted witness."""
-        self._min_peer_generation = 1
-        """The lowest generation that the peer has at its own witness, once it has enrolled there."""
+        self._peer_counter = 0
+        """The witness counter that the peer last reported; 0 if it has no trusted witness."""
+        self._min_peer_counter = 1
+        """The lowest counter that the peer has at its own witness, once it has enrolled there."""
         self._is_same_witness = True
-        """False if the peer reports a generation that has not been found at this array's witness."""
+        """False if the peer reports a counter that has not been found at this array's witness."""
         self._is_peer_enrolled = False
-        """True if the last poll found the peer's generation."""
+        """True if the last poll found the peer's counter."""
         self._has_logged_mismatch = self._has_logged_distrust = self._is_enrolling = self._is_healthy = False
         self.is_usable_by_peer = False
 
@@ -265,9 +265,9 @@ class WitnessRegisters:
         return self.is_usable and not self._failed_polls
 
     @property
-    def generation(self) -> int:
-        """This array's witness generation, to send in heartbeats; 0 if the witness is not trusted."""
-        return _parse_generation(self._last_read) if self._trust is WitnessTrust.TRUSTED else 0
+    def counter(self) -> int:
+        """This array's witness counter, to send in heartbeats; 0 if the witness is not trusted."""
+        return _parse_counter(self._last_read) if self._trust is WitnessTrust.TRUSTED else 0
 
     @property
     def unusable_reason(self) -> str:
@@ -292,20 +292,20 @@ class WitnessRegisters:
             self._is_healthy = False
             self._has_logged_distrust = True
 
-    def on_peer_heartbeat(self, generation: int, *, there: bool) -> None:
-        """Record the witness state from the peer's heartbeat: its generation, and whether it can use the witness."""
-        if generation and not self._peer_generation:
+    def on_peer_heartbeat(self, counter: int, *, there: bool) -> None:
+        """Record the witness state from the peer's heartbeat: its counter, and whether it can use the witness."""
+        if counter and not self._peer_counter:
             self._is_same_witness = False  # unverified, and so unusable, until the next poll
-        self._peer_generation = generation
+        self._peer_counter = counter
         self._polls_until_claim = 0  # the link shows a takeover
         self.is_usable_by_peer = there
-        self._min_peer_generation = generation or self._min_peer_generation
+        self._min_peer_counter = counter or self._min_peer_counter
 
     def set_peer_identity(self, identity: str) -> None:
         """Record the identity of a new peer. No pair has an arbiter at this point, so no register is in use."""
         self._store.peer_identity = identity
-        self._peer_generation = 0
-        self._min_peer_generation = 1
+        self._peer_counter = 0
+        self._min_peer_counter = 1
         self._is_peer_enrolled = self.is_usable_by_peer = False
         self._binding.restart()
 
@@ -338,15 +338,15 @@ class WitnessRegisters:
         """Like :meth:`set_if_absent`, for a register that decides no tiebreak, and so has no winner to wait for."""
         if not self._can_use_registers:
             return None
-        expected = self._last_read.text or ""  # copy: the generation may advance during the request
+        expected = self._last_read.text or ""  # copy: the counter may advance during the request
         try:
-            guard, found = await self._store.create_guarded(self._key(register), value, self._generation_key, expected)
+            guard, found = await self._store.create_guarded(self._key(register), value, self._counter_key, expected)
         except StoreUnreachable as error:
             log.debug("witness: %s", error)
             return None
         if guard.text == expected:
             return found.text
-        self._update_trust(guard)  # a delayed generation write of this array may have arrived
+        self._update_trust(guard)  # a delayed counter write of this array may have arrived
         return None
 
     def _key(self, register: str) -> str:
@@ -369,13 +369,13 @@ class WitnessRegisters:
     async def poll_forever(self) -> None:
         """Check periodically that the witness is reachable and has not been restored from a backup, until cancelled.
 
-        This array also increments its counter (generation) there regularly, so that a restore can be detected.
+        This array also increments its counter there regularly, so that a restore can be detected.
         """
         polls = 0
         while True:
             # After a failure, test a write, because a full etcd still serves reads.
-            is_due = polls % WITNESS_POLLS_PER_GENERATION == 0 or self._failed_polls > 0
-            is_peer_verifying = self._fast_polls > 0 or (self._peer_generation > 0 and not self.is_usable_by_peer)
+            is_due = polls % WITNESS_POLLS_PER_INCREMENT == 0 or self._failed_polls > 0
+            is_peer_verifying = self._fast_polls > 0 or (self._peer_counter > 0 and not self.is_usable_by_peer)
             await self._poll(advance=is_due or is_peer_verifying)
             polls = polls + 1
             self._fast_polls = max(0, self._fast_polls - 1)
@@ -391,7 +391,7 @@ class WitnessRegisters:
 
     async def _poll(self, *, advance: bool) -> None:
         try:
-            found = await self._store.read(self._generation_key)
+            found = await self._store.read(self._counter_key)
             if await self._detect_retirement(found):
                 return
             self._update_trust(found)
@@ -401,7 +401,7 @@ class WitnessRegisters:
             if not enroll and self._shows_own_rollback(found):
                 await self._record_own_rollback(found)
             if enroll or (advance and self._trust is WitnessTrust.TRUSTED):
-                await self._advance_generation(enroll=enroll)
+                await self._advance_counter(enroll=enroll)
             await self._check_same_witness()
         except (StoreUnreachable, VolumeError) as error:
             self._failed_polls = self._failed_polls + 1
@@ -423,18 +423,18 @@ class WitnessRegisters:
 
         Raises StoreUnreachable or VolumeError.
         """
-        found = await self._store.read(self._generation_key)
+        found = await self._store.read(self._counter_key)
         if not await self._detect_retirement(found):
             await self._publish_retirements(is_full=True)
         return self._shows_own_rollback(found)
 
     def _shows_own_rollback(self, found: Record) -> bool:
         """Return True if ``found`` is from a later state of this array, and no connection has handled that yet."""
-        record = _GenerationRecord.parse(found)
-        return record.witness > self._max_generation and record.link >= self._array.generation.own
+        record = _CounterRecord.parse(found)
+        return record.witness > self._max_counter and record.link >= self._array.generation.own
 
-    async def read_peer_generation(self) -> int:
-        """Return the peer's witness generation, or 0 if it may not increment that here. Raises StoreUnreachable.
+    async def read_peer_counter(self) -> int:
+        """Return the peer's witness counter, or 0 if it may not increment that here. Raises StoreUnreachable.
 
         A rollback of this array does not matter, because the peer's record is its own.
         """
@@ -444,14 +444,14 @@ class WitnessRegisters:
             or not self._binding.is_verified
         ):
             return 0
-        return _parse_generation(await self._store.read(_generation_key(self._store.peer_identity)))
+        return _parse_counter(await self._store.read(_counter_key(self._store.peer_identity)))
 
     async def _detect_retirement(self, found: Record) -> bool:
-        """Stop serving hosts, and return True, if the record of this array's generation key shows its retirement."""
+        """Stop serving hosts, and return True, if the record of this array's counter key shows its retirement."""
         if found.text != _retirement(by=self._store.peer_identity):
             return False
         if self._array.is_linked:  # an array refuses the link of a peer that it has retired
-            self._store.report_false_record(self._generation_key)
+            self._store.report_false_record(self._counter_key)
             return False
         self._trust = WitnessTrust.UNKNOWN
         self._is_healthy = False
@@ -459,80 +459,80 @@ class WitnessRegisters:
         return True
 
     async def _publish_retirements(self, *, is_full: bool) -> None:
-        """Overwrite the generation of the last retired peer or, with ``is_full``, those of all retired peers.
+        """Overwrite the counter of the last retired peer or, with ``is_full``, those of all retired peers.
 
         This is repeated, because the witness may lose its data, and a retired array may win a compare-and-set.
         """
         retired = self._array.retired_peers
         for identity in retired if is_full else retired[-1:]:
-            await self._store.overwrite(_generation_key(identity), _retirement(by=self._store.identity))
+            await self._store.overwrite(_counter_key(identity), _retirement(by=self._store.identity))
 
-    async def _restore_claims(self, generation: Record) -> None:
+    async def _restore_claims(self, counter: Record) -> None:
         """Write the registers that this array has won again, if the witness has lost them. It need not be trusted.
 
-        Without a ``generation`` of this array at the witness, the peer cannot use any register there.
+        Without a ``counter`` of this array at the witness, the peer cannot use any register there.
         """
         claims = {self._key(register): value for register, value in self._array.list_won_registers().items()}
-        if not claims or generation.text is None:
+        if not claims or counter.text is None:
             return
         records = await gather(*map(self._store.read, claims))
         lost = [key for key, record in zip(claims, records, strict=True) if record.value is None]
-        guard = self._generation_key, generation.text
+        guard = self._counter_key, counter.text
         await gather(*(self._store.create_guarded(key, claims[key], *guard) for key in lost))
 
     async def _record_own_rollback(self, found: Record) -> None:
-        """Adopt the generation ``found`` once the replicas are marked, so that a later takeover is not marked again."""
+        """Adopt the counter ``found`` once the replicas are marked, so that a later takeover is not marked again."""
         if await self._array.on_rolled_back():
-            generation = _parse_generation(found)
-            await self._generation_store.save_witness_generation(generation)
-            self._max_generation = generation
+            counter = _parse_counter(found)
+            await self._counter_store.save_witness_counter(counter)
+            self._max_counter = counter
             self._update_trust(found)
 
     async def _check_same_witness(self) -> None:
-        is_reported = bool(self._peer_generation)
-        expected = self._min_peer_generation
-        found = await self._store.read(_generation_key(self._store.peer_identity))
-        self._is_peer_enrolled = _parse_generation(found) >= expected
+        is_reported = bool(self._peer_counter)
+        expected = self._min_peer_counter
+        found = await self._store.read(_counter_key(self._store.peer_identity))
+        self._is_peer_enrolled = _parse_counter(found) >= expected
         self._is_same_witness = self._is_peer_enrolled or not is_reported
         is_mismatch = not self._is_same_witness and not self._fast_polls  # the peer may be about to follow
         if is_mismatch and not self._has_logged_mismatch:
             log.error(f"witness: {_MISMATCH_MESSAGE}", self._sites.peer)
         self._has_logged_mismatch = is_mismatch
         if self._trust is WitnessTrust.TRUSTED and not self._binding.is_verified:
-            await self._binding.verify(_parse_generation(found), self._confirm_with_peer)
+            await self._binding.verify(_parse_counter(found), self._confirm_with_peer)
 
-    async def _advance_generation(self, *, enroll: bool) -> None:
-        """Increment this array's counter (generation) at the witness, after saving the new value locally.
+    async def _advance_counter(self, *, enroll: bool) -> None:
+        """Increment this array's counter at the witness, after saving the new value locally.
 
         With ``enroll``, a missing or unexpected value is overwritten, which makes the witness trusted again. That is
         safe because the peer has just confirmed that it has not taken over, so no lost tiebreak result matters.
         """
-        found = _parse_generation(self._last_read)
-        generation = max(
-            self._max_generation + (enroll and not self._is_enrolling), found + 1
+        found = _parse_counter(self._last_read)
+        counter = max(
+            self._max_counter + (enroll and not self._is_enrolling), found + 1
         )  # reuse the number if the last write did not arrive
-        await self._generation_store.save_witness_generation(
-            generation
+        await self._counter_store.save_witness_counter(
+            counter
         )  # persist first: the array may crash after the witness has applied the write
-        self._max_generation = generation
+        self._max_counter = counter
         self._is_enrolling = enroll
         await self._binding.prepare_write()
-        text = _GenerationRecord(generation, self._array.generation.own).format()
-        self._update_trust(await self._store.replace(self._generation_key, self._last_read, text))
+        text = _CounterRecord(counter, self._array.generation.own).format()
+        self._update_trust(await self._store.replace(self._counter_key, self._last_read, text))
         if enroll and self._trust is WitnessTrust.TRUSTED and self._binding.is_verified:
             log.info("witness: enrolled; it can now decide tiebreaks")
 
     def _update_trust(self, found: Record) -> None:
         self._last_read = found
-        number = _parse_generation(found)
-        if number > self._max_generation:
+        number = _parse_counter(found)
+        if number > self._max_counter:
             self._trust = WitnessTrust.ARRAY_ROLLED_BACK
-        elif not number and self._min_generation == 1:
+        elif not number and self._min_counter == 1:
             self._trust = WitnessTrust.UNKNOWN
         else:
-            self._trust = WitnessTrust.TRUSTED if number >= self._min_generation else WitnessTrust.WITNESS_ROLLED_BACK
+            self._trust = WitnessTrust.TRUSTED if number >= self._min_counter else WitnessTrust.WITNESS_ROLLED_BACK
         if self._trust is WitnessTrust.TRUSTED:
-            self._min_generation = max(self._min_generation, number)
+            self._min_counter = max(self._min_counter, number)
             self._has_logged_distrust = False
             self._is_enrolling = False
         elif self._trust is not WitnessTrust.UNKNOWN and not self._has_logged_distrust:
@@ -540,7 +540,7 @@ class WitnessRegisters:
             log.warning(f"witness: {_UNTRUSTED_MESSAGE}", self._trust.value)
 
 
-def _generation_key(identity: str) -> str:
+def _counter_key(identity: str) -> str:
     return f"pairvol/mark/{identity}"
 
 
@@ -548,5 +548,5 @@ def _retirement(*, by: str) -> str:
     return f"retired by {by}"
 
 
-def _parse_generation(found: Record) -> int:
-    return _GenerationRecord.parse(found).witness
+def _parse_counter(found: Record) -> int:
+    return _CounterRecord.parse(found).witness

@@ -149,7 +149,7 @@ async def test_requests_do_not_pile_up_behind_a_stalled_disk(
 
 
 @pytest.mark.parametrize("limit", ["MAX_KEYS", "MAX_DATABASE_BYTES"])
-async def test_full_witness_also_rejects_generations(limit: str, store: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_full_witness_also_rejects_counters(limit: str, store: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the arrays would report protection, although the next tiebreak fails."""
     monkeypatch.setattr(key_file, limit, 2 if limit == "MAX_KEYS" else 1 << 16)
     await store.compare_and_swap("mark", None, "x" * (1 << 15))  # the outline of a catalog has this size
@@ -166,7 +166,7 @@ async def test_full_witness_also_rejects_generations(limit: str, store: Etcd, mo
 async def test_restored_witness_does_not_let_the_loser_win_too(
     copy: Callable[[Path, Path], object], is_in_place: bool, witness: WitnessServer, store: Etcd, tmp_path: Path
 ) -> None:
-    """The backup has the loser's latest generation, so that array cannot detect the restore."""
+    """The backup has the loser's latest counter, so that array cannot detect the restore."""
     file = tmp_path / "witness" / key_file.FILE_NAME
     backup = tmp_path / "backup"
     with pytest.MonkeyPatch.context() as patch:
@@ -271,10 +271,10 @@ def test_copy_that_is_moved_into_place_is_not_trusted(tmp_path: Path) -> None:
     live = tmp_path / "live"
     backup = tmp_path / "backup"
     with closing(KeyDatabase(live)) as file:
-        file.save({b"generation": b"1"})
+        file.save({b"counter": b"1"})
     shutil.copytree(live, backup)
     with closing(KeyDatabase(live)) as file:
-        assert file.keys == {b"generation": b"1"}
+        assert file.keys == {b"counter": b"1"}
         file.save({b"winner": b"paris"})
     shutil.rmtree(live)
     backup.rename(live)

@@ -122,7 +122,7 @@ async def test_restored_primary_serves_nothing_until_a_takeover_accepts_the_loss
     await berlin.stop()
     key = f"pairvol/mark/{read_identity(berlin)}"
     shutil.copytree(berlin.state, tmp_path / "backup")
-    for _ in range(2):  # the backup may have a generation that had not reached the witness yet
+    for _ in range(2):  # the backup may have a counter that had not reached the witness yet
         before = await witness.read(key)
         await berlin.start()
         await until_changed(witness, key, before)

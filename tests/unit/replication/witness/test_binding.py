@@ -11,7 +11,7 @@ from storage_model.site_names import SiteNames
 from target.replication.witness.registers import WitnessRegisters
 from target.replication.witness.signed_store import SignedStore
 from target.replication.witness.store import ReplaceableWitness, StoreUnreachable
-from tests.support.witness_stores import FakeArray, GenerationStore, PlainSigner, Store
+from tests.support.witness_stores import CounterStore, FakeArray, PlainSigner, Store
 
 
 class _PollEnded(Exception):
@@ -23,13 +23,13 @@ async def _end_poll(seconds: float) -> None:
 
 
 class Site(FakeArray):
-    """One array. Each poll increments its generation."""
+    """One array. Each poll increments its counter."""
 
     def __init__(self, world: "World", identities: tuple[str, str]) -> None:
         super().__init__()
         self._world = world
         self._identities = identities
-        self._records = GenerationStore()
+        self._records = CounterStore()
         self.url = "old"
         self.restart()
 
@@ -64,7 +64,7 @@ class World:
 
     def exchange_heartbeats(self) -> None:
         for sender, receiver in ((self.a, self.b), (self.b, self.a)):
-            receiver.registers.on_peer_heartbeat(sender.registers.generation, there=sender.registers.is_usable)
+            receiver.registers.on_peer_heartbeat(sender.registers.counter, there=sender.registers.is_usable)
 
     async def settle(self) -> bool:
         """Let both arrays poll a few times, and return whether both can use the witness."""

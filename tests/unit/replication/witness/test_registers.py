@@ -10,19 +10,19 @@ from storage_model.site_names import SiteNames
 from target.replication.witness.registers import WitnessRegisters
 from target.replication.witness.signed_store import SignedStore
 from target.replication.witness.store import GuardedResult, StoreUnreachable
-from tests.support.witness_stores import FORGED, FakeArray, GenerationStore, PlainSigner, Store
+from tests.support.witness_stores import FORGED, CounterStore, FakeArray, PlainSigner, Store
 
 ARRAYS = ("30095", "30096")
 PEER = ARRAYS[1]
 
 
 class Array(FakeArray):
-    """One array's witness client. Time advances only in :meth:`poll`, and each poll increments the generation."""
+    """One array's witness client. Time advances only in :meth:`poll`, and each poll increments the counter."""
 
     def __init__(self, store: Store, serial: str = ARRAYS[0], identities: tuple[str, str] = ARRAYS) -> None:
         super().__init__()
         self.store = store
-        self.generations = GenerationStore()
+        self.counters = CounterStore()
         self.serial = serial
         self.identities = identities
         self.start()
@@ -33,7 +33,7 @@ class Array(FakeArray):
         self._polled = asyncio.Event()
         self.witness = SignedStore(self.store, PlainSigner(self.serial), other)
         self.registers = WitnessRegisters(
-            self.witness, self.generations, self, SiteNames(), lambda: "register", self._sleep
+            self.witness, self.counters, self, SiteNames(), lambda: "register", self._sleep
         )
 
     async def _sleep(self, seconds: float) -> None:
@@ -90,15 +90,15 @@ async def test_witness_that_lost_data_is_unusable_until_the_arrays_reconnect(how
 async def test_witness_is_unusable_for_an_array_with_rolled_back_state() -> None:
     array = Array(Store(PEER))
     assert await array.poll()
-    old = array.generations.generation
+    old = array.counters.counter
     await array.poll()
-    array.generations.generation = old
+    array.counters.counter = old
     array.is_linked = False
     array.start()
     assert not await array.poll()
 
 
-async def test_lost_response_to_a_generation_update_is_not_data_loss() -> None:
+async def test_lost_response_to_a_counter_update_is_not_data_loss() -> None:
     array = Array(Store(PEER))
     assert await array.poll()
     array.store.drops_responses = True
@@ -107,8 +107,8 @@ async def test_lost_response_to_a_generation_update_is_not_data_loss() -> None:
     assert await array.poll()
 
 
-async def test_response_older_than_the_last_generation_is_not_data_loss() -> None:
-    """The response is in flight while the next poll increments the generation."""
+async def test_response_older_than_the_last_counter_is_not_data_loss() -> None:
+    """The response is in flight while the next poll increments the counter."""
     array = Array(Store(PEER))
     assert await array.poll()
     array.is_linked = False
@@ -133,8 +133,8 @@ async def test_full_witness_is_unusable_even_though_it_can_be_read(enrolled: boo
     assert not enrolled or await array.poll()
     array.store.compare_and_swap = refused  # type: ignore[method-assign]
     assert not await array.poll(5)
-    assert array.registers.generation == 0 and "space exceeded" in array.registers.unusable_reason
-    assert array.generations.generation == 1 + enrolled
+    assert array.registers.counter == 0 and "space exceeded" in array.registers.unusable_reason
+    assert array.counters.counter == 1 + enrolled
     del array.store.compare_and_swap
     array.is_linked = not enrolled
     array.start()
@@ -169,7 +169,7 @@ async def test_arrays_verify_that_they_use_the_same_witness(same: bool) -> None:
     other = Array(store if same else Store(), ARRAYS[1])
     await one.poll()
     await other.poll()
-    one.registers.on_peer_heartbeat(other.registers.generation, there=True)
+    one.registers.on_peer_heartbeat(other.registers.counter, there=True)
     assert one.registers.is_usable
     assert await one.registers.set_if_absent("r", one.serial) is None
     assert await one.poll() is same
@@ -177,14 +177,14 @@ async def test_arrays_verify_that_they_use_the_same_witness(same: bool) -> None:
 
 
 @pytest.mark.parametrize("has_restarted", [False, True])
-async def test_witness_without_the_peers_generation_decides_nothing(has_restarted: bool) -> None:
+async def test_witness_without_the_peers_counter_decides_nothing(has_restarted: bool) -> None:
     """The peer is cut off from the previous witness, but could reach it again and win there."""
     array = Array(Store(PEER))
     assert await array.poll()
     array.registers.on_peer_heartbeat(0, there=False)
     array.store.data = {}
     await array.poll()
-    assert array.registers.generation, "enrolled again"
+    assert array.registers.counter, "enrolled again"
     if has_restarted:
         array.start()
     assert not await array.poll()
@@ -258,7 +258,7 @@ async def test_retirement_counts_only_if_it_is_signed_and_the_link_is_down(
 
 
 @pytest.mark.parametrize(("prefix", "has_connected", "rollbacks"), [("", False, 1), ("", True, 0), (FORGED, False, 0)])
-async def test_later_generation_shows_a_rollback_unless_it_is_false_or_the_link_has_handled_that(
+async def test_later_counter_shows_a_rollback_unless_it_is_false_or_the_link_has_handled_that(
     prefix: str, has_connected: bool, rollbacks: int
 ) -> None:
     store = Store()
