@@ -136,7 +136,7 @@ def epoch_to_adopt(record: PairRecord, value: PairEpoch, serials: tuple[str, str
         is_current = own.wwid_holder == serial or record.prepared is not None if is_unpaired else True
         if value.wwid_holder != serial:
             return value
-        if not is_current or serial in record.rolled_back:
+        if not is_current or serial in record.quarantined:
             return PairEpoch(value.epoch + 1, wwid=value.wwid)
         if record.basis.wwid != value.wwid and record.pending_restore is not None:
             return PairEpoch(value.epoch + 1, wwid=record.basis.wwid, wwid_holder=serial)

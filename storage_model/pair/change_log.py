@@ -7,7 +7,7 @@ from storage_model.pair.tiebreak import is_p_vol_arbiter
 from storage_model.site_names import SiteNames
 
 _DATA_CAUSES = {
-    DataState.ROLLED_BACK: "this replica may have been restored to an earlier state",
+    DataState.QUARANTINED: "this replica may have been restored to an earlier state",
     DataState.FAILED: "the local disk has lost acknowledged writes",
     DataState.STALE: "{peer} has acknowledged writes that this replica lacks",
     DataState.UNKNOWN: "{peer} may have newer data",

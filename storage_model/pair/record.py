@@ -12,7 +12,7 @@ from enum import Enum
 from hashlib import sha256
 from typing import Annotated
 
-from msgspec import Meta
+from msgspec import Meta, field
 from msgspec.structs import force_setattr
 
 from storage_model.formats import Stored, Uint32, Unsigned, required
@@ -108,7 +108,7 @@ class PairEpoch(Stored, frozen=True):
     empty_at: str = ""
     """The serial number of the array that has replaced a lost one, until the resync to it starts; otherwise "".
 
-    Its replica counts as rolled back, and cannot be promoted or become the source even by force.
+    Its replica counts as quarantined, and cannot be promoted or become the source even by force.
     """
     should_rebuild: bool = False
     """True if the resync to the array ``empty_at`` starts automatically."""
@@ -246,8 +246,11 @@ class PairRecord(Stored, frozen=True):
 
     The request stated whether the S-VOL had writes of its own, so the S-VOL rejects further writes.
     """
-    rolled_back: tuple[str, ...] = ()
-    """The arrays that were restored to an earlier state (see ``generation``). Their replicas may lack any region.
+    quarantined: tuple[str, ...] = field(default=(), name="rolled_back")
+    """The arrays whose replicas may lack any region, and so serve no host and are a resync source only by force.
+
+    The causes are a rollback of the array (see ``generation``) or of its store, the replacement of either, an aborted
+    restore, and a takeover that the peer has overruled (see ``precedence``).
 
     In SMPL, it names the local array if that has lost its record of the pair. The volume then serves no host until the
     pair is created again.
@@ -304,7 +307,7 @@ class PairRecord(Stored, frozen=True):
     @property
     def has_sign_of_damage(self) -> bool:
         """True if either replica may have had wrong data that the dirty bitmap did not show."""
-        return bool(self.rolled_back or self.disk_failed or self.needs_rewrite or self.mismatches)
+        return bool(self.quarantined or self.disk_failed or self.needs_rewrite or self.mismatches)
 
     @property
     def basis(self) -> PairEpoch:
@@ -370,7 +373,7 @@ class PairRecord(Stored, frozen=True):
 
     def can_hand_over(self, serial: str) -> bool:
         """Return True if the peer of the array ``serial`` is known to have all acknowledged writes."""
-        is_consistent = self.was_in_sync and not self.rolled_back and not self.committed.superseded
+        is_consistent = self.was_in_sync and not self.quarantined and not self.committed.superseded
         return is_consistent and serial not in self.ahead and all(each == serial for each in self.disk_failed)
 
     def awaits_handshake(self, serial: str) -> bool:
@@ -399,11 +402,11 @@ class PairRecord(Stored, frozen=True):
         return self.committed.is_restored and self.committed.p_serial == serial and not self.is_restoring
 
     def may_lack_data(self, serial: str) -> bool:
-        """Return True if the replica at the array ``serial`` is superseded, stale, inconsistent or rolled back."""
+        """Return True if the replica at the array ``serial`` is superseded, stale, inconsistent or quarantined."""
         committed = self.committed
         own_side = Side.P_VOL if serial == committed.p_serial else Side.S_VOL
         is_restoring = self.is_restoring and own_side is Side.P_VOL
-        is_consistent = self.is_complete(serial) and serial not in self.rolled_back and not is_restoring
+        is_consistent = self.is_complete(serial) and serial not in self.quarantined and not is_restoring
         is_stale = (own_side is Side.S_VOL or not committed.superseded) and self.is_stale(serial)
         return not is_consistent or is_stale or committed.superseded == serial
 
@@ -490,14 +493,14 @@ def fence_record(record: PairRecord, peer_serial: str) -> PairRecord:
     return replace(suspend_record(record, 0), ahead=ahead, is_peer_ahead_assumed=is_assumed)
 
 
-def with_rolled_back(record: PairRecord, serial: str) -> PairRecord:
-    """Return a copy of ``record`` in which the replica at the array ``serial`` is rolled back."""
-    return replace(record, rolled_back=tuple(sorted({*record.rolled_back, serial})))
+def with_quarantined(record: PairRecord, serial: str) -> PairRecord:
+    """Return a copy of ``record`` in which the replica at the array ``serial`` is quarantined."""
+    return replace(record, quarantined=tuple(sorted({*record.quarantined, serial})))
 
 
 def with_new_store(record: PairRecord, serial: str) -> PairRecord:
-    """Return ``record`` noting that the rolled-back replica at ``serial`` has a new store, not worth comparing."""
-    return replace(record, has_new_store=True) if serial in record.rolled_back else record
+    """Return ``record`` noting that the quarantined replica at ``serial`` has a new store, not worth comparing."""
+    return replace(record, has_new_store=True) if serial in record.quarantined else record
 
 
 def with_disk_failed(record: PairRecord, serials: Collection[str]) -> PairRecord:
@@ -527,7 +530,7 @@ def with_swap_in_doubt(record: PairRecord) -> PairRecord:
 def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
     """Return the record that results from committing ``value``. It has no prepared epoch.
 
-    ``rolled_back`` stays set until an operator names the resync source, takes over, or deletes the pair. An epoch that
+    ``quarantined`` stays set until an operator names the resync source, takes over, or deletes the pair. An epoch that
     was proposed in PAIR does not resume mirroring if a fault has since suspended the pair. If it also moves the
     P-VOL of a pair with an arbiter, the new P-VOL is fenced, because the old one may still win the witness. So is a
     new P-VOL whose disk has failed since the proposal, because only the old one has reliable data.
@@ -543,9 +546,9 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
         return replace(record, committed=value, prepared=None)
     is_unresolved = value.state in SUSPENDED_STATES and not value.superseded
     stays_unpaired = value.state is record.state is PairState.SMPL
-    rolled_back = record.rolled_back if is_unresolved or stays_unpaired else ()
+    quarantined = record.quarantined if is_unresolved or stays_unpaired else ()
     if value.empty_at:
-        rolled_back = tuple(sorted({*rolled_back, value.empty_at}))
+        quarantined = tuple(sorted({*quarantined, value.empty_at}))
     # A takeover abandons the superseded replica's own writes, but the record still shows that they exist.
     is_psue = value.state is PairState.PSUE
     stays_suspended = is_psue or value.state is record.state is PairState.PSUS
@@ -561,7 +564,7 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
         value,
         value.state,
         was_in_sync=_starts_in_sync(record, value),
-        rolled_back=rolled_back,
+        quarantined=quarantined,
         disk_failed=_remaining_disk_failures(record, value),
         needs_rewrite=needs_rewrite and awaits_copy,
         has_new_store=has_new_store and awaits_copy,

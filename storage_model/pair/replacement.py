@@ -10,7 +10,7 @@ they lacked; only a resync or a takeover does.
 
 from dataclasses import replace
 
-from storage_model.pair.record import PairRecord, fence_record, next_unused_epoch, with_rolled_back
+from storage_model.pair.record import PairRecord, fence_record, next_unused_epoch, with_quarantined
 from storage_model.pair.states import PairState, Side
 from storage_model.pair.tiebreak import is_failover_ready
 
@@ -48,7 +48,7 @@ def with_empty_peer(record: PairRecord, serials: tuple[str, str], *, rebuild: bo
         size_bytes=record.required_bytes,
     )
     return replace(
-        with_rolled_back(record, peer_serial),
+        with_quarantined(record, peer_serial),
         committed=value,
         state=value.state,
         prepared=None,

@@ -74,8 +74,8 @@ class PairIdentity:
 class DataState(Enum):
     """The condition of the replica's data. If several apply, the first one listed is used."""
 
-    ROLLED_BACK = auto()
-    """The replica was restored to an earlier state, for example from a backup. Hosts cannot use it."""
+    QUARANTINED = auto()
+    """The replica was rolled back, replaced or overruled, or its record is lost. Hosts cannot use it."""
     RESTORING = auto()
     """A forced takeover is restoring the replica's resync image. Hosts cannot use the replica."""
     FAILED = auto()
@@ -189,8 +189,8 @@ def compute_replica_state(
 
 
 def _data_state(record: PairRecord, serial: str, role: PairRole) -> DataState:
-    if serial in record.rolled_back:
-        return DataState.ROLLED_BACK
+    if serial in record.quarantined:
+        return DataState.QUARANTINED
     if record.is_restoring:
         return DataState.RESTORING
     if serial in record.disk_failed:

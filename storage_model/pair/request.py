@@ -21,7 +21,7 @@ from storage_model.pair.record import (
     PairSettings,
     derive_wwid,
     next_unused_epoch,
-    with_rolled_back,
+    with_quarantined,
 )
 from storage_model.pair.resync_image import is_partly_overwritten
 from storage_model.pair.states import TRANSITIONS, FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
@@ -179,7 +179,7 @@ def _is_in_service(record: PairRecord, request: PairRequest) -> bool:
     has armed it, it is also armed after the loss of a replica.
     """
     committed = record.basis
-    has_lost_replica = request.verb is PairVerb.TAKEOVER or bool(record.rolled_back)
+    has_lost_replica = request.verb is PairVerb.TAKEOVER or bool(record.quarantined)
     return committed.should_arm or committed.owner is not None or (record.state is PairState.PSUS and has_lost_replica)
 
 
@@ -188,7 +188,7 @@ def needs_new_wwid(record: PairRecord, source: Side, *, is_quorum: bool, is_spli
 
     The data then stops continuing its history, and only a new WWID stops the hosts that know it on all their paths.
     As in a takeover, a source that only may be stale keeps the WWID. So does a quorum disk, which its cluster must not
-    lose, unless a replica was rolled back or replaced. ``is_split_brain`` is True if a superseded replica has writes.
+    lose, unless a replica is quarantined. ``is_split_brain`` is True if a superseded replica has writes.
     """
     committed = record.committed
     pending = record.pending_restore
@@ -197,16 +197,16 @@ def needs_new_wwid(record: PairRecord, source: Side, *, is_quorum: bool, is_spli
     def names_source(serials: Iterable[str]) -> bool:
         return any((each == committed.p_serial) is is_p_vol for each in serials)
 
-    if is_quorum and not record.rolled_back:
+    if is_quorum and not record.quarantined:
         return False
     is_complete = record.was_in_sync or committed.source is source
-    if not is_complete or names_source(record.rolled_back) or committed.is_survivor_stale:
+    if not is_complete or names_source(record.quarantined) or committed.is_survivor_stale:
         return True
     if is_p_vol and committed.superseded:
         return is_split_brain and record.basis.wwid == committed.wwid and not committed.has_new_wwid
     if is_p_vol:
         return record.is_known_stale(committed.p_serial)
-    if pending is not None and pending.is_aborted and committed.p_serial in record.rolled_back:
+    if pending is not None and pending.is_aborted and committed.p_serial in record.quarantined:
         return pending.was_peer_stale
     return committed.p_serial in record.ahead or committed.has_new_wwid or names_source(record.disk_failed)
 
@@ -215,7 +215,7 @@ def needs_new_wwid_without(record: PairRecord, serial: str) -> bool:
     """Return :func:`needs_new_wwid` for the resync that follows if the local array ``serial`` gives up its replica."""
     source = Side.S_VOL if record.committed.p_serial == serial else Side.P_VOL
     is_split_brain = record.committed.superseded == serial and serial in record.ahead
-    return needs_new_wwid(with_rolled_back(record, serial), source, is_quorum=False, is_split_brain=is_split_brain)
+    return needs_new_wwid(with_quarantined(record, serial), source, is_quorum=False, is_split_brain=is_split_brain)
 
 
 def _with_new_wwid(value: PairEpoch) -> PairEpoch:
@@ -389,16 +389,16 @@ def _spreads_half_copy(record: PairRecord, request: PairRequest, good: Side) -> 
 
 def _is_unfinished_copy(record: PairRecord, serial: str) -> bool:
     """Return True if a copy to the replica at the array ``serial`` was interrupted, or has yet to fill a new store."""
-    return is_partly_overwritten(record, serial) or (record.has_new_store and serial in record.rolled_back)
+    return is_partly_overwritten(record, serial) or (record.has_new_store and serial in record.quarantined)
 
 
 def _check_resync_source(record: PairRecord, request: PairRequest, good: Side, p_vol_written: bool) -> None:
-    """Raise PairRefused if the resync source ``good`` is rolled back, inconsistent or has lost writes."""
+    """Raise PairRefused if the resync source ``good`` is quarantined, inconsistent or has lost writes."""
     committed = record.committed
     if committed.is_survivor_stale and request.claim is None:
         raise PairRefused(Refusal.STALE)  # the lost array's volumes may still be recoverable
-    rolled_back = {Side.P_VOL if serial == committed.p_serial else Side.S_VOL for serial in record.rolled_back}
-    if good in rolled_back and (len(rolled_back) == 1 or request.good_side is Side.NONE):
+    quarantined = {Side.P_VOL if serial == committed.p_serial else Side.S_VOL for serial in record.quarantined}
+    if good in quarantined and (len(quarantined) == 1 or request.good_side is Side.NONE):
         raise PairRefused(Refusal.ROLLED_BACK, f"the {good.label}")
     unfinished = not record.was_in_sync and (record.state is PairState.PSUE or p_vol_written)
     if unfinished and good is not committed.source:
@@ -418,7 +418,7 @@ def make_takeover_epoch(
     The peer's replica becomes superseded: when the peer adopts the epoch, it has an S-VOL in PSUE until a resync names
     the source.
 
-    Raises PairRefused if the local replica is known to be superseded, stale, inconsistent or rolled back, or has lost
+    Raises PairRefused if the local replica is known to be superseded, stale, inconsistent or quarantined, or has lost
     writes, unless ``request.force`` is set. In that case the volume gets a new WWID, because a host with paths to both
     arrays would otherwise continue on old data without an error. A replica that only may be stale is accepted and keeps
     the WWID; with ``request.force``, it is treated as stale. A replica whose image is among ``request.images`` is
@@ -466,7 +466,7 @@ def _hands_split_disk_to_rival(record: PairRecord, request: PairRequest) -> bool
     former = record.committed.owner
     if former is None or request.claim is None or request.claim.initiator_name == former.nexus.initiator_name:
         return False
-    is_intact = record.was_in_sync and not (record.rolled_back or record.disk_failed)
+    is_intact = record.was_in_sync and not (record.quarantined or record.disk_failed)
     return record.state is PairState.PSUS and is_intact
 
 

@@ -32,7 +32,7 @@ def is_partly_overwritten(record: PairRecord, serial: str) -> bool:
 
 def describe_damage(record: PairRecord, serial: str) -> str:
     """Return the reason, other than a copy, why the local replica's data is doubtful, or ""."""
-    if serial in record.rolled_back:
+    if serial in record.quarantined:
         return "the replica was rolled back or replaced"
     return "the disk has lost writes" if serial in record.disk_failed else ""
 

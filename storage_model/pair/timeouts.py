@@ -148,7 +148,7 @@ array then serves its replicas, except for primaries that must wait for the peer
 instead rejects commands until the peer answers."""
 ROLLBACK_LINK_WAIT_SECONDS: Final = 4.0
 """Time for which a starting array waits for the link if the witness shows that it was rolled back. Without the link, it
-then marks its replicas as rolled back, which only a full resync or a forced takeover ends."""
+then marks its replicas as quarantined, which only a full resync or a forced takeover ends."""
 TAKEOVER_POLL_SECONDS: Final = 0.5
 """Interval at which a disconnected pair reads and updates its takeover logs at the witness. After a forced takeover,
 both arrays may accept writes for two intervals."""

@@ -219,9 +219,9 @@ class PeerStatusFlag(IntFlag):
     """The sender's replica has acknowledged writes that were not sent to the receiver."""
     NOTHING_PREPARED = 2
     """The sender has no prepared (in-doubt) epoch, and will not vote on a proposal from an earlier connection."""
-    SENDER_ROLLED_BACK = 4
-    """The sender's replica has been rolled back to an earlier state (``storage_model.pair.generation``)."""
-    RECEIVER_ROLLED_BACK = 8
+    SENDER_QUARANTINED = 4
+    """The sender's replica may lack any region (``PairRecord.quarantined``)."""
+    RECEIVER_QUARANTINED = 8
     WAS_IN_SYNC = 16
     """The replicas have been in sync at some time since the epoch began."""
     DISK_FAILED = 32
@@ -231,7 +231,7 @@ class PeerStatusFlag(IntFlag):
     DISK_RECOVERED = 128
     """The sender's disk had lost writes, but all affected regions have since been rewritten."""
     RECEIVER_WRITTEN = 256
-    """The rolled-back receiver had acknowledged writes that the sender lacks. Its own record of them may be lost."""
+    """The quarantined receiver had acknowledged writes that the sender lacks. Its own record of them may be lost."""
     SUSPECT = 512
     """Sent only by 0.2.0: the sender's store was missing, and it refuses to be the source of a resync."""
     DIRTY_MISMATCH = 1024

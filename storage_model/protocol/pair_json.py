@@ -47,8 +47,8 @@ def pair_as_json(status: PairStatus) -> dict[str, object]:
         "superseded": bool(status.flags & StatusFlag.SUPERSEDED),
         "peer_superseded": bool(status.flags & StatusFlag.PEER_SUPERSEDED),
         "split_brain": bool(status.flags & StatusFlag.SPLIT_BRAIN),
-        "rolled_back": bool(status.flags & StatusFlag.ROLLED_BACK),
-        "peer_rolled_back": bool(status.flags & StatusFlag.PEER_ROLLED_BACK),
+        "rolled_back": bool(status.flags & StatusFlag.QUARANTINED),
+        "peer_rolled_back": bool(status.flags & StatusFlag.PEER_QUARANTINED),
         "good_side": good_side(status) or None,
         "stale": bool(status.flags & StatusFlag.STALE),
         "peer_stale": bool(status.flags & StatusFlag.PEER_STALE),
@@ -102,14 +102,14 @@ def seconds_left(status: PairStatus) -> int | None:
     return status.work.left // status.bytes_per_second if status.bytes_per_second else None
 
 
-_STALE_SURVIVOR_FLAGS = (StatusFlag.STALE | StatusFlag.PEER_ROLLED_BACK, StatusFlag.PEER_STALE | StatusFlag.ROLLED_BACK)
+_STALE_SURVIVOR_FLAGS = (StatusFlag.STALE | StatusFlag.PEER_QUARANTINED, StatusFlag.PEER_STALE | StatusFlag.QUARANTINED)
 
 
 def advise_resync(status: PairStatus) -> dict[str, bool]:
     """Return the reasonable sources, ``p`` (P-VOL), ``s`` (S-VOL) or both, each with whether it needs --incomplete.
 
     They need it only if the array accepts neither source without it. Then a complete replica is preferred.
-    A stale replica needs it too if it is to overwrite one that was rolled back, which may be an empty replacement.
+    A stale replica needs it too if it is to overwrite one that is quarantined, which may be an empty replacement.
     """
     if accepted := [side for side in OTHER_SIDE if side not in sides_needing_force(status)]:
         return dict.fromkeys(accepted, any(flags in status.flags for flags in _STALE_SURVIVOR_FLAGS))
@@ -153,14 +153,14 @@ def good_side(status: PairStatus) -> str:
 def sides_needing_force(status: PairStatus) -> set[str]:
     """Return the replicas (``p``: P-VOL, ``s``: S-VOL) that a resync accepts as its source only if forced.
 
-    A replica needs force if it is inconsistent, if its disk failed, or if it alone was rolled back.
+    A replica needs force if it is inconsistent, if its disk failed, or if it alone is quarantined.
     """
     flags = status.flags
     own = status.own_side
     sides = {side for flag, side in INCONSISTENT_SIDES.items() if flag & flags}
-    back = flags & (StatusFlag.ROLLED_BACK | StatusFlag.PEER_ROLLED_BACK)
-    if flags & StatusFlag.DISK_FAILED or back == StatusFlag.ROLLED_BACK:
+    quarantined = flags & (StatusFlag.QUARANTINED | StatusFlag.PEER_QUARANTINED)
+    if flags & StatusFlag.DISK_FAILED or quarantined == StatusFlag.QUARANTINED:
         sides.add(own)
-    if flags & StatusFlag.PEER_DISK_FAILED or back == StatusFlag.PEER_ROLLED_BACK:
+    if flags & StatusFlag.PEER_DISK_FAILED or quarantined == StatusFlag.PEER_QUARANTINED:
         sides.add(OTHER_SIDE[own])
     return sides

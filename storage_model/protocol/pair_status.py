@@ -37,10 +37,9 @@ class StatusFlag(IntFlag):
     SPLIT_BRAIN = 0x80
     """The replicas have diverged. Either the superseded replica has writes of its own (or may have, after a restart),
     or both replicas were changed by force."""
-    ROLLED_BACK = 0x100
-    """This array was restored to an earlier state from a backup or snapshot. The replica rejects host I/O until a
-    resync names the source."""
-    PEER_ROLLED_BACK = 0x200
+    QUARANTINED = 0x100
+    """The replica rejects host I/O until a resync names the source. ``PairRecord.quarantined`` lists the causes."""
+    PEER_QUARANTINED = 0x200
     P_VOL_INCONSISTENT = 0x400
     """A copy to the P-VOL was interrupted, so only the S-VOL has complete data."""
     S_VOL_INCONSISTENT = 0x800

@@ -127,7 +127,7 @@ async def fence_offline_pairs(metadata: MetadataStore, offline: OfflineSet, *, h
     groups: dict[tuple[str, bool, str], dict[str, PairRecord]] = {}
     for name, record in stored.items():
         parameters = metadata.load_known_pairs(name)[name].parameters
-        metadata.save_pair_parameters(name, parameters, record.rolled_back)  # each later save needs them
+        metadata.save_pair_parameters(name, parameters, record.quarantined)  # each later save needs them
         groups.setdefault((parameters.group, parameters.active_active, parameters.peer_serial), {})[name] = record
 
     fenced: dict[str, PairRecord] = {}

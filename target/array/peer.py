@@ -11,7 +11,7 @@ from functools import cached_property, partial
 
 from storage_model.disk_identity import MIGRATED_PREFIX
 from storage_model.pair.generation import Generation
-from storage_model.pair.record import SUSPENDED_STATES, with_rolled_back
+from storage_model.pair.record import SUSPENDED_STATES, with_quarantined
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole
 from storage_model.pair.timeouts import (
     RESTART_LINK_DELAY_SECONDS,
@@ -449,7 +449,7 @@ class Peer:
         await self.replacement.on_retired()
 
     async def on_rolled_back(self) -> bool:
-        """Mark the replicas as rolled back, because the witness has seen a later state of this array.
+        """Mark the replicas as quarantined, because the witness has seen a later state of this array.
 
         A starting array first waits for the link, with its replicas on hold. Return False if it has opened: the peer
         knows whether it has relied on that state. Raises VolumeError.
@@ -593,7 +593,7 @@ class Peer:
         self._start_handshakes(hello)
 
     async def _connect_after_rollback(self, hello: Hello, serials: frozenset[str]) -> None:
-        """Durably mark the arrays in ``serials`` as rolled back in each pair's record, then start the pair handshakes.
+        """Durably mark the arrays in ``serials`` as quarantined in each pair's record, then start the pair handshakes.
 
         An array is rolled back if its state is older than before, as after a restore from backup. The mark must be
         durable first, because the generation numbers that revealed the rollback will look consistent at the next
@@ -617,10 +617,10 @@ class Peer:
         for replica in replicas:
             if serial in serials:
                 await replica.save_state_rollback()
-            await replica.save_rolled_back(serials)
+            await replica.save_quarantined(serials)
         if serial in serials and self.offline_pairs:  # the peer marks its own offline replicas
             records = {name: self._store.load_pair(name) for name in self.offline_pairs}
-            await self._store.save_pairs({name: with_rolled_back(record, serial) for name, record in records.items()})
+            await self._store.save_pairs({name: with_quarantined(record, serial) for name, record in records.items()})
 
     def _start_handshakes(self, hello: Hello) -> None:
         self.greeting = None

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import TypeVar, cast
 
 from storage_model.pair.dirty_bitmap import DirtyBitmap
-from storage_model.pair.record import PairEpoch, PairRecord, with_rolled_back
+from storage_model.pair.record import PairEpoch, PairRecord, with_quarantined
 from storage_model.pair.replica_state import PairIdentity
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_json import describe_lost_record
@@ -154,7 +154,7 @@ class ServedPair:
         self._bitmap_file = storage.open_bitmap(config.name)
         try:
             bitmap = self._load_bitmap(record, volume.size_bytes)
-            storage.metadata.save_pair_parameters(config.name, parameters, record.rolled_back)
+            storage.metadata.save_pair_parameters(config.name, parameters, record.quarantined)
             self.control = assembly.create_pair(
                 identity,
                 volume,
@@ -175,14 +175,14 @@ class ServedPair:
     def _load_record(
         self, metadata: MetadataStore, identity: PairIdentity, backend: Backend, volume: VolumeConfig
     ) -> PairRecord:
-        """Return the pair's record. It marks the replica as rolled back if store and record do not belong together."""
+        """Return the pair's record. It marks the replica as quarantined if store and record do not belong together."""
         name = identity.name
         serial = identity.serial
         record = _reset_if_other_volume(metadata.load_pair(name), serial, identity.volume_id)
         stored = metadata.load_known_pairs(name).get(name)
         is_replaced = stored is not None and stored.parameters.volume not in ("", backend.persistent_id)
-        if is_replaced and serial not in record.rolled_back:
-            record = with_rolled_back(record, serial)
+        if is_replaced and serial not in record.quarantined:
+            record = with_quarantined(record, serial)
             log.error(
                 "pair %s: %s is a copy or a different file, not the one that the pair was created with; the replica"
                 " rejects host I/O until you choose the resync source (see pairvol status)",
@@ -192,7 +192,7 @@ class ServedPair:
         if self._marker is not None and self._marker.is_set and record.is_blank:
             evidence = f"{backend.path} is marked as a replica"
             log.error("pair %s: %s", name, describe_lost_record(evidence, identity.peer_name))
-            record = with_rolled_back(record, serial)
+            record = with_quarantined(record, serial)
         self._update_marker(record)
         return record
 
@@ -206,7 +206,7 @@ class ServedPair:
 
     def _update_marker(self, record: PairRecord) -> None:
         if self._marker is not None:
-            self._marker.update(record.state is not PairState.SMPL or bool(record.rolled_back))
+            self._marker.update(record.state is not PairState.SMPL or bool(record.quarantined))
 
     def _on_replica_changed(self, replica: Replica) -> None:
         self._update_marker(replica.record)
@@ -225,7 +225,7 @@ class ServedPair:
         hold = contact.hold
         is_affected = replica.role is not PairRole.SMPL if hold.is_for_replicas else replica.record.is_blank
         is_exempt = was_served and hold in (Hold.STARTING, Hold.REQUIRED)
-        if hold is Hold.NONE or not is_affected or replica.is_rolled_back or is_exempt:
+        if hold is Hold.NONE or not is_affected or replica.is_quarantined or is_exempt:
             return None
         if hold.is_brief:
             return Offline(AscAscq.LOGICAL_UNIT_NOT_READY_OPERATION_IN_PROGRESS, wait=contact.started.wait)

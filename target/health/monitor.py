@@ -659,6 +659,6 @@ def _get_service(replica: Replica) -> Service:
     is_passive = replica.role is PairRole.S_VOL and not replica.identity.is_active_active
     if is_passive and service not in (HostService.READ_WRITE, HostService.HELD):
         return Service.STANDBY
-    if replica.is_connected and replica.is_in_doubt and not replica.is_rolled_back:
+    if replica.is_connected and replica.is_in_doubt and not replica.is_quarantined:
         return Service.READ_WRITE  # commands only wait for the pair change to end
     return _SERVICES[service]

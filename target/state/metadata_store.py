@@ -454,16 +454,16 @@ class MetadataStore:
                 raise self._database.unreadable_error(f"the metadata of pair {name}", error) from None
         return known
 
-    def save_pair_parameters(self, name: str, parameters: PairParameters, rolled_back: tuple[str, ...]) -> None:
+    def save_pair_parameters(self, name: str, parameters: PairParameters, quarantined: tuple[str, ...]) -> None:
         """Set the creation parameters, such as volume ID and size, that are saved with the pair's record from now on.
 
-        If the pair already exists, its stored parameters are updated immediately. So is ``rolled_back``, the serial
-        numbers of the arrays whose replica was rolled back. Blocks; raises UserError.
+        If the pair already exists, its stored parameters are updated immediately. So is ``quarantined``, the serial
+        numbers of the arrays whose replica is quarantined. Blocks; raises UserError.
         """
         self._pair_parameters[name] = parameters
         if (record := self.load_pair(name)).state is PairState.SMPL:
             return
-        values = replace(record, rolled_back=rolled_back).encode(), parameters.encode()
+        values = replace(record, quarantined=quarantined).encode(), parameters.encode()
         statement = "UPDATE pair SET (record, parameters) = (?, ?) WHERE name = ? AND parameters IS NOT NULL"
         self._database.write_blocking(f"{statement} AND (record, parameters) != (?, ?)", *values, name, *values)
 

@@ -357,7 +357,7 @@ class ActiveActiveArray(ArrayMachine):
         active_active_view = ActiveActiveView(
             whole=mirrors and replica.has_nothing_prepared,
             ready=mirrors and (coming is None or (coming.state, coming.arbiter) == (PairState.PAIR, arbiter)),
-            alone=has_taken_over and not is_partitioned and not replica.is_rolled_back,
+            alone=has_taken_over and not is_partitioned and not replica.is_quarantined,
             asks=self.asked is not None,
             ticks=len(self.sleeping),
             here=self.is_usable,

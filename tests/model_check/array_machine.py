@@ -437,7 +437,7 @@ class ArrayMachine:
     async def _handshake_with_rollback(self, serial: str) -> None:
         """Persist the rollback before the handshake, as ``Peer`` does."""
         for member in self.members.values():
-            await member.replica.save_rolled_back((serial,))
+            await member.replica.save_quarantined((serial,))
         self.noticed = True
         self.handshake = None
         self._meet()

@@ -98,7 +98,7 @@ class MarkedArray(ActiveActiveArray):
         return list_won_registers([self.replica])
 
     async def on_retired(self) -> None:
-        await self.replica.save_rolled_back({SERIALS[self.site]})
+        await self.replica.save_quarantined({SERIALS[self.site]})
 
     async def on_rolled_back(self) -> bool:
         """Mark the replica unless the link is up, as ``Peer`` does."""

@@ -313,7 +313,7 @@ _ALL = (
         "earlier-state-is-good",
         "an array that was restored from a backup is trusted",
         SCOPES["restored"],
-        lambda: [(Replica, "save_rolled_back", _nothing_is_saved)],
+        lambda: [(Replica, "save_quarantined", _nothing_is_saved)],
     ),
     Mutant(
         "loss-forgotten",

@@ -135,7 +135,7 @@ class Images:
         serial = replica.array.serial
         if record.state is PairState.SMPL:
             return "pair deleted"
-        if serial in record.rolled_back:
+        if serial in record.quarantined:
             return "rolled back"
         if replica.has_had_fault and serial in record.disk_failed:
             return "writes lost"

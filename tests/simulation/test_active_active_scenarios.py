@@ -288,7 +288,7 @@ def test_array_with_slow_state_directory_resumes_if_its_peer_has_not_taken_over(
 
 
 @pytest.mark.parametrize("witness", ["was unreachable", "is restored"])
-def test_counter_from_before_a_resync_does_not_mark_the_survivor_as_rolled_back(witness: str) -> None:
+def test_counter_from_before_a_resync_does_not_mark_the_survivor_as_quarantined(witness: str) -> None:
     """An array is restored and resynced, and its peer stops. The witness then shows its counter from before."""
 
     async def script(cluster: ActiveActiveCluster) -> None:
@@ -308,7 +308,7 @@ def test_counter_from_before_a_resync_does_not_mark_the_survivor_as_rolled_back(
             await asyncio.sleep(8.0)
         restored.start()
         await asyncio.sleep(8.0)
-        assert restored.controls[DATA].replica.is_rolled_back
+        assert restored.controls[DATA].replica.is_quarantined
         assert (await cluster.operator.run(peer, f"pair resync {DATA} --from {peer.serial} --force")).status == 0
         await asyncio.sleep(8.0)
         assert restored.controls[DATA].replica.state is PairState.PAIR
@@ -319,7 +319,7 @@ def test_counter_from_before_a_resync_does_not_mark_the_survivor_as_rolled_back(
         sites.network.unblock(restored.name, WITNESS)
         restored.start()
         await asyncio.sleep(15.0)
-        assert not restored.controls[DATA].replica.is_rolled_back
+        assert not restored.controls[DATA].replica.is_quarantined
         peer.start()
 
     assert violations(script, 0) == []

@@ -58,7 +58,7 @@ def test_pairs_are_rebuilt_one_by_one_and_then_survive_the_loss_of_the_source(lo
         assert (await cluster.operator.run(survivor, resync(DATA, lost))).status
         assert await advised_commands(cluster, survivor) == [resync(DATA, survivor), resync(LOG, survivor)]
         assert (await cluster.operator.run(survivor, resync(DATA, survivor, "--wait"))).status == 0
-        assert lost.controls[LOG].replica.is_rolled_back
+        assert lost.controls[LOG].replica.is_quarantined
         assert (await cluster.operator.run(lost, resync(LOG, lost, "--incomplete"))).status
         assert (await cluster.operator.run(lost, resync(LOG, survivor))).status == 0
         await cluster.wait_until_protected("the rebuilt pairs are not protected")
@@ -121,7 +121,7 @@ def test_retired_array_is_refused_and_serves_nothing(informant: str) -> None:
         network.block(lost.name, silent)
         lost.start()
         await asyncio.sleep(8.0)
-        assert all(control.replica.is_rolled_back for control in lost.controls.values())
+        assert all(control.replica.is_quarantined for control in lost.controls.values())
         assert "has replaced this array" in (await cluster.operator.run(lost, "status")).text
         assert (await cluster.operator.run(survivor, resync("group", survivor))).status
         lost.kill(power=False)

@@ -150,12 +150,12 @@ class RestoredPairs:
         return [each for each in self.paired if needs_new_wwid_without(_as_aborted(each.replica.record), each.serial)]
 
     async def mark_damaged(self) -> None:
-        """Durably mark the replicas as rolled back, so that a half-restored one is neither served nor copied."""
+        """Durably mark the replicas as quarantined, so that a half-restored one is neither served nor copied."""
         for control in self._restored:
             async with control.replica.change_lock:
                 if (pending := _as_aborted(control.replica.record).pending_restore) is not None:
                     await control.replica.save_pending_restore(pending)
-                await control.replica.save_rolled_back({control.serial})
+                await control.replica.save_quarantined({control.serial})
 
     def check_peer_usable(self) -> None:
         """Raise UserError unless the peer's replicas can replace the half-restored ones now."""
@@ -165,7 +165,7 @@ class RestoredPairs:
             record = replica.record
             if not replica.is_connected:
                 raise UserError(f"pair {name}: {replica.sites.peer} is not connected", fix="see pairvol health")
-            if not record.is_complete(peer) or peer in (*record.rolled_back, *record.disk_failed):
+            if not record.is_complete(peer) or peer in (*record.quarantined, *record.disk_failed):
                 raise UserError(
                     f"pair {name}: the replica at {replica.sites.peer} is incomplete", fix="complete the restore"
                 )
@@ -180,7 +180,7 @@ class RestoredPairs:
         for control in self.paired:
             replica = control.replica
             deadline = control.replica.peer.clock() + SETTLE_SECONDS
-            while replica.is_rolled_back and replica.is_connected:
+            while replica.is_quarantined and replica.is_connected:
                 is_p_vol = replica.role is PairRole.P_VOL
                 epoch = replica.record.committed.epoch
                 moves = is_p_vol and is_whole and replica.identity.is_active_active

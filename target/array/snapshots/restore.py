@@ -182,7 +182,7 @@ class Restores:
     async def abort(self, key: Hashable) -> None:
         """Stop the restore with ``key``. If it has changed its volumes, give them up. Raises UserError or VolumeError.
 
-        A replica counts as rolled back, and is resynced from the peer if that is connected. An unpaired volume is
+        A replica counts as quarantined, and is resynced from the peer if that is connected. An unpaired volume is
         served half restored, under a new WWID.
         """
         if (restore := self.running.get(key)) is not None:

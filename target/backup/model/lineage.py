@@ -47,7 +47,7 @@ class Mark(Stored, frozen=True):
     rejected: str = ""
     """The ID of the last point that the site has found to have data which its own lacks."""
     doubted: frozenset[str] = frozenset()
-    """The WWIDs under which a local replica has been inconsistent, failed or rolled back, and not in sync since."""
+    """The WWIDs under which a local replica has been inconsistent, failed or quarantined, and not in sync since."""
     inherited: frozenset[str] = frozenset()
     """The new WWIDs under which the local replicas still have the data of the last point."""
     intact: dict[str, IntactStore] = field(default_factory=dict)

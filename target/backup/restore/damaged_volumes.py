@@ -355,7 +355,7 @@ def _plan_takeover(context: Context, replicas: Sequence[Member]) -> Plan:
     for other in others:
         record = array.metadata.load_pair(other.pair)
         serial = array.config.serial
-        if not record.is_complete(serial) or serial in (*record.rolled_back, *record.disk_failed):
+        if not record.is_complete(serial) or serial in (*record.quarantined, *record.disk_failed):
             raise UserError(
                 f"volume {other.volume} would be taken over too, and its replica at this site is incomplete",
                 fix=f"restore the whole group {other.group}",

@@ -25,7 +25,7 @@ log = logging.getLogger("pairvol.backup")
 
 MAX_MARKS = 4096
 """The marks of ended backups stay, because a backup can be added again."""
-_DAMAGED_STATES = (DataState.ROLLED_BACK, DataState.RESTORING, DataState.FAILED, DataState.INCONSISTENT)
+_DAMAGED_STATES = (DataState.QUARANTINED, DataState.RESTORING, DataState.FAILED, DataState.INCONSISTENT)
 _MARKS_FILE = "backups.json"
 
 
@@ -129,7 +129,7 @@ def _follow_wwid(known: IntactStore | None, replica: Replica) -> IntactStore:
 def is_damaged(volume: ServedVolume, mark: Mark) -> bool:
     """Return True if ``volume`` is a replica that may have lost data which it once had.
 
-    A replica that has taken over, and is then fenced by a forced takeover at its peer, is recorded as rolled back. It
+    A replica that has taken over, and is then fenced by a forced takeover at its peer, is recorded as quarantined. It
     has lost nothing if its store is still the intact one. A rollback of the whole site takes ``mark`` back too.
     """
     if volume.control is None:
@@ -137,8 +137,8 @@ def is_damaged(volume: ServedVolume, mark: Mark) -> bool:
     replica = volume.control.replica
     data = replica.current.data
     has_taken_over = replica.record.committed.superseded == replica.identity.peer_serial
-    if replica.is_rolled_back and has_taken_over and volume.backend.volume_id in mark.intact:
-        data = compute_replica_state(replace(replica.record, rolled_back=()), replica.identity).data
+    if replica.is_quarantined and has_taken_over and volume.backend.volume_id in mark.intact:
+        data = compute_replica_state(replace(replica.record, quarantined=()), replica.identity).data
     return data in _DAMAGED_STATES
 
 

@@ -91,7 +91,7 @@ def _check_unfinished(view: VolumeView) -> Iterator[Finding]:
 
 
 def _check_unpaired(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
-    if view.has(StatusFlag.ROLLED_BACK):
+    if view.has(StatusFlag.QUARANTINED):
         text = f"{view.site} has no record of the pair, but it was created before"
         fix = Fix(f"For the command that rebuilds it, run at {view.peer}", "pairvol health")
         if view.has(StatusFlag.LINK_UP):
@@ -174,11 +174,11 @@ def _may_have_yielded(view: VolumeView) -> bool:
 
 
 def _check_damage(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
-    """Yield a finding for each replica whose disk has failed, and for each that was rolled back."""
+    """Yield a finding for each replica whose disk has failed, and for each that is quarantined."""
     since = status.suspended_at or None
-    for site, failed, rolled_back in (
-        (view.site, StatusFlag.DISK_FAILED, StatusFlag.ROLLED_BACK),
-        (view.peer, StatusFlag.PEER_DISK_FAILED, StatusFlag.PEER_ROLLED_BACK),
+    for site, failed, quarantined in (
+        (view.site, StatusFlag.DISK_FAILED, StatusFlag.QUARANTINED),
+        (view.peer, StatusFlag.PEER_DISK_FAILED, StatusFlag.PEER_QUARANTINED),
     ):
         if view.has(failed):
             fixes = suggest_resync(view, "If the volume does not resync by itself after you repair the disk")
@@ -188,14 +188,14 @@ def _check_damage(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
             have_both_failed = view.has(StatusFlag.DISK_FAILED) and view.has(StatusFlag.PEER_DISK_FAILED)
             detail = "if both disks are lost, see recovery.md#restore-a-damaged-volume" if have_both_failed else ""
             yield view.report(Kind.DISK_FAILED, text, detail, *fixes, site=site, since=since)
-        if view.has(rolled_back) and site == view.site and _may_have_yielded(view):
+        if view.has(quarantined) and site == view.site and _may_have_yielded(view):
             text = f"fenced: {site} had taken over, and now rejects host I/O"
             detail = (
                 f"either {view.peer} was promoted by force since, and may lack writes that {site} has acknowledged, or"
                 f" {site} was restored to an earlier state"
             )
             yield view.report(Kind.ROLLED_BACK, text, detail, site=site)
-        elif view.has(rolled_back):
+        elif view.has(quarantined):
             text = f"rolled back: {site} has an earlier state and rejects host I/O"
             yield view.report(Kind.ROLLED_BACK, text, "", *suggest_resync(view), site=site)
 

@@ -22,7 +22,7 @@ _REFUSALS = {
     Service.REFUSED: "hosts are refused",
     Service.OFFLINE: "offline",
 }
-_STALE_FLAGS = StatusFlag.STALE | StatusFlag.SUPERSEDED | StatusFlag.ROLLED_BACK
+_STALE_FLAGS = StatusFlag.STALE | StatusFlag.SUPERSEDED | StatusFlag.QUARANTINED
 
 
 def check_service(view: VolumeView) -> Iterator[Finding]:

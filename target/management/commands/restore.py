@@ -465,7 +465,7 @@ async def _wait_for_resync(context: Context, pairs: RestoredPairs) -> bool:
     replicas = [each.replica for each in pairs.controls]
 
     def is_settled(replica: Replica) -> bool:
-        is_resynced = replica.record.pending_restore is None and not replica.record.rolled_back
+        is_resynced = replica.record.pending_restore is None and not replica.record.quarantined
         return is_resynced and build_pair_status(replica).is_settled
 
     wait = Wait(context)

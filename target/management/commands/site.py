@@ -165,7 +165,7 @@ async def check_can_rebuild(context: Context) -> dict[str, str]:
         replica = control.replica
         record = control.replica.record
         takeover = f"if {lost} is lost for good, run pairvol pair takeover {control.group.name or name} first"
-        if replica.is_rolled_back:
+        if replica.is_quarantined:
             unusable[name] = "is empty or was rolled back"
         elif replica.role is PairRole.SMPL:
             continue

@@ -102,7 +102,7 @@ def check_currency(status: PairStatus) -> tuple[int, str]:
 _SUSPECT_FLAGS = (
     StatusFlag.STALE
     | StatusFlag.SUPERSEDED
-    | StatusFlag.ROLLED_BACK
+    | StatusFlag.QUARANTINED
     | StatusFlag.DISK_FAILED
     | StatusFlag.SPLIT_BRAIN
     | StatusFlag.S_VOL_INCONSISTENT

@@ -17,7 +17,7 @@ from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from target.api.health_report import list_names
 from target.api.plan import Loss, LossKind
 
-_DAMAGE = StatusFlag.DISK_FAILED | StatusFlag.PEER_DISK_FAILED | StatusFlag.ROLLED_BACK | StatusFlag.PEER_ROLLED_BACK
+_DAMAGE = StatusFlag.DISK_FAILED | StatusFlag.PEER_DISK_FAILED | StatusFlag.QUARANTINED | StatusFlag.PEER_QUARANTINED
 _DIVERGENCE = StatusFlag.STALE | StatusFlag.PEER_STALE | StatusFlag.SPLIT_BRAIN | StatusFlag.S_VOL_WRITABLE
 
 

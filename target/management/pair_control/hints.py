@@ -103,7 +103,7 @@ def refusal_hint(verb: str, refusal: Refusal | None, status: PairStatus, name: s
     if refusal is Refusal.ISOLATED or (status.is_isolated and refusal is Refusal.PEER_UNREACHABLE):
         cause = "" if refusal is Refusal.ISOLATED else f", because {Refusal.ISOLATED.text}"
         return f"{cause}; {_ISOLATION_ADVICE}; until then, use {status.sites.peer}"
-    if refusal is Refusal.NOT_PAIRED and status.flags & StatusFlag.ROLLED_BACK:
+    if refusal is Refusal.NOT_PAIRED and status.flags & StatusFlag.QUARANTINED:
         return f"; {describe_lost_record('it was created before', status.peer_name)}"
     if verb == "verify" and refusal in _NEEDS_RESYNC_SOURCE:  # the pair may resync by itself, with no data discarded
         return "; verify it when it is in sync; see pairvol health"

@@ -1,7 +1,7 @@
 """Automatic resync after a fault, in the cases that need no operator to choose the resync source. [C]
 
 If only one replica can have data that the other lacks (¶31), the dirty regions are copied when the arrays reconnect. An
-operator is needed if both replicas were written, if one was rolled back, if the source has lost writes, or if the
+operator is needed if both replicas were written, if one is quarantined, if the source has lost writes, or if the
 resync would overwrite a mismatch. The other members of its group then wait too, because a resync would destroy their
 part of the data that the operator may choose.
 
@@ -386,6 +386,6 @@ def _can_auto_resync(pair: Pair) -> bool:
     if record.committed.empty_at:
         return can_rebuild_peer(record, replica.identity.serial) and pair.handshake.has_peer_caught_up
     source = replica.identity.serial if _resync_source(replica) is Side.P_VOL else replica.identity.peer_serial
-    is_damaged = record.rolled_back or source in record.disk_failed
+    is_damaged = record.quarantined or source in record.disk_failed
     objection = find_resync_objection(replica, is_source=source == replica.identity.serial)
     return replica.group.is_yielding or not (is_damaged or objection or replica.peer.saw_split_brain)

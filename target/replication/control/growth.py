@@ -161,7 +161,7 @@ class Growth:
         replica = self._replica
         record = self._replica.record
         is_settled = replica.state in (PairState.PAIR, PairState.PSUS) and not record.committed.is_joining
-        has_fault = record.rolled_back or record.disk_failed or replica.group.is_partitioned
+        has_fault = record.quarantined or record.disk_failed or replica.group.is_partitioned
         return replica.is_connected and is_settled and not (has_fault or replica.hooks.is_busy())
 
     def _can_grow(self) -> bool:

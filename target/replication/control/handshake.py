@@ -212,14 +212,14 @@ class Handshake:
             replica.link.send(Frame(FrameType.ATTACHMENTS, self.peer_pair.ldev, payload=payload))
 
     def _health_flags(self) -> PeerStatusFlag:
-        """Return the flags that report rolled-back replicas, failed or recovered disks, and mismatches."""
+        """Return the flags that report quarantined replicas, failed or recovered disks, and mismatches."""
         record = self._replica.record
         identity = self._replica.identity
         flags = PeerStatusFlag.NONE
-        if identity.serial in record.rolled_back:
-            flags |= PeerStatusFlag.SENDER_ROLLED_BACK
-        if identity.peer_serial in record.rolled_back:
-            flags |= PeerStatusFlag.RECEIVER_ROLLED_BACK
+        if identity.serial in record.quarantined:
+            flags |= PeerStatusFlag.SENDER_QUARANTINED
+        if identity.peer_serial in record.quarantined:
+            flags |= PeerStatusFlag.RECEIVER_QUARANTINED
             if self._replica.role is PairRole.S_VOL and record.is_known_stale(identity.serial):
                 flags |= PeerStatusFlag.RECEIVER_WRITTEN
         if flags and record.was_in_sync:
@@ -238,31 +238,31 @@ class Handshake:
             flags |= PeerStatusFlag.LOST_POWER
         return flags
 
-    def stays_rolled_back(self, status: PeerStatus) -> bool:
-        """Return True if this replica must remain marked as rolled back after it adopts the peer's committed epoch.
+    def stays_quarantined(self, status: PeerStatus) -> bool:
+        """Return True if this replica must remain marked as quarantined after it adopts the peer's committed epoch.
 
         Adopting an epoch can clear that mark. This is correct only if this array had itself prepared the epoch. Any
         other epoch was committed without knowledge of the rollback.
         """
-        return self._replica.is_rolled_back and status.committed != self._replica.record.prepared
+        return self._replica.is_quarantined and status.committed != self._replica.record.prepared
 
-    async def merge_rollback_flags(self, status: PeerStatus) -> None:
-        """Durably record which replicas the peer reports as restored to an earlier state (rolled back).
+    async def merge_quarantine_flags(self, status: PeerStatus) -> None:
+        """Durably record which replicas the peer reports as quarantined.
 
         The caller holds ``change_lock``.
         """
         replica = self._replica
-        health_flags = status.rollback_flags
+        health_flags = status.quarantine_flags
         if status.committed.epoch != replica.record.committed.epoch:
             return  # the peer's flags belong to a past epoch
-        rolled_back = {replica.identity.peer_serial} if PeerStatusFlag.SENDER_ROLLED_BACK in health_flags else set()
-        if PeerStatusFlag.RECEIVER_ROLLED_BACK in health_flags:
-            # A rolled-back replica cannot know whether the last copy finished, so take that from the peer too.
+        quarantined = {replica.identity.peer_serial} if PeerStatusFlag.SENDER_QUARANTINED in health_flags else set()
+        if PeerStatusFlag.RECEIVER_QUARANTINED in health_flags:
+            # A quarantined replica cannot know whether the last copy finished, so take that from the peer too.
             await replica.save_state_rollback(equal=PeerStatusFlag.WAS_IN_SYNC in health_flags)
-        if PeerStatusFlag.RECEIVER_WRITTEN in health_flags and replica.is_rolled_back:
+        if PeerStatusFlag.RECEIVER_WRITTEN in health_flags and replica.is_quarantined:
             await replica.save_ahead(replica.identity.serial)  # so that the resync assigns a new WWID
-        await replica.save_rolled_back(rolled_back)
-        if replica.is_rolled_back and replica.state in MIRRORED_STATES:  # the state comes from an adopted epoch
+        await replica.save_quarantined(quarantined)
+        if replica.is_quarantined and replica.state in MIRRORED_STATES:  # the state comes from an adopted epoch
             await replica.suspend("this replica was rolled back")
 
     @property
@@ -418,7 +418,7 @@ class Handshake:
         replica = self._replica
         peer_serial = replica.identity.peer_serial
         epoch = status.committed
-        if PeerStatusFlag.SENDER_ROLLED_BACK in status.rollback_flags:
+        if PeerStatusFlag.SENDER_QUARANTINED in status.quarantine_flags:
             return
 
         if epoch.state is PairState.SMPL:

@@ -18,9 +18,9 @@ from storage_model.protocol.link_frames import (
 from storage_model.reservations.replicated import ReservationUpdate
 from storage_model.volume import MediumFailure
 
-ROLLBACK_FLAGS = (
-    PeerStatusFlag.SENDER_ROLLED_BACK
-    | PeerStatusFlag.RECEIVER_ROLLED_BACK
+QUARANTINE_FLAGS = (
+    PeerStatusFlag.SENDER_QUARANTINED
+    | PeerStatusFlag.RECEIVER_QUARANTINED
     | PeerStatusFlag.WAS_IN_SYNC
     | PeerStatusFlag.RECEIVER_WRITTEN
 )
@@ -44,7 +44,7 @@ class PeerStatus:
     - ``has_unmirrored_writes``: its replica has acknowledged writes that it did not replicate.
     - ``dirty_bitmap``, ``reservations``: its compressed dirty bitmap and its encoded ``ReservationUpdate``.
     - ``has_nothing_prepared``: it has no epoch in doubt, and will prepare no request from an earlier connection.
-    - ``rollback_flags``: the ``ROLLBACK_FLAGS`` of the frame.
+    - ``quarantine_flags``: the ``QUARANTINE_FLAGS`` of the frame.
     - ``sender_lost_writes``, ``receiver_lost_writes``: the peer's disk, or the local one, lost acknowledged writes.
     - ``is_repaired``: the writes that the peer's disk lost have all been overwritten.
     - ``grown_bytes``, ``forced_at``: these fields of its ``PairRecord``.
@@ -57,7 +57,7 @@ class PeerStatus:
     dirty_bitmap: bytes
     reservations: bytes
     has_nothing_prepared: bool = False
-    rollback_flags: PeerStatusFlag = PeerStatusFlag.NONE
+    quarantine_flags: PeerStatusFlag = PeerStatusFlag.NONE
     sender_lost_writes: bool = False
     receiver_lost_writes: bool = False
     is_repaired: bool = False
@@ -80,7 +80,7 @@ class PeerStatus:
             bitmap,
             reservations,
             nothing_prepared,
-            flags & ROLLBACK_FLAGS,
+            flags & QUARANTINE_FLAGS,
         )
         lost, peer_lost, repaired = (
             flag in flags

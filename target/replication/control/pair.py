@@ -132,7 +132,7 @@ def check_pairable(replica: Replica, *, is_source: bool, is_forced: bool) -> Non
     check_not_busy(replica)
     if is_source and replica.has_lost_writes:
         raise PairRefused(Refusal.DISK_FAILED)
-    if is_source and replica.is_rolled_back and not is_forced:
+    if is_source and replica.is_quarantined and not is_forced:
         raise PairRefused(Refusal.RECORD_LOST)
 
 
@@ -142,7 +142,7 @@ def find_resync_objection(replica: Replica, *, is_source: bool) -> Refusal | Non
     at_peer = replica.peer.objections
     if PeerStatusFlag.SUSPECT in at_peer and not is_source:
         return Refusal.SUSPECT
-    if not record.mismatches or record.rolled_back or record.pending_restore:
+    if not record.mismatches or record.quarantined or record.pending_restore:
         return None  # after a rollback or a restore, the target is discarded as a whole
     may_be_dirty_at_peer = PeerStatusFlag.DIRTY_MISMATCH in at_peer or record.committed.s_vol_writable
     return Refusal.MISMATCHED if replica.has_dirty_mismatch or may_be_dirty_at_peer else None

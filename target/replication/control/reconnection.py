@@ -120,7 +120,7 @@ class Reconnection:
         The caller has locked and quiesced ``pairs``.
         """
         agreed = await self._settle_divergence(pairs, statuses)
-        stays = [name for name, pair in agreed.items() if pair.handshake.stays_rolled_back(statuses[name])]
+        stays = [name for name, pair in agreed.items() if pair.handshake.stays_quarantined(statuses[name])]
         for name, pair in agreed.items():
             # Record the unmirrored writes first, because the adopted epoch supersedes this replica.
             if (
@@ -135,13 +135,13 @@ class Reconnection:
             records, {name: epoch_to_adopt(records[name], statuses[name].committed, serials) for name in agreed}
         )
         bitmaps = {name: each.dirty_bitmap for name, each in statuses.items()}
-        await self._votes.apply(catch_up.epochs, bitmaps, catch_up.aborted, still_rolled_back=stays)
+        await self._votes.apply(catch_up.epochs, bitmaps, catch_up.aborted, still_quarantined=stays)
         for name, pair in agreed.items():
             await pair.handshake.merge_faults(statuses[name])
         swap_resolved = [name for name, pair in agreed.items() if pair.handshake.resolves_swap_doubt(statuses[name])]
         await self._replicas.clear_swap_doubt(swap_resolved)
         for name, pair in agreed.items():
-            await pair.handshake.merge_rollback_flags(statuses[name])
+            await pair.handshake.merge_quarantine_flags(statuses[name])
             await pair.handshake.adopt_reservations(statuses[name])
         await lift_restart_fence(self._replicas, {name: statuses[name] for name in agreed})
         for name in [name for name, pair in agreed.items() if await pair.handshake.merge_size(statuses[name])]:

@@ -15,7 +15,7 @@ from dataclasses import replace
 from typing import Protocol
 
 from storage_model.pair.agreement import RecordsByPair
-from storage_model.pair.record import PairRecord, PairRefused, with_rolled_back
+from storage_model.pair.record import PairRecord, PairRefused, with_quarantined
 from storage_model.pair.replacement import is_known_to_lack_data, with_empty_peer
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, Refusal, Side
@@ -224,9 +224,9 @@ class Replacement:
             log.error("%s", self._describe_retirement())
         serial = self._serials[0]
         for control in list(self._peer.controls.values()):
-            await control.replica.save_rolled_back({serial})
+            await control.replica.save_quarantined({serial})
         offline = ((name, self._store.load_pair(name)) for name in self._peer.offline_pairs)
-        if marked := {name: with_rolled_back(each, serial) for name, each in offline if serial not in each.rolled_back}:
+        if marked := {name: with_quarantined(each, serial) for name, each in offline if serial not in each.quarantined}:
             await self._store.save_pairs(marked)
 
     def _describe_retirement(self) -> str:

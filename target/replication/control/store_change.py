@@ -36,7 +36,7 @@ def find_source_problem(replica: Replica, *, accepts_stale: bool) -> str:
     prepared = replica.record.prepared
     if replica.role is PairRole.SMPL:
         return "is not paired"
-    if replica.is_rolled_back or is_copy_target(record, replica.role):
+    if replica.is_quarantined or is_copy_target(record, replica.role):
         return "is incomplete or rolled back"
     if replica.has_lost_writes or serial in record.disk_failed or replica.watched_disk.is_stalled:
         return "has a failed disk too"
@@ -52,7 +52,7 @@ def find_source_problem(replica: Replica, *, accepts_stale: bool) -> str:
 def has_own_writes(record: PairRecord, serial: str, replica: Replica | None) -> bool:
     """Return True if the local replica has acknowledged writes that the peer lacks. It is None while offline."""
     is_ahead = serial in record.ahead or (replica is not None and replica.has_unmirrored_writes)
-    return is_ahead and not (is_copy_target(record, record.committed.role_at(serial)) or serial in record.rolled_back)
+    return is_ahead and not (is_copy_target(record, record.committed.role_at(serial)) or serial in record.quarantined)
 
 
 async def suspend_failover(control: PairControl) -> None:
@@ -70,7 +70,7 @@ async def suspend_failover(control: PairControl) -> None:
 
 @asynccontextmanager
 async def locked_for_store_change(control: PairControl, *, force: bool, needs_peer: bool = True) -> AsyncIterator[None]:
-    """Suspend the pair with the local replica marked as rolled back, and exclude pair changes during the block.
+    """Suspend the pair with the local replica marked as quarantined, and exclude pair changes during the block.
 
     The caller holds off the local hosts. Without ``needs_peer``, the data will come from elsewhere. Raises UserError,
     or VolumeError if the record cannot be saved.
@@ -100,7 +100,7 @@ async def locked_for_store_change(control: PairControl, *, force: bool, needs_pe
             )
         for each in control.group.replicas.values():
             each.peer.start_grace_period()  # writes that the fence level blocks are retried
-        await replica.save_rolled_back({replica.identity.serial})
+        await replica.save_quarantined({replica.identity.serial})
         await control.group.replicas.stop_mirroring(replica, "the backing store is being replaced")
         await replica.persist()
         await replica.dirty.reset(marked=True)  # the peer may start a resync before it learns of the change
@@ -121,14 +121,14 @@ def check_settled(replica: Replica) -> None:
 
 
 async def start_rebuild(control: PairControl, sleep: Callable[[float], Awaitable[None]], *, force: bool) -> None:
-    """Start the full resync to the rolled-back local replica, and resume the rest of its group. Raises UserError."""
+    """Start the full resync to the quarantined local replica, and resume the rest of its group. Raises UserError."""
     replica = control.replica
     name = replica.identity.name
     await replica.group.save(
         lambda records: {name: with_new_store(records[name], control.serial)}, (name,), must_be_durable=False
     )
     deadline = replica.peer.clock() + _REBUILD_TIMEOUT_SECONDS
-    while replica.is_rolled_back:
+    while replica.is_quarantined:
         source = Side.S_VOL if replica.role is PairRole.P_VOL else Side.P_VOL
         epoch = replica.record.committed.epoch  # the source is valid for these roles only
         try:

@@ -25,7 +25,7 @@ from storage_model.pair.record import (
     commit_epoch,
     is_handover,
     is_renewal,
-    with_rolled_back,
+    with_quarantined,
 )
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
@@ -165,14 +165,14 @@ class Votes:
         aborted: Collection[str] = (),
         *,
         has_peer_kept_cache: bool = False,
-        still_rolled_back: Collection[str] = (),
+        still_quarantined: Collection[str] = (),
         forced_at: int = 0,
     ) -> None:
         """Apply committed epochs: persist the dirty bitmaps, save all records in one transaction, start the copies.
 
         ``peer_bitmaps`` are the peer's compressed dirty bitmaps, by pair name. ``aborted`` names further pairs whose
         prepared epoch can never commit and is dropped. ``has_peer_kept_cache`` is passed to ``Resync.prepare``.
-        The local replicas of the pairs ``still_rolled_back`` keep that mark, unless their pairs are deleted.
+        The local replicas of the pairs ``still_quarantined`` keep that mark, unless their pairs are deleted.
         ``forced_at`` is the time of the forced operation that commits them, if any.
         """
         if not epochs:
@@ -183,9 +183,9 @@ class Votes:
             applied = {name: commit_epoch(records[name], value) for name, value in epochs.items()}
             if forced_at:
                 applied = {name: replace(record, forced_at=forced_at) for name, record in applied.items()}
-            for name in applied.keys() & still_rolled_back:
+            for name in applied.keys() & still_quarantined:
                 if applied[name].state is not PairState.SMPL:
-                    applied[name] = with_rolled_back(applied[name], self._replicas[name].identity.serial)
+                    applied[name] = with_quarantined(applied[name], self._replicas[name].identity.serial)
             return dropped | applied
 
         pairs = {name: self._pairs[name] for name in epochs}

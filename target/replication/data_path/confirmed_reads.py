@@ -191,7 +191,7 @@ def _is_authoritative(replica: Replica) -> bool:
     return (
         replica.current.wins_by_default
         if replica.is_failover_ready
-        else not (replica.is_fenced or replica.is_rolled_back or replica.record.is_role_in_doubt)
+        else not (replica.is_fenced or replica.is_quarantined or replica.record.is_role_in_doubt)
     )
 
 

@@ -51,7 +51,7 @@ class AccessCase(Enum):
     FENCED = "fenced P-VOL of an active/active pair, after the peer took over"
     RESTARTED = "P-VOL after a restart, until the handshake or a forced takeover"
     ISOLATED = "failover-ready replica, while its array cannot write to the state directory"
-    ROLLED_BACK = "rolled-back replica, or the active/active S-VOL of one"
+    QUARANTINED = "quarantined replica, or the active/active S-VOL of one"
     RESTORING = "replica whose resync image is being restored after a forced takeover"
 
 
@@ -92,7 +92,7 @@ ACCESS_TABLE = {
     AccessCase.FENCED: AccessVerdicts(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
     AccessCase.RESTARTED: AccessVerdicts(Verdict.RETRY_THEN_FAIL_PATH, Verdict.RETRY_THEN_FAIL_PATH),
     AccessCase.ISOLATED: AccessVerdicts(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
-    AccessCase.ROLLED_BACK: AccessVerdicts(Verdict.NEEDS_OPERATOR, Verdict.NEEDS_OPERATOR),
+    AccessCase.QUARANTINED: AccessVerdicts(Verdict.NEEDS_OPERATOR, Verdict.NEEDS_OPERATOR),
     AccessCase.RESTORING: AccessVerdicts(Verdict.NO_DATA, Verdict.USE_PEER_PATH),
 }
 _NOT_CURRENT = frozenset(
@@ -104,8 +104,8 @@ _NOT_CURRENT = frozenset(
 
 def classify_access(replica: Replica) -> AccessCase:
     """Return the access case of ``replica``. If several apply, the most restrictive one is returned."""
-    if replica.is_rolled_back:
-        return AccessCase.ROLLED_BACK
+    if replica.is_quarantined:
+        return AccessCase.QUARANTINED
     if replica.record.is_restoring:
         return AccessCase.RESTORING
     if replica.awaits_handshake:
@@ -144,8 +144,8 @@ def _classify_active_active_s_vol(replica: Replica) -> AccessCase:
         return AccessCase.S_VOL_ACTIVE_ACTIVE
     if not replica.is_connected:
         return AccessCase.S_VOL_NOT_CURRENT
-    if replica.identity.peer_serial in record.rolled_back:
-        return AccessCase.ROLLED_BACK
+    if replica.identity.peer_serial in record.quarantined:
+        return AccessCase.QUARANTINED
     if replica.state not in MIRRORED_STATES and PeerStatusFlag.UNSHARED_WWID in replica.peer.objections:
         return AccessCase.S_VOL_NOT_CURRENT
     is_fetch_interrupted = replica.state is PairState.PSUE and is_copy_target(record, PairRole.P_VOL)

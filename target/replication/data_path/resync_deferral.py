@@ -32,7 +32,7 @@ class ResyncDeferral:
         identity = self._replica.identity
         record = self._replica.record
         is_sending = value.role_at(identity.serial) is PairRole.P_VOL and value.source is Side.P_VOL
-        is_target_new = record.state is PairState.SMPL or identity.peer_serial in record.rolled_back
+        is_target_new = record.state is PairState.SMPL or identity.peer_serial in record.quarantined
         lacks_data = is_target_new or record.is_known_stale(identity.peer_serial)
         is_allowed = value.state is PairState.COPY and is_sending and lacks_data and not identity.is_quorum
         self.epoch = value.epoch if is_allowed else None

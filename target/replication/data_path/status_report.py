@@ -43,8 +43,8 @@ def build_pair_status(replica: Replica, of_group: Protection | None = None) -> P
         (StatusFlag.SUPERSEDED, committed.superseded == identity.serial),
         (StatusFlag.PEER_SUPERSEDED, committed.superseded == identity.peer_serial),
         (StatusFlag.SPLIT_BRAIN, replica.is_split_brain or replica.has_superseded_writes),
-        (StatusFlag.ROLLED_BACK, replica.is_rolled_back),
-        (StatusFlag.PEER_ROLLED_BACK, identity.peer_serial in replica.record.rolled_back),
+        (StatusFlag.QUARANTINED, replica.is_quarantined),
+        (StatusFlag.PEER_QUARANTINED, identity.peer_serial in replica.record.quarantined),
         (StatusFlag.P_VOL_INCONSISTENT, replica.record.inconsistent_side is Side.P_VOL),
         (StatusFlag.S_VOL_INCONSISTENT, replica.record.inconsistent_side is Side.S_VOL),
         (StatusFlag.DISK_FAILED, replica.state is PairState.PSUE and identity.serial in replica.record.disk_failed),
@@ -136,7 +136,7 @@ def _find_differences(replica: Replica) -> CopyReport | None:
     if replica.role is PairRole.SMPL:
         return CopyReport(0)
     if replica.role is PairRole.P_VOL:
-        is_serving = not (replica.is_fenced or replica.is_rolled_back)
+        is_serving = not (replica.is_fenced or replica.is_quarantined)
         return build_copy_report(replica) if is_serving else None
     if replica.state is PairState.COPY:
         return replica.peer.find_report(replica.record.committed.epoch)

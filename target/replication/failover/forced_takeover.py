@@ -111,7 +111,7 @@ class ForcedTakeover:
 
     def _is_due(self, replica: Replica) -> bool:
         committed = replica.record.committed
-        if not self._witness.is_configured or replica.is_rolled_back:
+        if not self._witness.is_configured or replica.is_quarantined:
             return False
         if not replica.is_connected:
             return replica.state in SUSPENDED_STATES or bool(replica.precedence.forced_at)
@@ -132,7 +132,7 @@ class ForcedTakeover:
         entry = _make_entry(replica)
         if entry in (_Entry(entry.serial), found.find_last(entry.serial)):
             return
-        if replica.is_rolled_back or found.name not in _list_writable_logs(replica):
+        if replica.is_quarantined or found.name not in _list_writable_logs(replica):
             return
 
         # Claim the tiebreak register too, so that a peer that has not run its tiebreak yet loses it.

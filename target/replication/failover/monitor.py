@@ -312,7 +312,7 @@ def assess_protection(group: PairGroup, *, has_witness: bool, has_peer_witness: 
     replicas = [replica for replica in group.replicas.members if not replica.record.committed.is_joining]
     if group.replicas.is_isolated or group.replicas.is_partitioned or not all(each.is_connected for each in replicas):
         return Protection.DISCONNECTED
-    if any(each.state is not PairState.PAIR or each.record.rolled_back for each in replicas):
+    if any(each.state is not PairState.PAIR or each.record.quarantined for each in replicas):
         return Protection.NOT_IN_SYNC
     if group.replicas.has_disk_fault or any(_has_bad_disk(group.pairs[each.identity.name]) for each in replicas):
         return Protection.DISK_FAULT

@@ -277,7 +277,7 @@ class Tiebreak:
     def _can_take_over(self, ready: Sequence[Replica]) -> bool:
         """Return True if this array has the data to take over the failover-ready replicas ``ready``.
 
-        It does not if a replica was rolled back, has lost writes or is being handed over. Nor may it take over an S-VOL
+        It does not if a replica is quarantined, has lost writes or is being handed over. Nor may it take over an S-VOL
         if only part of the group is failover-ready. It must then concede, because winning would only block the peer.
         """
         if any(each.record.is_role_in_doubt and not each.is_failover_ready for each in self._replicas.members):
@@ -287,7 +287,7 @@ class Tiebreak:
             replica.role is PairRole.P_VOL for replica in ready
         )
         return is_complete and not any(
-            replica.is_rolled_back or replica.identity.serial in replica.record.disk_failed or _is_handing_over(replica)
+            replica.is_quarantined or replica.identity.serial in replica.record.disk_failed or _is_handing_over(replica)
             for replica in ready
         )
 

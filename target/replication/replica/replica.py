@@ -29,7 +29,7 @@ from storage_model.pair.record import (
     next_unused_epoch,
     transition_in_epoch,
     with_disk_failed,
-    with_rolled_back,
+    with_quarantined,
     without_disk_failed,
 )
 from storage_model.pair.replica_state import DataState, PairIdentity, ReadMode, WriteMode, compute_replica_state
@@ -61,7 +61,7 @@ _FETCH = ReadMode.FETCH
 _FORWARD = WriteMode.FORWARD
 _BLOCK = WriteMode.BLOCK
 _LOCAL = WriteMode.LOCAL
-_ROLLED_BACK = DataState.ROLLED_BACK
+_QUARANTINED = DataState.QUARANTINED
 _S_VOL = PairRole.S_VOL
 
 
@@ -106,7 +106,7 @@ class ReplicaHooks:
     on_wwid_changed: Callable[[], None] = lambda: None
     """Called after :attr:`Replica.wwid` has changed."""
     on_data_lost: Callable[[str, bool], Awaitable[None]] = _ignore_data_loss
-    """Awaited before the replica is marked as empty or rolled back, with the reason and whether it is a suspicion."""
+    """Awaited before the replica is marked as quarantined, with the reason and whether it is a suspicion."""
     on_damage_suspected: Callable[[], None] = lambda: None
     """Called for each record that ``has_sign_of_damage``."""
     is_doubted: Callable[[], bool] = lambda: False
@@ -258,7 +258,7 @@ class Replica:
         Fast-path writes need it.
         """
         is_writable = self.forwards_writes or now.write in (WriteMode.LOCAL, WriteMode.MIRROR)
-        is_usable = not (self.is_rolled_back or self.record.is_restoring)
+        is_usable = not (self.is_quarantined or self.record.is_restoring)
         self.allows_all_access = is_writable and is_usable and not self.identity.is_won_by_claim
         """True if the pair's state lets every host read and write, so that commands skip the access check."""
 
@@ -378,7 +378,7 @@ class Replica:
     def can_verify(self) -> bool:
         """True if the replicas must be equal outside the dirty regions: in PAIR, or for a quorum disk that is split."""
         is_split_quorum = self.identity.is_won_by_claim and self.state is PairState.PSUS
-        is_intact = self.record.was_in_sync and not (self.record.committed.s_vol_writable or self.record.rolled_back)
+        is_intact = self.record.was_in_sync and not (self.record.committed.s_vol_writable or self.record.quarantined)
         return self.state is PairState.PAIR or (is_split_quorum and is_intact and self.is_connected)
 
     def set_reserve_holder(self, holder: Owner | None) -> None:
@@ -448,9 +448,9 @@ class Replica:
         return self.group.is_isolated and self.is_failover_ready
 
     @property
-    def is_rolled_back(self) -> bool:
-        """True if the replica was restored to an earlier state, so that hosts must not use its data."""
-        return self.current.data is _ROLLED_BACK
+    def is_quarantined(self) -> bool:
+        """True if hosts must not use the replica's data. ``PairRecord.quarantined`` lists the causes."""
+        return self.current.data is _QUARANTINED
 
     @property
     def is_connected(self) -> bool:
@@ -587,21 +587,21 @@ class Replica:
         """True if this replica has acknowledged writes that were not sent to the peer.
 
         After a fault in PAIR the dirty bits cannot show this, because a crash also leaves mirrored regions dirty.
-        Nor can those of a rolled-back replica, which also mark the regions that it lacks.
+        Nor can those of a quarantined replica, which also mark the regions that it lacks.
         """
         if self.record.committed.empty_at == self.identity.serial:
             return False
         committed = self.record.committed
         if (committed.is_restored or committed.promotes_half_copy) and committed.superseded == self.identity.serial:
             return True  # the peer has returned to its resync image, or has never received all data
-        if (self.state is PairState.PSUE and self.record.was_in_sync) or self.is_failover_ready or self.is_rolled_back:
+        if (self.state is PairState.PSUE and self.record.was_in_sync) or self.is_failover_ready or self.is_quarantined:
             return self.identity.serial in self.record.ahead
         return self.has_unsynced_data
 
     @property
     def may_lose_writes(self) -> bool:
         """True if a resync to this replica may discard acknowledged writes, so that its plan has a loss."""
-        is_plain_s_vol = self.role is _S_VOL and not (self.record.committed.s_vol_writable or self.is_rolled_back)
+        is_plain_s_vol = self.role is _S_VOL and not (self.record.committed.s_vol_writable or self.is_quarantined)
         if is_plain_s_vol and (self.state is PairState.COPY or not self.has_unmirrored_writes):
             return False  # its dirty bits are left by a crash, or come from the source of a resync that is starting
         return self.has_unsynced_data
@@ -727,29 +727,29 @@ class Replica:
         await self._save(lambda record: transition_in_epoch(record, epoch, (PairState.COPY,), PairState.PAIR))
         return self.state is PairState.PAIR and self.record.committed.epoch == epoch
 
-    async def save_rolled_back(self, serials: Collection[str], *, equal: bool | None = None) -> None:
-        """Durably record that the replicas at the arrays ``serials`` were restored to an earlier state.
+    async def save_quarantined(self, serials: Collection[str], *, equal: bool | None = None) -> None:
+        """Durably quarantine the replicas at the arrays ``serials``.
 
         If the peer is newly among them, all regions become dirty, because it may lack any of them. ``equal``, if given,
         sets whether the last copy reached PAIR (``PairRecord.was_in_sync``).
         """
         if self.role is PairRole.SMPL or not serials:
             return
-        before = self.record.rolled_back
+        before = self.record.quarantined
         if self.identity.peer_serial in serials and self.identity.peer_serial not in before:
             await self.dirty.reset(marked=True)  # first, so that a crash cannot leave the flag without the dirty bits
-        rolled_back = tuple(sorted({*before, *serials}))
+        quarantined = tuple(sorted({*before, *serials}))
         await self._save(
             lambda record: replace(
-                record, rolled_back=rolled_back, was_in_sync=record.was_in_sync if equal is None else equal
+                record, quarantined=quarantined, was_in_sync=record.was_in_sync if equal is None else equal
             )
         )
 
     async def save_state_rollback(self, *, equal: bool | None = None) -> None:
         """Durably record that this array's state was found to be older than before, so that its store may be too."""
-        if not self.is_rolled_back:
+        if not self.is_quarantined:
             await self.hooks.on_data_lost("the array was rolled back to a backup from a time when it was running", True)
-        await self.save_rolled_back({self.identity.serial}, equal=equal)
+        await self.save_quarantined({self.identity.serial}, equal=equal)
 
     async def resolve_half_copy(self) -> None:
         """Durably allow snapshots and backups again, because an operator has accepted or restored the data."""
@@ -780,12 +780,12 @@ class Replica:
 
     async def save_record_lost(self, evidence: str) -> None:
         """Stop serving the volume if its record is blank, because ``evidence`` shows that the pair was created."""
-        if self.record.is_blank and not self.is_rolled_back:
+        if self.record.is_blank and not self.is_quarantined:
             log.error("pair %s: %s", self.identity.name, describe_lost_record(evidence, self.identity.peer_name))
             await self.hooks.on_data_lost("it was taken before this site had the data of the pair", False)
             lost = (self.identity.serial,)
             await self._save(
-                lambda record: replace(record, rolled_back=lost) if record.is_blank else record, must_be_durable=False
+                lambda record: replace(record, quarantined=lost) if record.is_blank else record, must_be_durable=False
             )
 
     async def save_withdrawn(self, *, must_be_durable: bool = True) -> None:
@@ -833,16 +833,16 @@ class Replica:
     async def yield_to_peer(self, reason: str) -> None:
         """Stop serving hosts from a suspended P-VOL, because the peer has precedence. The data stays.
 
-        If this array had taken over too, the replica is saved as rolled back, so it stays offline until an operator
+        If this array had taken over too, the replica is saved as quarantined, so it stays offline until an operator
         chooses the data to keep. Otherwise it is assumed stale. The caller holds ``change_lock``.
         """
-        has_yielded = self.is_rolled_back or (self.is_fenced and not self.awaits_handshake)
+        has_yielded = self.is_quarantined or (self.is_fenced and not self.awaits_handshake)
         if self.role is not PairRole.P_VOL or has_yielded:
             return
 
         log.warning("pair %s: self-fencing: %s; this replica stops serving hosts", self.identity.name, reason)
         if self.record.committed.superseded:
-            await self._save(lambda record: with_rolled_back(record, self.identity.serial), must_be_durable=False)
+            await self._save(lambda record: with_quarantined(record, self.identity.serial), must_be_durable=False)
         else:
             await self._save(lambda record: fence_record(record, self.identity.peer_serial), must_be_durable=False)
 

@@ -53,7 +53,7 @@ class Resync:
         is_coarse = dirty.has_coarse_bits or dirty.has_unflushed
         if value is not None and self._overwrites_doubted(value):
             bitmap.union(self._list_doubted(bitmap.size_bytes))
-            is_coarse |= not self._replica.is_rolled_back
+            is_coarse |= not self._replica.is_quarantined
         return (_COARSE if is_coarse else _EXACT) + bitmap.compress()
 
     def _overwrites_doubted(self, value: PairEpoch) -> bool:
@@ -80,7 +80,7 @@ class Resync:
         size_bytes = max(value.size_bytes, replica.record.grown_bytes) or replica.volume.size_bytes
         replica.dirty.resize(size_bytes)
         self._primary.deferral.prepare(value)
-        if replica.identity.peer_serial in replica.record.rolled_back and value.size_bytes > replica.size_bytes:
+        if replica.identity.peer_serial in replica.record.quarantined and value.size_bytes > replica.size_bytes:
             await replica.dirty.reset(marked=True)  # the added range was made equal before the rollback
         role = value.role_at(replica.identity.serial)
         is_source = (role is PairRole.P_VOL) is (value.source is Side.P_VOL)
@@ -105,7 +105,7 @@ class Resync:
                 replica.dirty.invalidate_unflushed()
             await self._merge(value, peer_bitmap, size_bytes)
             if self._overwrites_doubted(value):
-                await replica.dirty.merge(self._list_doubted(size_bytes), is_coarse=not replica.is_rolled_back)
+                await replica.dirty.merge(self._list_doubted(size_bytes), is_coarse=not replica.is_quarantined)
                 await replica.hooks.end_doubt()
             is_target_current = keeps_unflushed and _is_s_vol_current(replica)
             replica.copy.unreadable.set_repair_epoch(value.epoch if is_target_current else None)

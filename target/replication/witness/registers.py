@@ -4,7 +4,7 @@ A witness restored from a backup silently loses registers. Each array therefore 
 counter, and increments it periodically. A value lower than the array has written means that the witness was rolled
 back; a higher one means that the array was. In both cases the witness is not used until the peer confirms that it has
 not taken over any of the mirroring pairs, and the array has written a new counter. An array that was rolled back,
-and cannot connect, marks its replicas as rolled back instead.
+and cannot connect, marks its replicas as quarantined instead.
 
 A connection handles every earlier rollback, but the witness may keep or repeat a higher counter from before it. The
 record therefore also has the array's generation number (``storage_model.pair.generation``), which each connection
@@ -174,7 +174,7 @@ class LocalArray(Protocol):
         ...
 
     async def on_rolled_back(self) -> bool:
-        """Durably mark all replicas as rolled back, or return False to leave that to the link. Raises VolumeError."""
+        """Durably mark all replicas as quarantined, or return False to leave that to the link. Raises VolumeError."""
         ...
 
 

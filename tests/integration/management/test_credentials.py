@@ -107,4 +107,4 @@ async def test_backup_from_before_a_rekey_is_held_until_the_advice_has_repaired_
         assert revoked.isdisjoint(grant["detail"] for grant in await list_grants(current, "link"))
         resync, *_ = await wait_until(partial(list_advice, current, "pair resync"), within=TIMEOUT_SECONDS)
         assert (await current.cli(*resync.split()[1:], "--wait")).status == 0
-        assert await can_read(restored) and "ROLLED_BACK -> UP_TO_DATE" not in restored.log
+        assert await can_read(restored) and "QUARANTINED -> UP_TO_DATE" not in restored.log

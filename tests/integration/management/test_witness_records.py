@@ -132,7 +132,7 @@ async def test_restored_primary_serves_nothing_until_a_takeover_accepts_the_loss
     (tmp_path / "backup").rename(berlin.state)
     await berlin.start()
     assert not await can_read(berlin)
-    await until_flag(berlin, StatusFlag.ROLLED_BACK)
+    await until_flag(berlin, StatusFlag.QUARANTINED)
     assert (await berlin.cli("pair", "takeover", "db", "--force")).status
     assert not (await berlin.cli("pair", "takeover", "db", "--force", "--incomplete")).status
     await berlin.stop()

@@ -52,7 +52,7 @@ async def test_array_starts_without_lost_volumes_and_a_reload_adds_their_replace
         assert "not reloaded" not in await reload(b)
 
         async def is_replaced() -> bool:
-            return StatusFlag.PEER_ROLLED_BACK in (await a.status(0)).flags
+            return StatusFlag.PEER_QUARANTINED in (await a.status(0)).flags
 
         await wait_until(is_replaced, what="the new file known at the peer")
         await a.control(0, PairOut.RESYNC, PairOption.GOOD_P_VOL)
@@ -86,7 +86,7 @@ async def test_whole_group_is_offline_until_a_reload_finds_it_usable(tmp_path: P
         if fault == "restored":
             file.write_bytes(b"x" * file.stat().st_size)
         assert "not reloaded" not in await reload(b)
-        assert (StatusFlag.ROLLED_BACK in (await b.status(0)).flags) is (fault == "restored")
+        assert (StatusFlag.QUARANTINED in (await b.status(0)).flags) is (fault == "restored")
         if fault != "restored":
             await b.until(1, PairState.PAIR)
             assert (await b.read(1, 7)).data_in == RECORD

@@ -68,7 +68,7 @@ async def test_s_vol_restored_from_a_backup_gets_a_full_resync(arrays: HandWritt
     await arrays.create()
     await roll_back(arrays, arrays.b)
     status = await arrays.a.status(0)
-    assert StatusFlag.PEER_ROLLED_BACK in status.flags and status.differing_bytes == status.size_bytes
+    assert StatusFlag.PEER_QUARANTINED in status.flags and status.differing_bytes == status.size_bytes
     assert not arrays.equal() and "rollback detected: its state is older" in arrays.a.log
     await arrays.a.control(0, PairOut.RESYNC, PairOption.GOOD_P_VOL)
     await arrays.mirroring()
@@ -186,7 +186,7 @@ async def test_edited_configuration_takes_the_volume_offline(tmp_path: Path) -> 
         await arrays.linked()
 
 
-async def test_blank_replacement_file_is_marked_rolled_back(arrays: HandWrittenSites) -> None:
+async def test_blank_replacement_file_is_marked_quarantined(arrays: HandWrittenSites) -> None:
     await arrays.create()
     assert (await arrays.a.write(0, 8, NEW)).status == 0
     await arrays.b.stop()
@@ -197,14 +197,14 @@ async def test_blank_replacement_file_is_marked_rolled_back(arrays: HandWrittenS
     os.utime(volume, (0, 0))  # or the test's speed could give it the recorded mtime
     await arrays.b.start()
     await arrays.linked()
-    assert StatusFlag.ROLLED_BACK in (await arrays.b.status(0)).flags
+    assert StatusFlag.QUARANTINED in (await arrays.b.status(0)).flags
     status = await arrays.a.status(0)
-    assert StatusFlag.PEER_ROLLED_BACK in status.flags and status.differing_bytes == status.size_bytes
+    assert StatusFlag.PEER_QUARANTINED in status.flags and status.differing_bytes == status.size_bytes
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("in_place", "killed"), [(False, False), (True, False), (False, True)])
-async def test_restored_volume_file_with_the_same_identity_is_marked_rolled_back(
+async def test_restored_volume_file_with_the_same_identity_is_marked_quarantined(
     arrays: HandWrittenSites, tmp_path: Path, in_place: bool, killed: bool
 ) -> None:
     """The state directory is current, so no dirty bit covers the write that the backup lacks."""
@@ -215,7 +215,7 @@ async def test_restored_volume_file_with_the_same_identity_is_marked_rolled_back
     shutil.copy2(volume, backup)  # also copies the identity attribute
     await arrays.b.start()
     await arrays.linked()
-    assert StatusFlag.ROLLED_BACK not in (await arrays.b.status(0)).flags, "the file is unmodified"
+    assert StatusFlag.QUARANTINED not in (await arrays.b.status(0)).flags, "the file is unmodified"
     await arrays.mirroring()
     assert (await arrays.a.write(0, 8, NEW)).status == 0
     await (arrays.b.kill() if killed else arrays.b.stop())
@@ -226,15 +226,15 @@ async def test_restored_volume_file_with_the_same_identity_is_marked_rolled_back
         shutil.copy2(backup, volume)
     await arrays.b.start()
     await arrays.linked()
-    assert StatusFlag.ROLLED_BACK in (await arrays.b.status(0)).flags
+    assert StatusFlag.QUARANTINED in (await arrays.b.status(0)).flags
     status = await arrays.a.status(0)
-    assert StatusFlag.PEER_ROLLED_BACK in status.flags and status.differing_bytes == status.size_bytes
+    assert StatusFlag.PEER_QUARANTINED in status.flags and status.differing_bytes == status.size_bytes
     assert "data.vol was modified or restored from a backup" in arrays.b.log
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("killed", [False, True])
-async def test_truncated_and_extended_volume_is_marked_rolled_back(arrays: HandWrittenSites, killed: bool) -> None:
+async def test_truncated_and_extended_volume_is_marked_quarantined(arrays: HandWrittenSites, killed: bool) -> None:
     """Otherwise it would serve zeros, and a resync would copy them over the good replica."""
     await arrays.create()
     assert (await arrays.a.write(0, 8000, NEW)).status == 0
@@ -272,8 +272,8 @@ async def test_volume_is_trusted_again_when_the_original_file_is_back(tmp_path: 
         (arrays.b.state / "more.vol").write_bytes(b"x" * (4 << 20))
         await arrays.b.start()
         await arrays.linked()
-        assert StatusFlag.ROLLED_BACK not in (await arrays.b.status(0)).flags
-        assert StatusFlag.ROLLED_BACK in (await arrays.b.status(1)).flags
+        assert StatusFlag.QUARANTINED not in (await arrays.b.status(0)).flags
+        assert StatusFlag.QUARANTINED in (await arrays.b.status(1)).flags
 
 
 async def test_create_with_a_fence_level_is_rejected_with_automatic_failover(tmp_path: Path) -> None:

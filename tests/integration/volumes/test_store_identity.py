@@ -248,7 +248,7 @@ async def test_foreign_replica_is_not_resynced_until_it_is_accepted(tmp_path: Pa
         assert read_volume_id(file) is None
         assert "resync" in (await manage(b.state, "volume accept", name="data", force=True))["problem"]
         status = await b.status(0)
-        assert StatusFlag.ROLLED_BACK in status.flags and status.state is not PairState.COPY
+        assert StatusFlag.QUARANTINED in status.flags and status.state is not PairState.COPY
 
 
 @pytest.mark.slow

@@ -694,7 +694,7 @@ async def refusal_names_a_first_step_if_both_replicas_are_rolled_back(world: Wor
     await back_up(world, "log")
     for site in world.sites.values():
         replica = site.array.volumes.list_controls(["log"])[0].replica
-        await site.process.start(replica.save_rolled_back({replica.identity.serial}))
+        await site.process.start(replica.save_quarantined({replica.identity.serial}))
     for site in world.sites.values():
         await site.stop()
     for site in world.sites.values():
@@ -817,7 +817,7 @@ async def state_directories_from_before_a_restore_serve_neither_replica_under_th
         volume = {file: each for file, each in read_image(site.disk.root).items() if file.startswith("db.img")}
         site.disk.replace_contents(backups[name] | volume)
         await site.start_and_wait()
-        assert site.array.volumes["db"].control.replica.is_rolled_back  # type: ignore[union-attr]  # db is paired
+        assert site.array.volumes["db"].control.replica.is_quarantined  # type: ignore[union-attr]  # db is paired
         assert await has_data(world, "db", None, name)
         await site.stop()
     for site in world.sites.values():

@@ -165,10 +165,10 @@ def test_hint_names_the_complete_replica_after_an_interrupted_copy() -> None:
 @pytest.mark.parametrize(
     ("status", "flag", "side", "serial"),
     [
-        (P_VOL, StatusFlag.ROLLED_BACK, "s", "30095"),
-        (P_VOL, StatusFlag.PEER_ROLLED_BACK, "p", "30096"),
-        (S_VOL, StatusFlag.ROLLED_BACK, "p", "30096"),
-        (S_VOL, StatusFlag.PEER_ROLLED_BACK, "s", "30095"),
+        (P_VOL, StatusFlag.QUARANTINED, "s", "30095"),
+        (P_VOL, StatusFlag.PEER_QUARANTINED, "p", "30096"),
+        (S_VOL, StatusFlag.QUARANTINED, "p", "30096"),
+        (S_VOL, StatusFlag.PEER_QUARANTINED, "s", "30095"),
     ],
 )
 def test_rolled_back_replica_is_reported_with_the_resync_command(
@@ -478,9 +478,9 @@ def test_failed_disk_is_reported_with_the_repairs(flag: StatusFlag, serial: str,
     [
         (StatusFlag.DISK_FAILED | StatusFlag.P_VOL_INCONSISTENT, EITHER[1:]),
         (StatusFlag.DISK_FAILED | StatusFlag.S_VOL_INCONSISTENT, EITHER_INCOMPLETE[:1]),
-        (StatusFlag.PEER_DISK_FAILED | StatusFlag.ROLLED_BACK, EITHER_INCOMPLETE),
+        (StatusFlag.PEER_DISK_FAILED | StatusFlag.QUARANTINED, EITHER_INCOMPLETE),
         (StatusFlag.DISK_FAILED | StatusFlag.PEER_DISK_FAILED, EITHER_INCOMPLETE),
-        (StatusFlag.DISK_FAILED | StatusFlag.ROLLED_BACK, EITHER[1:]),
+        (StatusFlag.DISK_FAILED | StatusFlag.QUARANTINED, EITHER[1:]),
     ],
 )
 def test_findings_for_combined_faults_agree_on_the_resync_source(flags: StatusFlag, commands: list[str]) -> None:

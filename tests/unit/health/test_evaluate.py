@@ -106,7 +106,7 @@ def test_loss_of_peer_and_witness_is_no_service_with_a_conditional_takeover() ->
 @pytest.mark.parametrize(
     ("flag", "cause"),
     [
-        (StatusFlag.ROLLED_BACK, "rolled back: paris has an earlier state and rejects host I/O"),
+        (StatusFlag.QUARANTINED, "rolled back: paris has an earlier state and rejects host I/O"),
         (StatusFlag.DISK_FAILED, "disk failed: the replica at paris has lost writes"),
     ],
 )
@@ -183,7 +183,7 @@ def test_advice_to_resync_says_if_it_can_discard_newer_data() -> None:
 
 def test_retired_array_suggests_no_resync() -> None:
     retired = replace(PARIS, link=replace(LINK, is_up=False, retirement="berlin has replaced this array"))
-    status = replace(SUSPENDED, flags=SUSPENDED.flags | StatusFlag.ROLLED_BACK)
+    status = replace(SUSPENDED, flags=SUSPENDED.flags | StatusFlag.QUARANTINED)
     health = evaluate(with_volume(retired, replace(DB, service=Service.REFUSED)), None, status)
     assert Kind.RETIRED in kinds(health) and not commands(health)
 
@@ -383,7 +383,7 @@ def test_malformed_facts_are_rejected(document: object) -> None:
 @pytest.mark.parametrize("seen", [StatusFlag.NONE, StatusFlag.SPLIT_BRAIN], ids=["before handshake", "after handshake"])
 def test_takeovers_at_both_sites_are_a_split_brain_without_a_resync_command(seen: StatusFlag) -> None:
     paris = with_volume(PARIS, replace(DB, service=Service.REFUSED, is_current=False, has_taken_over=True))
-    fenced = replace(SUSPENDED, flags=SUSPENDED.flags | StatusFlag.PEER_SUPERSEDED | StatusFlag.ROLLED_BACK | seen)
+    fenced = replace(SUSPENDED, flags=SUSPENDED.flags | StatusFlag.PEER_SUPERSEDED | StatusFlag.QUARANTINED | seen)
     health = evaluate(paris, with_volume(BERLIN, replace(DB, has_taken_over=True)), fenced)
     assert Kind.SPLIT_BRAIN in kinds(health) and Kind.ONLY_REPLICA not in kinds(health)
     assert commands(health) == [

@@ -31,7 +31,7 @@ def advise(*members: PairStatus, verb: str = "resync") -> list[Fix]:
     return list(dict.fromkeys(fix for each in health.findings for fix in each.fixes if verb in fix.command))
 
 
-@pytest.mark.parametrize("damage", [StatusFlag.DISK_FAILED, StatusFlag.ROLLED_BACK, StatusFlag.P_VOL_INCONSISTENT])
+@pytest.mark.parametrize("damage", [StatusFlag.DISK_FAILED, StatusFlag.QUARANTINED, StatusFlag.P_VOL_INCONSISTENT])
 def test_damage_of_one_member_restricts_the_source_of_the_whole_group(damage: StatusFlag) -> None:
     fixes = advise(member("db", CONNECTED | damage), member("log", CONNECTED | StatusFlag.PEER_STALE))
     assert [fix.command for fix in fixes] == ["pairvol pair resync shop --from paris"]

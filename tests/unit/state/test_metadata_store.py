@@ -37,7 +37,7 @@ RECORDS = [
     PairRecord(PairEpoch(0xFFFFFFFF), PairState.SMPL),
     PairRecord(EPOCH, PairState.PSUS, withdrawn=(OWNER.nexus, ITNexus("iqn.2026-11.org.pairvol:host-b", bytes(6)))),
     PairRecord(EPOCH, PairState.PSUS, swap_in_doubt=True),
-    PairRecord(EPOCH, PairState.PSUE, disk_failed=("30095", "30096"), rolled_back=("30096",)),
+    PairRecord(EPOCH, PairState.PSUE, disk_failed=("30095", "30096"), quarantined=("30096",)),
 ]
 VOLUME_ID = "0123456789abcdef" * 2
 PARAMETERS = PairParameters(VOLUME_ID, "data0", 1 << 20, 512, quorum=False, group="", peer_serial="30096")
@@ -48,7 +48,7 @@ def open_store(path: Path | None) -> MetadataStore:
     """Open a store and save the parameters of all test pairs, as an array does before it saves any pair record."""
     store = MetadataStore(path, "30095")
     for name in PAIRS:
-        store.save_pair_parameters(name, PARAMETERS, store.load_pair(name).rolled_back)
+        store.save_pair_parameters(name, PARAMETERS, store.load_pair(name).quarantined)
     return store
 
 

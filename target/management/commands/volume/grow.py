@@ -30,7 +30,7 @@ from target.replication.data_path.status_report import build_pair_status
 
 SUSPENDED_TIMEOUT_SECONDS = 30.0
 """How long the command waits for the automatic resync of a suspended pair."""
-_NEEDS_OPERATOR = StatusFlag.SPLIT_BRAIN | StatusFlag.ROLLED_BACK | StatusFlag.DISK_FAILED
+_NEEDS_OPERATOR = StatusFlag.SPLIT_BRAIN | StatusFlag.QUARANTINED | StatusFlag.DISK_FAILED
 
 
 class SizeFacts(Message, frozen=True):

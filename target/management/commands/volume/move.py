@@ -1,6 +1,6 @@
 """The command ``volume move``, which gives one site's replica a new backing store and resyncs it. [IO]
 
-The replica is durably marked as rolled back before its store changes, so it serves no host and is no resync source
+The replica is durably marked as quarantined before its store changes, so it serves no host and is no resync source
 after a crash at any point. The site record is written next, and the resync starts last. A stored intent covers all
 three.
 """
@@ -143,7 +143,7 @@ async def replace_store(context: Context, request: _Order) -> VolumeMoveResult:
         control = _require_control(context, request.pair)
         if find_store(_find_replica(context.reloader.config, volume.name)[0], volume.base) != move.store:
             await volume.set_store(move.store, move.size_bytes)
-        if control.replica.is_rolled_back:
+        if control.replica.is_quarantined:
             await context.array.restores.abandon(volume.name)
             await start_rebuild(control, asyncio.sleep, force=move.discards_writes)
         return VolumeMoveResult(volume.name, context.site, location, None, False, "")
@@ -160,7 +160,7 @@ async def resume_move(context: Context, request: _Order) -> None:
 
     def has_begun() -> bool:
         control = _find_control(context, request.pair)
-        return control is not None and control.replica.is_rolled_back
+        return control is not None and control.replica.is_quarantined
 
     if not has_begun():
         return
@@ -264,7 +264,7 @@ async def _prepare_move(context: Context, order: _Order) -> _Move:
     is_done = control is not None and is_intact and await _is_replaced(control.replica, old, store, is_generated)
     if control is not None and not is_done and (is_intact or is_stalled(array.volumes[volume.name].store)):
         volume.check_is_managed(_HAND_WRITTEN_FIX)
-    if is_done and control is not None and old is not None and not control.replica.is_rolled_back:
+    if is_done and control is not None and old is not None and not control.replica.is_quarantined:
         if order.store is None and control.replica.state is not PairState.COPY:
             volume.check_is_managed(_HAND_WRITTEN_FIX)  # nothing shows that this store is a new one
         return _Move(volume, pair, old, size_bytes, Plan(), is_done=True)
@@ -337,7 +337,7 @@ async def _is_replaced(replica: Replica, current: Store | None, wanted: Store | 
     """Return True if the replica's intact store ``current`` is the one that the command would give it."""
     if current is None or wanted not in (None, current):
         return False
-    if replica.is_rolled_back:
+    if replica.is_quarantined:
         return wanted is not None or not await has_data(replica.volume)
     if replica.has_lost_writes or replica.identity.serial in replica.record.disk_failed:
         return False
@@ -386,7 +386,7 @@ async def _switch(context: Context, move: _Move, volume_id: str) -> None:
         await start_rebuild(successor, asyncio.sleep, force=force)
     for name, replica in list(successor.group.replicas.items()) if control is None else ():
         # Such a store was replaced while the group stayed offline.
-        if replica.is_rolled_back and await scan_content(replica.volume) is Content.EMPTY:
+        if replica.is_quarantined and await scan_content(replica.volume) is Content.EMPTY:
             await start_rebuild(_require_control(context, name), asyncio.sleep, force=False)
 
 
@@ -408,7 +408,7 @@ async def _wait_for_copy(context: Context, name: str) -> PairControl:
         is_copying = control.replica.state is PairState.COPY
         if not is_copying:
             is_done = status.state in (PairState.PAIR, PairState.PSUS)
-            if is_done and not control.replica.record.rolled_back:
+            if is_done and not control.replica.record.quarantined:
                 return control
             if wait.idle_seconds > SETTLE_SECONDS:
                 if control.replica.state is PairState.PAIR:

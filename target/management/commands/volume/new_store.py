@@ -43,7 +43,7 @@ from target.volumes.volume_identity import read_volume_id
 log = logging.getLogger("pairvol.management")
 
 StoreGuard: TypeAlias = Callable[[PairControl], AbstractAsyncContextManager[None]]
-"""A function that marks a replica as rolled back, and keeps its pair from changing during the block."""
+"""A function that marks a replica as quarantined, and keeps its pair from changing during the block."""
 
 
 async def is_store_intact(store: BackingStore) -> bool:
@@ -152,7 +152,7 @@ async def hosts_held(array: Array, volume: VolumeConfig) -> AsyncIterator[None]:
 
 
 async def _swap_store(array: Array, control: PairControl, volume: VolumeConfig, guard: StoreGuard) -> None:
-    """Continue the pair of ``control`` on the store of ``volume``, as a rolled-back replica. Raises UserError.
+    """Continue the pair of ``control`` on the store of ``volume``, as a quarantined replica. Raises UserError.
 
     The caller holds off the hosts and reloads.
     """
@@ -174,7 +174,7 @@ async def switch_store(
 ) -> None:
     """Durably give ``volume`` the result of :func:`create_store`, without any of its data. Raises UserError.
 
-    Its snapshots become invalid. A replica counts as rolled back; if it is online, it switches inside ``guard``.
+    Its snapshots become invalid. A replica counts as quarantined; if it is online, it switches inside ``guard``.
     """
     array = context.array
     site_volume = open_volume(context, volume.name)

@@ -28,10 +28,10 @@ async def test_suggested_resync_is_accepted_and_uses_incomplete_only_if_required
     async with Pair() as pair:
         await pair.mirror()
         original = pair.a.replica.record
-        for disk_failed, rolled_back, in_sync, source in product(SOME, SOME, (True, False), (Side.P_VOL, Side.S_VOL)):
+        for disk_failed, quarantined, in_sync, source in product(SOME, SOME, (True, False), (Side.P_VOL, Side.S_VOL)):
             epoch = PairEpoch(original.committed.epoch, P, PairState.PAIR if in_sync else PairState.COPY, source)
             record = PairRecord(
-                epoch, PairState.PSUE, was_in_sync=in_sync, rolled_back=rolled_back, disk_failed=disk_failed
+                epoch, PairState.PSUE, was_in_sync=in_sync, quarantined=quarantined, disk_failed=disk_failed
             )
             unforced = {side for side in (Side.P_VOL, Side.S_VOL) if accepted(record, side, force=False)}
             for site in (pair.a, pair.b):

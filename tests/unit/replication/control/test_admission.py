@@ -90,16 +90,16 @@ async def isolated_p_vol(pair: ActiveActive) -> Site:
     return pair.a
 
 
-async def rolled_back_p_vol(pair: Pair) -> Site:
+async def quarantined_p_vol(pair: Pair) -> Site:
     await pair.split()
     pair.wire.cut()
-    await pair.a.replica.save_rolled_back({pair.a.serial})
+    await pair.a.replica.save_quarantined({pair.a.serial})
     await pair.connect()
     return pair.a
 
 
-async def s_vol_of_rolled_back_p_vol(pair: Pair) -> Site:
-    await rolled_back_p_vol(pair)
+async def s_vol_of_quarantined_p_vol(pair: Pair) -> Site:
+    await quarantined_p_vol(pair)
     return pair.b
 
 
@@ -116,10 +116,10 @@ ACTIVE_ACTIVE_CONDITIONS = (
     restarted_s_vol,
     split_and_disconnected_s_vol,
     isolated_p_vol,
-    rolled_back_p_vol,
-    s_vol_of_rolled_back_p_vol,
+    quarantined_p_vol,
+    s_vol_of_quarantined_p_vol,
 )
-ACTIVE_PASSIVE_CONDITIONS = (rolled_back_p_vol, suspended_s_vol)
+ACTIVE_PASSIVE_CONDITIONS = (quarantined_p_vol, suspended_s_vol)
 
 
 @pytest.mark.parametrize("obstacle", ["none", "persistent reservation", "RESERVE", "write protection"])

@@ -30,27 +30,27 @@ async def restored(site: Site, pair: Pair, *, detected_by: str) -> None:
     await site.disk.volume.write(0, volume)
     await site.start()
     detector = pair.a if detected_by == "a" else pair.b
-    await detector.replica.save_rolled_back({site.serial})
+    await detector.replica.save_quarantined({site.serial})
     await pair.connect()
 
 
 @pytest.mark.parametrize("detected_by", ["a", "b"])
-async def test_rolled_back_s_vol_gets_full_copy(detected_by: str) -> None:
+async def test_quarantined_s_vol_gets_full_copy(detected_by: str) -> None:
     async with Pair(quorum=False) as pair:
         await pair.mirror()
         await restored(pair.b, pair, detected_by=detected_by)
         assert pair.b.stored(1) == ""
-        assert pair.a.control.status().flags & StatusFlag.PEER_ROLLED_BACK
-        assert pair.b.control.status().flags & StatusFlag.ROLLED_BACK
+        assert pair.a.control.status().flags & StatusFlag.PEER_QUARANTINED
+        assert pair.b.control.status().flags & StatusFlag.QUARANTINED
         assert await refusal(pair.b.do(PairVerb.RECOVER, good_side=Side.S_VOL)) is Refusal.ROLLED_BACK
         await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL)
         await pair.until(PairState.PAIR)
         assert pair.b.stored(1) == "new"
-        assert not pair.a.replica.record.rolled_back and not pair.b.replica.record.rolled_back
+        assert not pair.a.replica.record.quarantined and not pair.b.replica.record.quarantined
 
 
 @pytest.mark.parametrize("detected_by", ["a", "b"])
-async def test_rolled_back_p_vol_rejects_io_until_resynced_from_s_vol(detected_by: str) -> None:
+async def test_quarantined_p_vol_rejects_io_until_resynced_from_s_vol(detected_by: str) -> None:
     async with Pair(quorum=False) as pair:
         await pair.mirror()
         await restored(pair.a, pair, detected_by=detected_by)
@@ -64,7 +64,7 @@ async def test_rolled_back_p_vol_rejects_io_until_resynced_from_s_vol(detected_b
         assert await pair.a.read(1) == "new" == pair.b.stored(1)
 
 
-async def test_forced_resync_from_rolled_back_replica_is_accepted() -> None:
+async def test_forced_resync_from_quarantined_replica_is_accepted() -> None:
     async with Pair(quorum=False) as pair:
         await pair.mirror()
         await restored(pair.a, pair, detected_by="b")
@@ -73,12 +73,12 @@ async def test_forced_resync_from_rolled_back_replica_is_accepted() -> None:
         assert await pair.a.read(1) == "" == pair.b.stored(1)
 
 
-async def test_resync_needs_named_source_if_both_replicas_are_rolled_back() -> None:
+async def test_resync_needs_named_source_if_both_replicas_are_quarantined() -> None:
     async with Pair(quorum=False) as pair:
         await pair.arm()
         both = {pair.a.serial, pair.b.serial}
         for site in (pair.a, pair.b):
-            await site.replica.save_rolled_back(both)
+            await site.replica.save_quarantined(both)
         assert await refusal(pair.a.do(PairVerb.RESYNC)) is Refusal.ROLLED_BACK
         await pair.a.do(PairVerb.RECOVER, good_side=Side.S_VOL)
         await pair.until(PairState.PAIR)
@@ -87,13 +87,13 @@ async def test_resync_needs_named_source_if_both_replicas_are_rolled_back() -> N
 async def test_rollback_survives_restart_and_takeover_requires_force() -> None:
     async with Pair(quorum=False) as pair:
         await pair.mirror()
-        await pair.b.replica.save_rolled_back({pair.b.serial})
+        await pair.b.replica.save_quarantined({pair.b.serial})
         await pair.b.crash()
         await pair.b.start()
-        assert pair.b.replica.is_rolled_back
+        assert pair.b.replica.is_quarantined
         assert await refusal(pair.b.do(PairVerb.TAKEOVER)) is Refusal.STALE
         await pair.b.do(PairVerb.TAKEOVER, force=True)
-        assert not pair.b.replica.is_rolled_back and await pair.b.write(1, "taken")
+        assert not pair.b.replica.is_quarantined and await pair.b.write(1, "taken")
 
 
 async def test_replicas_whose_configurations_diverged_stay_disconnected() -> None:

@@ -218,7 +218,7 @@ async def test_secondary_is_flushed_before_it_becomes_the_source() -> None:
         assert not group.a.in_doubt
 
 
-@pytest.mark.parametrize("damage", [{"rolled_back": (SERIALS["b"],)}, {"disk_failed": (SERIALS["b"],)}], ids=str)
+@pytest.mark.parametrize("damage", [{"quarantined": (SERIALS["b"],)}, {"disk_failed": (SERIALS["b"],)}], ids=str)
 async def test_primary_keeps_its_own_data_if_one_secondary_is_damaged(damage: dict[str, Any]) -> None:
     async with written_group() as group:
         await restart(group.a, loses_power=True)

@@ -96,10 +96,10 @@ async def test_swap_and_discarded_s_vol_writes_keep_the_wwid() -> None:
         assert not await changes_wwid(pair, Side.P_VOL) and pair.a.replica.wwid == wwid
 
 
-async def test_forced_resync_from_a_rolled_back_replica_changes_the_wwid() -> None:
+async def test_forced_resync_from_a_quarantined_replica_changes_the_wwid() -> None:
     async with PairWithWwid() as pair:
         await cut_and_write(pair, is_written=False)
-        await pair.a.replica.save_rolled_back({pair.a.serial})
+        await pair.a.replica.save_quarantined({pair.a.serial})
         await pair.connect()
         assert await changes_wwid(pair, Side.P_VOL, force=True)
 

@@ -157,7 +157,7 @@ async def test_array_restored_to_a_split_does_not_adopt_in_sync(pair: ActiveActi
     await restored.disk.volume.write(len(block("")), block("old"))
     await restored.start()
     for site in (restored, intact):
-        await site.replica.save_rolled_back({restored.serial})
+        await site.replica.save_quarantined({restored.serial})
     await pair.connect()
     await pair.until(PairState.PSUE)
     await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL if intact is pair.a else Side.S_VOL)

@@ -135,7 +135,7 @@ async def test_takeover_reaches_the_witness_after_the_pair_is_deleted(pair: Acti
     await pair.a.do(PairVerb.TAKEOVER)
     await pair.a.do(PairVerb.DELETE, force=True)
     pair.witness.set_reachable_from(pair.a, pair.b)
-    await wait_until(lambda: pair.b.replica.is_rolled_back, what="B stopped")
+    await wait_until(lambda: pair.b.replica.is_quarantined, what="B stopped")
     assert pair.a.replica.wwid == WWID
 
 

@@ -168,7 +168,7 @@ async def test_takeover_at_both_arrays_is_split_brain_whichever_epoch_is_higher(
         await pair.connect()
         assert all(each.role is PairRole.P_VOL and not each.is_connected for each in pair.replicas)
         assert flags(pair.a) == flags(pair.b) == StatusFlag.PEER_SUPERSEDED | StatusFlag.SPLIT_BRAIN
-        assert pair.a.replica.is_rolled_back
+        assert pair.a.replica.is_quarantined
         assert await pair.b.write(300, "its hosts are served")
         await pair.disconnect()
     await pair.connect()

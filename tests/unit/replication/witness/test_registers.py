@@ -87,7 +87,7 @@ async def test_witness_that_lost_data_is_unusable_until_the_arrays_reconnect(how
     assert await array.registers.set_if_absent("r", array.serial) == array.serial
 
 
-async def test_witness_is_unusable_for_an_array_with_rolled_back_state() -> None:
+async def test_witness_is_unusable_for_an_array_with_quarantined_state() -> None:
     array = Array(Store(PEER))
     assert await array.poll()
     old = array.counters.counter

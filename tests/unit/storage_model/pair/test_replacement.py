@@ -36,7 +36,7 @@ def test_replacement_cannot_become_the_source_even_by_force(name: str) -> None:
     assert value.effective_fence is FenceLevel.DATA and can_rebuild_peer(after, A) is is_automatic
 
     adopted = commit_epoch(PairRecord(), PairEpoch.decode(value.encode()))
-    assert adopted.rolled_back == (B,)
+    assert adopted.quarantined == (B,)
     empty_side = Side.P_VOL if value.p_serial == B else Side.S_VOL
     for verb, side in ((PairVerb.RECOVER, empty_side), (PairVerb.TAKEOVER, Side.NONE)):
         request = PairRequest(verb, B, good_side=side, force=True)
