@@ -14,6 +14,7 @@ from target.management.commands import (
     api_access,
     array_pairs,
     configuration,
+    credentials,
     exports,
     hosts,
     jobs,
@@ -26,7 +27,6 @@ from target.management.commands import (
     snapshots,
     witness,
 )
-from target.management.commands import credentials as grants
 from target.management.commands.volume import accept, add, facts, grow, image_import, move, remove
 from target.management.commands.volume import set as volume_set
 from target.management.execution import context
@@ -47,7 +47,7 @@ _MODULES = (
     exports,
     facts,
     flatten,
-    grants,
+    credentials,
     grow,
     hosts,
     jobs,

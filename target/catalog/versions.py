@@ -162,7 +162,7 @@ class CatalogVersion(Stored, frozen=True, dict=True):
         return {entry: ", ".join(sorted(set(each))) for entry, each in texts.items()}
 
     def make_outline(self) -> Outline:
-        paths = (path for path, _ in _list_facts(self.catalog) if _is_grant(path))
+        paths = (path for path, _ in _list_facts(self.catalog) if _is_revocable(path))
         stamps = {path: self.stamps[path] for path in map(" ".join, paths)}
         return Outline(tuple(sorted(self.history)), self.horizon, stamps)
 
@@ -196,7 +196,7 @@ class _Fact(NamedTuple):
     value: Any
 
 
-def _is_grant(path: _Path) -> bool:
+def _is_revocable(path: _Path) -> bool:
     """Return True for a fact whose deletion is a revocation."""
     return path[0] == "token" or (path[0] == "host" and len(path) != 3)
 

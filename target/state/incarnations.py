@@ -26,7 +26,7 @@ class Incarnations:
         self._numbers = store.load_incarnations()
 
     async def find_unknown(self, volume_id: str, path: Path | None) -> Incarnation | None:
-        """Return the incarnation in the regular file ``path``, if the metadata predates it. Raises StoreUnresponsive."""
+        """Return the incarnation in the regular file ``path`` if the metadata predates it. Raises StoreUnresponsive."""
         found = None if path is None else await access_store(path, partial(read_incarnation, path))
         if found is None or found.volume_id != volume_id:  # a copy that has got an ID of its own
             return None

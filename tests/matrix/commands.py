@@ -455,7 +455,7 @@ INVOCATIONS = [
     Invocation("token-add", "token add ops", kinds=_ONE_KIND),
     Invocation("token-remove", "token remove unknown", kinds=_ONE_KIND),
     Invocation("web-rekey", "site rekey web", kinds=_ONE_KIND, prepare=_serve_web_ui),
-    Invocation("grant-revoke", "site revoke unknown", kinds=_ONE_KIND, needed_in=()),
+    Invocation("credential-revoke", "site revoke unknown", kinds=_ONE_KIND, needed_in=()),
     Invocation("job-cancel", "job cancel {job}", kinds=_ONE_KIND, needed_in=()),
     Invocation("link-trust", f"site set --trust {'0' * 64}", kinds=_ONE_KIND, needed_in=()),
     Invocation("link-rekey", "site rekey link", kinds=_ONE_KIND),

@@ -83,7 +83,7 @@ MUTANTS = [
         "volume-regroup/healthy/active_active/berlin",
     ),
     Mutant(
-        "sessions-outlive-their-grant",
+        "sessions-outlive-their-access",
         "target/array/reload.py",
         "    portal.recheck_access(retained_luns)",
         "",

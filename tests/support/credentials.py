@@ -1,4 +1,4 @@
-"""Queries for the tests of grants and of outdated sites."""
+"""Queries for the tests of credentials and of outdated sites."""
 
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite
@@ -7,9 +7,13 @@ from target.api.protocol import JsonObject
 _READ_FIRST_BLOCK = bytes((0x28, 0, 0, 0, 0, 0, 0, 0, 1, 0))
 
 
-async def list_grants(site: ManagedSite, kind: str) -> list[JsonObject]:
+async def list_credentials(site: ManagedSite, kind: str) -> list[JsonObject]:
     """Return the entries of ``site list --credentials`` that have this ``kind``."""
-    return [grant for grant in (await site.manage("site list --credentials"))["grants"] if grant["kind"] == kind]
+    return [
+        credential
+        for credential in (await site.manage("site list --credentials"))["grants"]
+        if credential["kind"] == kind
+    ]
 
 
 async def can_read(site: ManagedSite) -> bool:

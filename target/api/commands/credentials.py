@@ -2,12 +2,14 @@
 
 from enum import StrEnum
 
+from msgspec import field
+
 from storage_model.formats import Message
 from target.api.command import CommandSpec, Request
 
 
-class GrantKind(StrEnum):
-    """The kinds of grant, in the order of the listing."""
+class CredentialKind(StrEnum):
+    """The kinds of credential, in the order of the listing."""
 
     TOKEN = "token"  # noqa: S105 - not a password
     API = "api"
@@ -21,14 +23,14 @@ class GrantKind(StrEnum):
     EXPORT = "export"
 
 
-class Grant(Message, frozen=True):
+class Credential(Message, frozen=True):
     """A secret, certificate or export that gives access to data or to an array. It contains no secret.
 
     ``rotate`` and ``revoke`` are complete commands, or "" if none applies. ``expires_at`` is a Unix time, and ``sites``
-    are those that have the grant.
+    are those that have the credential.
     """
 
-    kind: GrantKind
+    kind: CredentialKind
     name: str
     detail: str
     rotate: str = ""
@@ -37,33 +39,33 @@ class Grant(Message, frozen=True):
     sites: tuple[str, ...] = ()
 
 
-class GrantListResult(Message, frozen=True):
-    """``missing_site`` is the peer if its grants could not be read."""
+class CredentialListResult(Message, frozen=True):
+    """``missing_site`` is the peer if its credentials could not be read."""
 
-    grants: tuple[Grant, ...]
+    credentials: tuple[Credential, ...] = field(name="grants")
     missing_site: str | None
 
 
-class GrantRotateResult(Message, frozen=True):
+class CredentialRotateResult(Message, frozen=True):
     """The file at ``site`` that has the web UI's new password."""
 
     site: str
     file: str
 
 
-class GrantRevokeRequest(Request, frozen=True):
+class CredentialRevokeRequest(Request, frozen=True):
     """The name of a token, as ``site list --credentials`` shows it."""
 
     name: str
 
 
-class GrantRevokeResult(Message, frozen=True):
+class CredentialRevokeResult(Message, frozen=True):
     """``site`` has issued the token."""
 
     name: str
     site: str
 
 
-GRANT_LIST = CommandSpec("site list --credentials", Request, GrantListResult, is_read_only=True)
-GRANT_ROTATE = CommandSpec("site rekey web", Request, GrantRotateResult)
-GRANT_REVOKE = CommandSpec("site revoke", GrantRevokeRequest, GrantRevokeResult)
+CREDENTIAL_LIST = CommandSpec("site list --credentials", Request, CredentialListResult, is_read_only=True)
+CREDENTIAL_ROTATE = CommandSpec("site rekey web", Request, CredentialRotateResult)
+CREDENTIAL_REVOKE = CommandSpec("site revoke", CredentialRevokeRequest, CredentialRevokeResult)

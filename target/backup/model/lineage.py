@@ -1,8 +1,8 @@
 """The lineage of recovery points: which point continues which, and where the history of a volume breaks.
 
 The points of one unbroken history share a *line*. Before each transfer, the source continues the line whose last point
-its own data includes (:func:`find_continued`), or else starts a new one. The line and the WWID together are the *branch*
-of a volume in a point:
+its own data includes (:func:`find_continued`), or else starts a new one. The line and the WWID together are the
+*branch* of a volume in a point:
 
 - A new disk, a volume that was added again, a restore, and a takeover that is known to be stale change the WWID.
 - A rolled-back machine, an emptied local store, and a takeover that is stale without knowing it start a new line.

@@ -19,12 +19,12 @@ from target.api.commands.configuration import (
     WebSetResult,
 )
 from target.api.commands.credentials import (
-    GRANT_LIST,
-    GRANT_REVOKE,
-    GRANT_ROTATE,
-    Grant,
-    GrantListResult,
-    GrantRotateResult,
+    CREDENTIAL_LIST,
+    CREDENTIAL_REVOKE,
+    CREDENTIAL_ROTATE,
+    Credential,
+    CredentialListResult,
+    CredentialRotateResult,
 )
 from target.api.commands.link import (
     LINK_MOVE,
@@ -101,19 +101,23 @@ def _format_sites(result: SiteListResult) -> Output:
     return [Table(("SITE", "STATE", "LINK ADDRESS", "PORTALS", "STORE", "TARGET"), rows, details=("STORE", "TARGET"))]
 
 
-def _format_credentials(result: GrantListResult) -> Iterator[Block]:
-    rows = [(each.kind, each.name, ", ".join(each.sites), _format_expiry(each), each.detail) for each in result.grants]
+def _format_credentials(result: CredentialListResult) -> Iterator[Block]:
+    rows = [
+        (each.kind, each.name, ", ".join(each.sites), _format_expiry(each), each.detail) for each in result.credentials
+    ]
     commands = [
         [f"  {verb}: {command}" for verb, command in (("rotate", each.rotate), ("revoke", each.revoke)) if command]
-        for each in result.grants
+        for each in result.credentials
     ]
     yield Table(("KIND", "NAME", "SITES", "EXPIRES", "DETAIL"), rows, details=("EXPIRES", "DETAIL"), notes=commands)
     if result.missing_site:
         yield f"{result.missing_site} is not connected, so its credentials are not listed"
 
 
-def _format_expiry(grant: Grant) -> str:
-    return "-" if grant.expires_at is None else time.strftime("%Y-%m-%d %H:%M", time.localtime(grant.expires_at))
+def _format_expiry(credential: Credential) -> str:
+    return (
+        "-" if credential.expires_at is None else time.strftime("%Y-%m-%d %H:%M", time.localtime(credential.expires_at))
+    )
 
 
 def _add_list_arguments(parser: argparse.ArgumentParser) -> None:
@@ -122,7 +126,7 @@ def _add_list_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _choose_list(args: argparse.Namespace) -> Call[Any, Any]:
-    return Call(GRANT_LIST, _format_credentials) if args.credentials else Call(SITE_LIST, _format_sites)
+    return Call(CREDENTIAL_LIST, _format_credentials) if args.credentials else Call(SITE_LIST, _format_sites)
 
 
 def _format_trust(result: LinkTrustResult) -> str:
@@ -212,7 +216,7 @@ def _format_rekey(result: LinkRekeyResult) -> str:
     return f"{' and '.join(result.sites)} use new certificates; the old credentials are no longer accepted"
 
 
-def _format_rotation(result: GrantRotateResult) -> str:
+def _format_rotation(result: CredentialRotateResult) -> str:
     return f"the old password no longer works at {result.site}; the new one is in {result.file}"
 
 
@@ -222,7 +226,7 @@ def _add_rekey_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _choose_rekey(args: argparse.Namespace) -> Call[Any, Any]:
-    return Call(LINK_REKEY, _format_rekey) if args.name == "link" else Call(GRANT_ROTATE, _format_rotation)
+    return Call(LINK_REKEY, _format_rekey) if args.name == "link" else Call(CREDENTIAL_ROTATE, _format_rotation)
 
 
 COMMANDS = [
@@ -260,7 +264,7 @@ COMMANDS = [
     choosing_command("site rekey", "replace generated certificates or secrets", _choose_rekey, _add_rekey_arguments),
     LocalCommand("site token", "print a new join token for the second site", run_setup, add_state_arguments),
     array_command(
-        GRANT_REVOKE,
+        CREDENTIAL_REVOKE,
         "invalidate a join token",
         lambda result: f"{result.site} no longer accepts the token {result.name}",
         lambda parser: parser.add_argument("name", metavar="TOKEN", help="its name in site list --credentials"),

@@ -1,7 +1,7 @@
 """The commands ``site list --credentials``, ``site rekey`` and ``site revoke``. [IO]
 
-The listing is derived from the state in effect, so it cannot differ from it. Each grant names the commands that rotate
-and revoke it. This module implements those that belong to no other noun.
+The listing is derived from the state in effect, so it cannot differ from it. Each credential names the commands that
+rotate and revoke it. This module implements those that belong to no other noun.
 """
 
 import asyncio
@@ -15,15 +15,15 @@ from storage_model.options.secret import SecretSource
 from storage_model.process.locations import SECRETS_DIRECTORY
 from target.api.command import Request
 from target.api.commands.credentials import (
-    GRANT_LIST,
-    GRANT_REVOKE,
-    GRANT_ROTATE,
-    Grant,
-    GrantKind,
-    GrantListResult,
-    GrantRevokeRequest,
-    GrantRevokeResult,
-    GrantRotateResult,
+    CREDENTIAL_LIST,
+    CREDENTIAL_REVOKE,
+    CREDENTIAL_ROTATE,
+    Credential,
+    CredentialKind,
+    CredentialListResult,
+    CredentialRevokeRequest,
+    CredentialRevokeResult,
+    CredentialRotateResult,
 )
 from target.api.plan import Plan
 from target.backup.model.requests import FIRST_SOURCE
@@ -35,51 +35,55 @@ from target.management.setup.site_directory import SiteDirectory
 from target.network.certificates import is_self_signed, list_expiry_dates
 
 
-@handles(GRANT_LIST)
-async def list_grants(context: Context, request: Request) -> GrantListResult:
-    """Return the grants of both sites. One that is equal at both has one entry."""
-    found = {context.site: await context.run(read_grants, request)}
+@handles(CREDENTIAL_LIST)
+async def list_credentials(context: Context, request: Request) -> CredentialListResult:
+    """Return the credentials of both sites. One that is equal at both has one entry."""
+    found = {context.site: await context.run(read_credentials, request)}
     missing_site = None
     if context.array.peer is not None:
         try:
-            found[context.peer.site] = await context.peer.run(read_grants, request)
+            found[context.peer.site] = await context.peer.run(read_credentials, request)
         except PeerUnavailable:
             missing_site = context.array.config.peer_site_name
-    sites: dict[Grant, list[str]] = {}
-    for site, grants in found.items():
-        for grant in dict.fromkeys(grants):
-            sites.setdefault(grant, []).append(site)
-    ordered = sorted(sites, key=lambda grant: (list(GrantKind).index(grant.kind), grant.name))
-    return GrantListResult(tuple(replace(grant, sites=tuple(sites[grant])) for grant in ordered), missing_site)
+    sites: dict[Credential, list[str]] = {}
+    for site, credentials in found.items():
+        for credential in dict.fromkeys(credentials):
+            sites.setdefault(credential, []).append(site)
+    ordered = sorted(sites, key=lambda credential: (list(CredentialKind).index(credential.kind), credential.name))
+    return CredentialListResult(
+        tuple(replace(credential, sites=tuple(sites[credential])) for credential in ordered), missing_site
+    )
 
 
 @step("grants.read", is_read_only=True)
-async def read_grants(context: Context, request: Request) -> list[Grant]:
-    """Return the grants of this array, without ``sites``."""
+async def read_credentials(context: Context, request: Request) -> list[Credential]:
+    """Return the credentials of this array, without ``sites``."""
     link = await _list_link_certificates(context)
     tokens = await _list_tokens(context)
     services = *_list_witness_credentials(context), *_list_vault_tokens(context)
     return [*tokens, *link, *_list_api_tokens(context), *_list_accounts(context), *services, *_list_exports(context)]
 
 
-async def _list_tokens(context: Context) -> list[Grant]:
+async def _list_tokens(context: Context) -> list[Credential]:
     """Return the tokens that a machine could use now."""
     config = context.array.config
     peer = context.array.peer
     if config.state_dir is None:
         return []
     record = await asyncio.to_thread(SiteDirectory(Path(config.state_dir)).load_joins)
-    grants = []
+    credentials = []
     for token in record.issued:
         is_open = token.outage is None if peer is None else not token.has_outage_ended(peer.generation.own)
         if is_open and not token.used_by and time.time() < token.expires_at:
             detail = "adds a second site" if token.outage is None else f"replaces {config.peer_site_name}"
             revoke = f"pairvol site revoke {token.name}"
-            grants.append(Grant(GrantKind.TOKEN, token.name, detail, revoke=revoke, expires_at=token.expires_at))
-    return grants
+            credentials.append(
+                Credential(CredentialKind.TOKEN, token.name, detail, revoke=revoke, expires_at=token.expires_at)
+            )
+    return credentials
 
 
-async def _list_link_certificates(context: Context) -> list[Grant]:
+async def _list_link_certificates(context: Context) -> list[Credential]:
     """Return this array's certificate, and those that it accepts: the peer's, or that of a CA."""
     peer = context.array.peer
     config = context.array.config
@@ -89,44 +93,46 @@ async def _list_link_certificates(context: Context) -> list[Grant]:
     owners = dict.fromkeys(tls.trusted, config.peer_site_name if is_direct else "CA") | {tls.certificate: context.site}
     rotate = "" if context.record.setup is None else "pairvol site rekey link"
     return [
-        Grant(GrantKind.LINK, owner, format_fingerprint(certificate), rotate, expires_at=expiry.timestamp())
+        Credential(CredentialKind.LINK, owner, format_fingerprint(certificate), rotate, expires_at=expiry.timestamp())
         for certificate, owner in owners.items()
         for _, expiry in list_expiry_dates({owner: [certificate]})
     ]
 
 
-def _list_api_tokens(context: Context) -> Iterator[Grant]:
+def _list_api_tokens(context: Context) -> Iterator[Credential]:
     if context.array.config.state_dir is None:
         return
     for name, token in context.catalog.version.catalog.tokens.items():
         detail = "read-only token" if token.is_read_only else "administrator's token"
-        yield Grant(
-            GrantKind.API, name, detail, f"pairvol token add {name} --new-secret", f"pairvol token remove {name}"
+        yield Credential(
+            CredentialKind.API, name, detail, f"pairvol token add {name} --new-secret", f"pairvol token remove {name}"
         )
 
 
-def _list_accounts(context: Context) -> Iterator[Grant]:
+def _list_accounts(context: Context) -> Iterator[Credential]:
     """Yield the access rules, the account for discovery and the password of the web UI."""
     config = context.reloader.config
     for rule in config.access:
         detail = "no CHAP" if rule.chap is None else f"CHAP user {rule.chap.user}{', mutual' if rule.mutual else ''}"
         if rule.admin:
-            yield Grant(GrantKind.ADMIN, rule.initiator, detail)
+            yield Credential(CredentialKind.ADMIN, rule.initiator, detail)
         elif config.state_dir is not None and rule.initiator in context.catalog.version.catalog.hosts:
             rotate = f"pairvol host set {rule.initiator} --new-secret" if rule.chap else ""
-            yield Grant(GrantKind.HOST, rule.initiator, detail, rotate, f"pairvol host remove {rule.initiator}")
+            yield Credential(
+                CredentialKind.HOST, rule.initiator, detail, rotate, f"pairvol host remove {rule.initiator}"
+            )
         elif rule.initiator != NOBODY:
-            yield Grant(GrantKind.HOST, rule.initiator, detail)
+            yield Credential(CredentialKind.HOST, rule.initiator, detail)
     if not config.access:
-        yield Grant(GrantKind.HOST, "*", "no access rules, so every initiator is admitted")
+        yield Credential(CredentialKind.HOST, "*", "no access rules, so every initiator is admitted")
     if config.discovery.chap is not None:
-        yield Grant(GrantKind.HOST, "discovery", f"CHAP user {config.discovery.chap.user}")
+        yield Credential(CredentialKind.HOST, "discovery", f"CHAP user {config.discovery.chap.user}")
     if config.web is not None and config.web.token is not None:
         rotate = "pairvol site rekey web" if _is_generated(context, config.web.token, WEB_PASSWORD) else ""
-        yield Grant(GrantKind.WEB, str(config.web.address), "password", rotate)
+        yield Credential(CredentialKind.WEB, str(config.web.address), "password", rotate)
 
 
-def _list_witness_credentials(context: Context) -> Iterator[Grant]:
+def _list_witness_credentials(context: Context) -> Iterator[Credential]:
     if (witness := context.array.config.witness) is None:
         return
     details: list[tuple[str, float | None]] = [(f"user {witness.user}", None)] if witness.user else []
@@ -136,10 +142,10 @@ def _list_witness_credentials(context: Context) -> Iterator[Grant]:
     rotate = "pairvol witness set TOKEN"
     revoke = "pairvol witness remove"
     for detail, expires_at in details or [("no credentials", None)]:
-        yield Grant(GrantKind.WITNESS, witness.urls[0], detail, rotate, revoke, expires_at)
+        yield Credential(CredentialKind.WITNESS, witness.urls[0], detail, rotate, revoke, expires_at)
 
 
-def _list_vault_tokens(context: Context) -> Iterator[Grant]:
+def _list_vault_tokens(context: Context) -> Iterator[Credential]:
     """Yield the token that this array accepts as a vault, and those that its backups present."""
     if context.array.config.state_dir is None:
         return
@@ -148,22 +154,25 @@ def _list_vault_tokens(context: Context) -> Iterator[Grant]:
         for name in (name for name, source in service.settings.sources.items() if source.secret):
             command = "pairvol backup vault" + ("" if name == FIRST_SOURCE else f" --source {name}")
             detail = f"token that adds and reads the recovery points of source {name}"
-            yield Grant(GrantKind.VAULT, address, detail, f"{command} --rotate", f"{command} --revoke")
+            yield Credential(CredentialKind.VAULT, address, detail, f"{command} --rotate", f"{command} --revoke")
     for name, backup in context.catalog.version.catalog.backups.items():
         rotate = f"pairvol backup add {name} TOKEN"
         revoke = f"pairvol backup remove {name}"
-        yield Grant(GrantKind.BACKUP, name, f"token of vault {backup.vault}", rotate, revoke)
+        yield Credential(CredentialKind.BACKUP, name, f"token of vault {backup.vault}", rotate, revoke)
 
 
-def _list_exports(context: Context) -> Iterator[Grant]:
+def _list_exports(context: Context) -> Iterator[Credential]:
     config = context.array.config
     site = f" --site {config.site or config.serial}" if config.remote_copy is not None else ""
     for record in context.array.snapshots.table.list_records():
         if (export := record.export) is not None:
             name = f"{record.scope} {record.name}"
             access = "writable" if export.is_writable else "read-only"
-            yield Grant(
-                GrantKind.EXPORT, name, f"{access}, to {export.host}", revoke=f"pairvol snapshot unexport {name}{site}"
+            yield Credential(
+                CredentialKind.EXPORT,
+                name,
+                f"{access}, to {export.host}",
+                revoke=f"pairvol snapshot unexport {name}{site}",
             )
 
 
@@ -180,10 +189,10 @@ def _secret_path(context: Context, name: str) -> Path:
     return context.reloader.files.state_dir.absolute() / SECRETS_DIRECTORY / name
 
 
-@handles(GRANT_ROTATE)
-async def rotate(context: Context, request: Request) -> GrantRotateResult:
+@handles(CREDENTIAL_ROTATE)
+async def rotate(context: Context, request: Request) -> CredentialRotateResult:
     """Replace the password of this site's web UI."""
-    if not any(grant.kind is GrantKind.WEB and grant.rotate for grant in _list_accounts(context)):
+    if not any(credential.kind is CredentialKind.WEB and credential.rotate for credential in _list_accounts(context)):
         raise UserError(
             f"{context.site} has no web secret that pairvol has generated",
             fix="to change a secret of a hand-written file, edit its file and run pairvol config reload",
@@ -192,17 +201,17 @@ async def rotate(context: Context, request: Request) -> GrantRotateResult:
         await context.present(Plan((f"replace the password of the web UI at {context.site}",)))
         await asyncio.to_thread(SiteDirectory(context.reloader.files.state_dir).replace_web_password)
         await context.reloader.reapply()
-    return GrantRotateResult(context.site, str(_secret_path(context, WEB_PASSWORD)))
+    return CredentialRotateResult(context.site, str(_secret_path(context, WEB_PASSWORD)))
 
 
-@handles(GRANT_REVOKE)
-async def revoke(context: Context, request: GrantRevokeRequest) -> GrantRevokeResult:
+@handles(CREDENTIAL_REVOKE)
+async def revoke(context: Context, request: CredentialRevokeRequest) -> CredentialRevokeResult:
     """Invalidate a token that this array has issued."""
     async with context.this_site():
         if request.name not in (token.name for token in await _list_tokens(context)):
             raise UserError(
                 f"{context.site} has no valid token {request.name[:40]!r}",
-                fix="pairvol site list --credentials shows the command that revokes each grant",
+                fix="pairvol site list --credentials shows the command that revokes each credential",
                 code=ErrorCode.NOT_FOUND,
             )
         await context.present(Plan((f"revoke the token {request.name}",)))
@@ -210,4 +219,4 @@ async def revoke(context: Context, request: GrantRevokeRequest) -> GrantRevokeRe
         record = await asyncio.to_thread(directory.load_joins)
         issued = [token for token in record.issued if token.name != request.name]
         await asyncio.to_thread(directory.save_joins, replace(record, issued=issued))
-    return GrantRevokeResult(request.name, context.site)
+    return CredentialRevokeResult(request.name, context.site)

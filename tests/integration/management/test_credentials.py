@@ -9,7 +9,7 @@ import pytest
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 from storage_model.errors import UserError
 from target.testing.harness.waiting import wait_until
-from tests.support.credentials import can_read, list_grants
+from tests.support.credentials import can_read, list_credentials
 
 pytestmark = pytest.mark.slow
 
@@ -27,17 +27,17 @@ async def test_revoked_token_is_refused(tmp_path: Path) -> None:
     token = berlin.init()
     try:
         await berlin.start()
-        (grant,) = await list_grants(berlin, "token")
-        await berlin.manage("site revoke", name=grant["name"], dry_run=True)
-        assert (await berlin.cli(*grant["revoke"].split()[1:])).status == 0
-        assert not await list_grants(berlin, "token")
+        (credential,) = await list_credentials(berlin, "token")
+        await berlin.manage("site revoke", name=credential["name"], dry_run=True)
+        assert (await berlin.cli(*credential["revoke"].split()[1:])).status == 0
+        assert not await list_credentials(berlin, "token")
         with pytest.raises(UserError, match="has not issued this join token"):
             await paris.join(token)
     finally:
         await berlin.stop()
 
 
-async def test_each_listed_command_changes_its_grant(tmp_path: Path) -> None:
+async def test_each_listed_command_changes_its_credential(tmp_path: Path) -> None:
     async with ManagedSites(tmp_path) as sites:
         berlin = sites.berlin
         paris = sites.paris
@@ -54,7 +54,7 @@ async def test_each_listed_command_changes_its_grant(tmp_path: Path) -> None:
             ("host", both),
             ("export", ["paris"]),
         ]
-        assert [(grant["kind"], grant["sites"]) for grant in listed] == kinds
+        assert [(credential["kind"], credential["sites"]) for credential in listed] == kinds
         link, _, witness, host, export = listed
         assert link["expires_at"] and secret not in (await berlin.cli("site", "list", "--credentials")).output
         with pytest.raises(UserError, match="db would no longer fail over automatically"):
@@ -68,7 +68,7 @@ async def test_each_listed_command_changes_its_grant(tmp_path: Path) -> None:
             completed = await berlin.cli(*command.split()[1:])
             assert completed.status == 0, completed
         remaining = (await paris.manage("site list --credentials"))["grants"]
-        assert [grant["kind"] for grant in remaining] == ["link", "link"]
+        assert [credential["kind"] for credential in remaining] == ["link", "link"]
         assert remaining[0]["detail"] != link["detail"]
         await sites.witness.stop()
         await paris.kill()
@@ -88,7 +88,7 @@ async def test_backup_from_before_a_rekey_is_held_until_the_advice_has_repaired_
         shutil.copytree(restored.state, backup)
         await restored.start()
         await sites.linked()
-        revoked = {grant["detail"] for grant in await list_grants(current, "link")}
+        revoked = {credential["detail"] for credential in await list_credentials(current, "link")}
         await current.manage("site rekey link")
         await restored.kill()
         shutil.rmtree(restored.state)
@@ -104,7 +104,7 @@ async def test_backup_from_before_a_rekey_is_held_until_the_advice_has_repaired_
         assert (await current.cli(*following.split()[1:])).status == 0
         await sites.linked()
         assert not await can_read(restored)
-        assert revoked.isdisjoint(grant["detail"] for grant in await list_grants(current, "link"))
+        assert revoked.isdisjoint(credential["detail"] for credential in await list_credentials(current, "link"))
         resync, *_ = await wait_until(partial(list_advice, current, "pair resync"), within=TIMEOUT_SECONDS)
         assert (await current.cli(*resync.split()[1:], "--wait")).status == 0
         assert await can_read(restored) and "QUARANTINED -> UP_TO_DATE" not in restored.log

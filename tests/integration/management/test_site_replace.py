@@ -35,7 +35,7 @@ from target.management.setup import commands
 from target.replication.witness.etcd import Etcd
 from target.state.site_files import SiteFiles
 from target.testing.harness.waiting import wait_until
-from tests.support.credentials import can_read, list_grants
+from tests.support.credentials import can_read, list_credentials
 from tests.support.hand_written_sites import hand_written_sites, sense_of, write_cdb
 from tests.support.management import manage
 from tests.support.pair_reservations import REGISTER, RESERVE, WRITE_EXCLUSIVE_REGISTRANTS_ONLY
@@ -181,10 +181,10 @@ async def test_token_ends_if_the_lost_site_has_returned(sites: ManagedSites) -> 
     old = sites.paris
     await old.stop()
     token = await issue_token(berlin, "paris")
-    assert [grant["detail"] for grant in await list_grants(berlin, "token")] == ["replaces paris"]
+    assert [credential["detail"] for credential in await list_credentials(berlin, "token")] == ["replaces paris"]
     await old.start()
     await until_protected(berlin, old)
-    assert not await list_grants(berlin, "token")
+    assert not await list_credentials(berlin, "token")
     await old.stop()
     with pytest.raises(UserError, match="the token is void, because paris has returned"):
         await sites.new_machine("paris").join(token)
@@ -295,7 +295,7 @@ async def test_removed_site_is_locked_out_and_another_can_join(
     await survivor.manage("site remove", name=removed, force=True)
     assert (await execute(session, write_cdb(0, 1), b"x" * 512)).status == 0
     session.close()
-    assert (await survivor.manage("health"))["level"] == "healthy" and not await list_grants(survivor, "link")
+    assert (await survivor.manage("health"))["level"] == "healthy" and not await list_credentials(survivor, "link")
     if is_lost:
         await old.start()
         assert not await can_read(old)

@@ -16,7 +16,7 @@ from target.configuration.witness import parse_witness
 from target.replication.witness.etcd import Etcd
 from target.state.metadata_store import METADATA_FILE, MetadataStore
 from target.testing.harness.waiting import wait_until
-from tests.support.credentials import can_read, list_grants
+from tests.support.credentials import can_read, list_credentials
 from tests.support.hand_written_sites import write_cdb
 
 pytestmark = pytest.mark.slow
@@ -155,7 +155,7 @@ async def test_forged_revocation_removes_no_host_and_is_reported_until_the_witne
         return ("witness_false_record" in str(await berlin.manage("health"))) is expected
 
     await wait_until(partial(is_reported, True), within=TIMEOUT_SECONDS, interval=0.2)
-    assert await list_grants(berlin, "host")
+    assert await list_credentials(berlin, "host")
     await sites.linked()
     assert not (await berlin.cli("witness", "set", sites.witness.direct_url)).status
     await wait_until(partial(is_reported, False), within=TIMEOUT_SECONDS, interval=0.2)

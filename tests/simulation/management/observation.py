@@ -59,8 +59,10 @@ async def _observe_site(world: World, site: str, wwids: dict[str, str]) -> State
     state["schedules"] = " ".join(each["name"] for each in schedules)
     backups = (await _query(world, "backup list", site))["schedules"]
     state["backups"] = " ".join(_select(each, ("name", "every_seconds", "vault")) for each in backups)
-    grants = (await _query(world, "site list --credentials", site))["grants"]
-    state["tokens"] = " ".join(f"{each['name']} {sorted(each['sites'])}" for each in grants if each["kind"] == "api")
+    credentials = (await _query(world, "site list --credentials", site))["grants"]
+    state["tokens"] = " ".join(
+        f"{each['name']} {sorted(each['sites'])}" for each in credentials if each["kind"] == "api"
+    )
     stores = sorted(world.sites[site].disk.root.glob("*.img"))
     state["files with data"] = " ".join(path.name for path in stores if FileImage.read(path).extents)
     return state
