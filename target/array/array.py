@@ -38,6 +38,7 @@ from target.iscsi.portal import IscsiPortal
 from target.network.listening_sockets import ListeningSockets, probe_addresses
 from target.replication.data_path.status_report import build_pair_status
 from target.replication.link.rpc import RpcConnection, RpcHandler, reject_call
+from target.replication.replica import local_disk
 from target.replication.witness.store import WitnessClient
 from target.scsi.device_server import DeviceServer
 from target.scsi.unit.logical_unit import LogicalUnit
@@ -281,7 +282,8 @@ class Array:
             await self.storage.sanitize.detach(volume.unit)
         if self.peer is not None:
             # Flush while the link is still up, so that the peer learns of any disk failure.
-            await flush_all([replica.flush for replica in self.peer.replicas], STOP_FLUSH_TIMEOUT_SECONDS)
+            flushes = [partial(local_disk.flush, replica) for replica in self.peer.replicas]
+            await flush_all(flushes, STOP_FLUSH_TIMEOUT_SECONDS)
             await run_unless_stalled(self.peer.stop(), lambda: any(each.is_stalled for each in self.volumes.values()))
         await self.remote.witness.close()
         if self.events is not None:

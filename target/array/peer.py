@@ -52,6 +52,7 @@ from target.replication.link.heartbeat import Heartbeat
 from target.replication.link.rpc import RpcConnection, RpcHandler
 from target.replication.link.tls import LinkTls
 from target.replication.link.transport import LinkTransport
+from target.replication.replica import failover_state, record_changes
 from target.replication.replica.replica import Replica
 from target.replication.resync.resync_queue import ResyncQueue
 from target.replication.witness.registers import WitnessRegisters
@@ -333,7 +334,7 @@ class Peer:
         self._failover.start()
         uses_witness = any(replica.identity.needs_arbiter for replica in self.replicas)
         self.first_contact.start(knows_peer=self._peer_identity is not None, uses_witness=uses_witness)
-        if fenced := [replica for replica in self.replicas if replica.awaits_handshake]:
+        if fenced := [replica for replica in self.replicas if failover_state.awaits_handshake(replica)]:
             self.first_contact.extend(partial(wait_until_resumed, fenced))
         await self.link.listen(self._config.listen)
 
@@ -571,7 +572,7 @@ class Peer:
         """Stop serving each volume that has no record of a pair that the peer has created. Ends the initial hold."""
         for name in hello.created_pairs:
             if control := self.controls.get(name):
-                await control.replica.save_record_lost(f"{self.sites.of(hello.serial)} has one")
+                await record_changes.save_record_lost(control.replica, f"{self.sites.of(hello.serial)} has one")
         self.first_contact.on_contact()
 
     def _on_link_up(self, hello: Hello) -> None:
@@ -616,8 +617,8 @@ class Peer:
             await self._on_rolled_back()
         for replica in replicas:
             if serial in serials:
-                await replica.save_state_rollback()
-            await replica.save_quarantined(serials)
+                await record_changes.save_state_rollback(replica)
+            await record_changes.save_quarantined(replica, serials)
         if serial in serials and self.offline_pairs:  # the peer marks its own offline replicas
             records = {name: self._store.load_pair(name) for name in self.offline_pairs}
             await self._store.save_pairs({name: with_quarantined(record, serial) for name, record in records.items()})

@@ -30,6 +30,7 @@ from target.configuration.pairs import PairConfig
 from target.configuration.volumes import VolumeConfig
 from target.replication.control.assembly import PairAssembly
 from target.replication.control.first_contact import Hold
+from target.replication.replica import record_changes
 from target.replication.replica.dirty_regions import DirtyRegions
 from target.replication.replica.replica import Replica
 from target.replication.replica.throttle import Throttle
@@ -259,7 +260,7 @@ class ServedPair:
         replica = self.control.replica
         async with replica.change_lock:
             if (pending := replica.record.pending_restore) is not None:
-                await replica.save_pending_restore(replace(pending, wwid=wwid))
+                await record_changes.save_pending_restore(replica, replace(pending, wwid=wwid))
             return replica.role is not PairRole.SMPL
 
     async def adopt_own_wwid(self, wwid: str) -> None:

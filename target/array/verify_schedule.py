@@ -19,6 +19,7 @@ from storage_model.volume import VolumeError
 from target.api.verification import Outcome, Verification, VerifyResult, is_verify_due
 from target.array.volumes import ServedVolumes
 from target.health.monitor import HealthMonitor
+from target.replication.replica import divergence
 from target.replication.replica.throttle import CopyProgress, VerifyProgress
 from target.runtime.background_tasks import BackgroundTasks
 from target.state.verifications import Verifications
@@ -160,7 +161,7 @@ class VerifySchedule:
 def _can_verify(replica: Replica) -> bool:
     """Return True for a P-VOL that is in sync, and whose pair is not about to change."""
     is_settled = replica.is_connected and (replica.is_failover_ready or not replica.has_auto_failover)
-    return replica.role is PairRole.P_VOL and replica.can_verify and is_settled
+    return replica.role is PairRole.P_VOL and divergence.can_verify(replica) and is_settled
 
 
 def _is_verifying(replica: Replica) -> bool:

@@ -65,6 +65,7 @@ from target.health.unavailable_addresses import list_unavailable_addresses
 from target.iscsi.access import AccessControl, AccessRule
 from target.network.certificates import list_expiry_dates
 from target.replication.data_path.status_report import build_pair_status, describe_restart_fence, get_host_service
+from target.replication.replica import divergence, quorum_state
 from target.runtime.background_tasks import BackgroundTasks
 from target.scsi.unit.logical_unit import GatewayRole, LogicalUnit
 from target.scsi.unit.lun_mask import NO_RULES, LunMask, Role
@@ -505,7 +506,7 @@ class HealthMonitor:
             unfinished_command=None
             if config.pending in (None, Pending.RESTORE) or has_catalog_problem
             else config.pending.command,
-            is_half_copied=control is not None and control.replica.is_half_copied and restore is None,
+            is_half_copied=control is not None and divergence.is_half_copied(control.replica) and restore is None,
             image_problem="" if control is None else control.replica.record.image_problem,
             is_resync_held=control is not None and control.replica.peer.lacks_image_room,
             has_snapshots=has_snapshots,
@@ -521,7 +522,7 @@ class HealthMonitor:
             has_registrations=is_won_by_claim and bool(unit.reservation.persistent.registrations),
             should_arm=control is not None and control.replica.record.committed.should_arm,
             group=group,
-            can_arbitrate_alone=control is not None and control.replica.can_arbitrate_alone,
+            can_arbitrate_alone=control is not None and quorum_state.can_arbitrate_alone(control.replica),
             has_lost_tiebreak=tiebreak is not None and tiebreak.has_lost,
             wwid=unit.identity.linux_wwid if offline is None and self._needs_unique_wwid(config) else "",
             epoch=control.replica.record.committed.epoch if control else stored.epoch if stored else 0,

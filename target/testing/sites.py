@@ -26,6 +26,7 @@ from target.catalog.settings import Mode
 from target.configuration.access import AccessConfig
 from target.configuration.config import ArrayConfig
 from target.management.setup.commands import SiteOptions, init, join
+from target.replication.replica import quorum_state
 from target.testing.network import Link, Witness, reserve_port
 from target.testing.site import Site
 
@@ -329,7 +330,7 @@ def _is_armed_alone(site: Site) -> bool:
     if not site.is_running:
         return False
     quorum = site.pairs[0].replica
-    return quorum.can_arbitrate_alone and quorum.record.committed.should_arm
+    return quorum_state.can_arbitrate_alone(quorum) and quorum.record.committed.should_arm
 
 
 def _is_mirrored(status: PairStatus) -> bool:

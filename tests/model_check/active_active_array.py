@@ -26,6 +26,7 @@ from target.replication.failover import arbiter_selection, monitor, tiebreak
 from target.replication.failover.forced_takeover import ForcedTakeover
 from target.replication.failover.monitor import enable_failover
 from target.replication.link.heartbeat import Heartbeat
+from target.replication.replica import failover_state, local_disk
 from target.replication.witness import registers
 from target.replication.witness.store import GuardedResult
 from target.scsi.unit.task import ScsiTask, TaskOutcome
@@ -225,7 +226,7 @@ class ActiveActiveArray(ArrayMachine):
     def flush(self) -> None:
         """Flush the first pair's local disk, as for a host or when idle, and record it as clean if that is allowed."""
         self.replica.saving.clean.enable()
-        self.sessions.append(self._spawn(self.replica.flush()))
+        self.sessions.append(self._spawn(local_disk.flush(self.replica)))
 
     def look(self, *marks: tuple[str, str]) -> None:
         """Detect that the witness has become reachable or unreachable."""
@@ -281,7 +282,7 @@ class ActiveActiveArray(ArrayMachine):
 
     def new_register(self) -> str:
         """Return an unused register name. It contains the next epoch number, which increases with each vote."""
-        return f"{self.replica.next_standalone_epoch}{'ab'[self.site]}"
+        return f"{failover_state.next_standalone_epoch(self.replica)}{'ab'[self.site]}"
 
     def abort_queued(self, nexuses: Collection[ITNexus], lun: int) -> None:
         """Do nothing, because commands arrive with all their data."""

@@ -30,6 +30,7 @@ from target.replication.failover.forced_takeover import ForcedTakeover
 from target.replication.failover.self_fencing import SelfFencing
 from target.replication.failover.tiebreak import Tiebreak
 from target.replication.link.heartbeat import Heartbeat
+from target.replication.replica import peer_requests, record_changes
 from target.replication.replica.dirty_regions import DirtyRegions
 from target.replication.replica.replica import Replica
 from target.replication.replica.replica_group import ReplicaGroup
@@ -263,20 +264,20 @@ def _confirmed_in_another_epoch() -> Patches:
 
 def _s_vol_is_armed_first() -> Patches:
     honest_epoch = pair_request.next_epoch
-    honest_save = Replica.save_copy_done
+    honest_save = record_changes.save_copy_done
 
     def next_epoch(record: PairRecord, request: PairRequest, **others: Any) -> PairEpoch:
         value = honest_epoch(record, request, **others)
         return replace(value, arbiter=value.arbiter or f"{value.epoch}c")
 
-    async def save_mirroring(self: Replica, epoch: int) -> bool:
-        if self.role is PairRole.P_VOL and not await self._request_ack(
-            self.make_frame(FrameType.STATE, 0, PairState.PAIR)
+    async def save_mirroring(replica: Replica, epoch: int) -> bool:
+        if replica.role is PairRole.P_VOL and not await peer_requests._request_ack(
+            replica, replica.make_frame(FrameType.STATE, 0, PairState.PAIR)
         ):
             return False
-        return await honest_save(self, epoch)
+        return await honest_save(replica, epoch)
 
-    return [(requests, "next_epoch", next_epoch), (Replica, "save_copy_done", save_mirroring)]
+    return [(requests, "next_epoch", next_epoch), (record_changes, "save_copy_done", save_mirroring)]
 
 
 def _read_then_put() -> Patches:

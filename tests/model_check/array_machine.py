@@ -27,6 +27,7 @@ from storage_model.volume import VolumeError
 from target.replication.control.assembly import PairAssembly
 from target.replication.control.group import PairGroup
 from target.replication.control.restart import fence_after_restart
+from target.replication.replica import record_changes
 from target.replication.replica.dirty_regions import DirtyRegions
 from target.replication.replica.replica import ReplicaHooks
 from target.replication.replica.throttle import Throttle
@@ -437,7 +438,7 @@ class ArrayMachine:
     async def _handshake_with_rollback(self, serial: str) -> None:
         """Persist the rollback before the handshake, as ``Peer`` does."""
         for member in self.members.values():
-            await member.replica.save_quarantined((serial,))
+            await record_changes.save_quarantined(member.replica, (serial,))
         self.noticed = True
         self.handshake = None
         self._meet()

@@ -6,6 +6,7 @@ from storage_model.pair.record import PairSettings
 from storage_model.pair.replica_state import PairIdentity
 from storage_model.pair.states import FenceLevel, PairState
 from storage_model.reservations.replicated import ReservationRecord
+from target.replication.replica import failover_state
 from tests.model_check.active_active_array import Kind
 from tests.model_check.array_machine import LUN, PAIRS, DiskImage, View
 from tests.model_check.operated_array import OperatedArray
@@ -55,7 +56,9 @@ class FailoverArray(OperatedArray):
         view = super().view()
         replicas = [member.replica for member in self.members.values()]
         is_ready = not self.replica.group.is_partitioned and all(
-            each.is_connected and each.state in (PairState.PAIR, PairState.PSUS) and not each.awaits_arbiter
+            each.is_connected
+            and each.state in (PairState.PAIR, PairState.PSUS)
+            and not failover_state.awaits_arbiter(each)
             for each in replicas
         )
         is_settled = all(each.has_nothing_prepared and each.settings == self._settings for each in replicas)

@@ -13,6 +13,7 @@ from target.replication.control.quorum_owner import QuorumOwner
 from target.replication.control.requests import Requests
 from target.replication.control.reservations import PairReservations
 from target.replication.failover.tiebreak import Tiebreak
+from target.replication.replica import quorum_state
 from target.replication.replica.owner_nexus import OwnerNexus
 from target.replication.replica.replica import Replica
 from target.replication.witness.store import GuardedResult
@@ -47,7 +48,7 @@ def _witness_forgets() -> Patches:
 
 
 def _arbitrates_before_tiebreak() -> Patches:
-    return [(Replica, "can_arbitrate_alone", property(lambda self: self.is_leader and not self.is_connected))]
+    return [(quorum_state, "can_arbitrate_alone", lambda replica: replica.is_leader and not replica.is_connected)]
 
 
 def _claim_moves_one_pair() -> Patches:
@@ -89,7 +90,7 @@ FAILOVER = (
     Mutant("split-group-fails-over", "a secondary takes over although a member of its group is split",
            SCOPES["failover-split"], lambda: [(Tiebreak, "_can_take_over", lambda *_: True)], "F6"),
     Mutant("winner-needs-peer", "the winner of the tiebreak decides no claim", SCOPES["failover-renewal"],
-           lambda: [(Replica, "can_arbitrate_alone", False)], "F7"),
+           lambda: [(quorum_state, "can_arbitrate_alone", lambda replica: False)], "F7"),
     Mutant("quorum-not-handed-over", "a planned stop leaves the group at the stopped array",
            SCOPES["failover-stop-primary"], lambda: [(PairGroup, "hand_over", _do_nothing)], "F7"),
     Mutant("preempt-is-local", "a PREEMPT completes without the secondary, which then takes over",

@@ -12,6 +12,7 @@ from storage_model.pair.generation import Generation
 from storage_model.protocol.link_frames import Frame
 from storage_model.site_names import SiteNames
 from target.replication.failover.tiebreak import list_won_registers
+from target.replication.replica import failover_state, peer_requests, record_changes
 from target.replication.witness.registers import WitnessRegisters
 from target.replication.witness.signed_store import SignedStore
 from target.replication.witness.store import GuardedResult, StoreUnreachable
@@ -98,18 +99,20 @@ class MarkedArray(ActiveActiveArray):
         return list_won_registers([self.replica])
 
     async def on_retired(self) -> None:
-        await self.replica.save_quarantined({SERIALS[self.site]})
+        await record_changes.save_quarantined(self.replica, {SERIALS[self.site]})
 
     async def on_rolled_back(self) -> bool:
         """Mark the replica unless the link is up, as ``Peer`` does."""
         if self.link.is_up:
             return False
-        await self.replica.save_state_rollback()
+        await record_changes.save_state_rollback(self.replica)
         return True
 
     async def confirm_mirroring(self) -> bool:
         """Return True if the peer is connected and, if failover-ready, confirms the epoch, as in ``Peer``."""
-        return self.link.is_up and (not self.replica.is_failover_ready or await self.replica.confirm_epoch())
+        return self.link.is_up and (
+            not self.replica.is_failover_ready or await peer_requests.confirm_epoch(self.replica)
+        )
 
     async def set_if_absent(self, register: str, serial: str) -> str | None:
         return await self.registers.set_if_absent(register, serial)
@@ -125,7 +128,7 @@ class MarkedArray(ActiveActiveArray):
         return self.found.get(key)
 
     async def create_guarded(self, key: str, value: str, guard: str, expected: str) -> GuardedResult:
-        if self.replica.is_standalone:  # a poll restores a claim
+        if failover_state.is_standalone(self.replica):  # a poll restores a claim
             is_guarded = self.found.get(guard) == expected
             return GuardedResult(
                 self.found.get(guard), await self.compare_and_swap(key, None, value) if is_guarded else None

@@ -26,6 +26,7 @@ from target.replication.control.handshake import Handshake
 from target.replication.control.messages import PeerStatus
 from target.replication.control.votes import Votes
 from target.replication.data_path.p_vol import PrimaryVolume
+from target.replication.replica import record_changes
 from target.replication.replica.dirty_regions import DirtyRegions
 from target.replication.replica.replica import Replica
 from target.replication.replica.replica_group import ReplicaGroup
@@ -246,7 +247,7 @@ def _later_force_wins() -> Patches:
     return [(Handshake, "try_reconcile", reconcilable)]
 
 
-async def _nothing_is_saved(self: Replica, serials: Collection[str], **_: Any) -> bool:
+async def _nothing_is_saved(replica: Replica, serials: Collection[str], **_: Any) -> bool:
     return False
 
 
@@ -313,13 +314,13 @@ _ALL = (
         "earlier-state-is-good",
         "an array that was restored from a backup is trusted",
         SCOPES["restored"],
-        lambda: [(Replica, "save_quarantined", _nothing_is_saved)],
+        lambda: [(record_changes, "save_quarantined", _nothing_is_saved)],
     ),
     Mutant(
         "loss-forgotten",
         "a replica whose disk lost writes counts as up to date",
         SCOPES["lost-writes"],
-        lambda: [(Replica, "save_lost_writes", _nothing_is_saved)],
+        lambda: [(record_changes, "save_lost_writes", _nothing_is_saved)],
     ),
     Mutant("group-by-halves", "a group commits pair by pair instead of atomically", _GROUP, _committed_pair_by_pair),
     Mutant(

@@ -12,6 +12,7 @@ from storage_model.protocol.hello_frames import AdvertisedPair
 from storage_model.protocol.link_frames import Frame, FrameStream, FrameType
 from target.replication.control.group import PairGroup
 from target.replication.failover.monitor import enable_failover
+from target.replication.replica import failover_state
 from tests.model_check.active_active_array import Kind
 from tests.model_check.array_machine import PAIRS, DiskImage
 from tests.model_check.operated_array import OperatedArray
@@ -41,7 +42,7 @@ class _GroupWitness:
         return True
 
     def new_register(self) -> str:
-        epochs = [replica.next_standalone_epoch for replica in self._group.replicas.values()]
+        epochs = [failover_state.next_standalone_epoch(replica) for replica in self._group.replicas.values()]
         return f"{self._group.name}-{max(epochs)}{'ab'[self._array.site]}"
 
     async def read(self, register: str) -> str | None:

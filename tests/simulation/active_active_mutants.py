@@ -25,7 +25,7 @@ from target.replication.failover.self_fencing import SelfFencing
 from target.replication.failover.tiebreak import PartitionClaims
 from target.replication.link.scheduler import LinkScheduler
 from target.replication.link.transport import LinkTransport
-from target.replication.replica.replica import Replica
+from target.replication.replica import record_changes
 from target.replication.witness.registers import WitnessBinding, WitnessRegisters
 from target.replication.witness.signing_key import SigningKey
 from target.scsi.admission import Admission
@@ -152,7 +152,7 @@ ACTIVE_ACTIVE_MUTANTS: dict[str, tuple[Patch, ...]] = {
     "told-without-an-answer": ((ForwardedWrites, "_on_reply", _acknowledged_when_sent),),
     "failed-state-directory-ignored": ((SelfFencing, "_isolate", _does_nothing),),
     "unsaved-suspension-confirmed": ((LinkTransport, "set_offline", _link_dropped_late),),
-    "lost-record-ignored": ((Replica, "save_record_lost", _returns_at_once),),
+    "lost-record-ignored": ((record_changes, "save_record_lost", _returns_at_once),),
     "stale-replica-keeps-wwid": ((target.replication.control.requests, "_forced_epoch", _deleting_array_keeps_wwid),),
     "conflict-from-stale-replica": ((PairControl, "confirm_rejection", _returns_at_once),),
     "link-not-scheduled": ((LinkScheduler, "set_window", _does_nothing),),

@@ -8,6 +8,7 @@ from functools import partial
 
 from storage_model.pair.record import MIRRORED_STATES, PairRecord
 from storage_model.pair.states import PairRole, PairState, Side
+from target.replication.replica import divergence
 from target.replication.replica.replica import Replica
 from tests.simulation.arrays import SimulatedArray
 from tests.simulation.backups import Backups
@@ -37,7 +38,9 @@ def _is_settled(replica: Replica) -> bool:
     """Return True in PAIR, unless a quorum disk lacks a live owner. That must be armed, with equal replicas."""
     if replica.record.committed.should_arm or replica.owner.is_logged_out:
         record = replica.record
-        return record.visible_state is PairState.PSUS and record.was_in_sync and not replica.has_unsynced_data
+        return (
+            record.visible_state is PairState.PSUS and record.was_in_sync and not divergence.has_unsynced_data(replica)
+        )
     return replica.state is PairState.PAIR
 
 

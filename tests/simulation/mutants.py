@@ -28,9 +28,9 @@ from target.replication.data_path.p_vol import PrimaryVolume
 from target.replication.data_path.resync_deferral import ResyncDeferral
 from target.replication.data_path.s_vol import SecondaryVolume
 from target.replication.link.generation_exchange import GenerationExchange
+from target.replication.replica import local_disk
 from target.replication.replica.dirty_regions import DirtyRegions
 from target.replication.replica.extent_lock import ExtentLock
-from target.replication.replica.replica import Replica
 from target.replication.replica.replica_group import ReplicaGroup
 from target.replication.replica.write_gate import WriteGate
 from target.runtime.batching import Batcher
@@ -238,8 +238,8 @@ def _flush_error_reported_once(original: Method) -> Method:
 
 
 def _flush_error_not_shared(original: Method) -> Method:
-    async def flush(self: Any) -> None:
-        await self.volume.flush()
+    async def flush(replica: Any) -> None:
+        await replica.volume.flush()
 
     return flush
 
@@ -394,7 +394,7 @@ MUTANTS: dict[str, tuple[Patch, ...]] = {
     "ready-and-refusing": ((host_access, "_is_readable", _always_readable),),
     "flush-error-told-once": (
         (UnflushedWrites, "mark_all_lost", _flush_error_reported_once),
-        (Replica, "flush", _flush_error_not_shared),
+        (local_disk, "flush", _flush_error_not_shared),
     ),
     "quorum-open-to-all": ((host_access, "_quorum_write_status", _open_to_all),),
     **ACTIVE_ACTIVE_MUTANTS,

@@ -18,6 +18,7 @@ from storage_model.pair.record import PairRecord, is_handover
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import FenceLevel, PairState, PairVerb
 from storage_model.pair.timeouts import HOST_PATH_TIMEOUT_SECONDS
+from target.replication.replica import failover_state
 from tests.chaos.quorum.history import ClusterHistory
 from tests.chaos.quorum.nodes import Cluster, Node
 from tests.simulation.arrays import LUNS, PORTAL, SimulatedArray
@@ -154,7 +155,7 @@ class QuorumCluster:
             if any(each.replica.record.committed.is_joining for each in controls):
                 return False
             return not self._features.has_witness or all(
-                each.replica.protection is Protection.PROTECTED for each in controls
+                failover_state.get_protection(each.replica) is Protection.PROTECTED for each in controls
             )
 
         while not (self._sites.is_failover_ready and is_protected()):  # noqa: ASYNC110 (time is virtual)

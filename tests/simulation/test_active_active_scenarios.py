@@ -8,6 +8,7 @@ from storage_model.pair.states import PairRole, PairState
 from storage_model.volume import MediumFailure
 from target.replication.control.auto_resync import ResyncBackoff
 from target.replication.data_path.read_batch import ReadBatches
+from target.replication.replica import failover_state
 from tests.chaos.active_active.history import Kind
 from tests.simulation.active_active import STALL_FAILOVER_SECONDS, ActiveActiveCluster
 from tests.simulation.active_active_mutants import _returns_at_once
@@ -40,7 +41,7 @@ def test_array_does_not_enroll_at_witness_over_link_that_only_seems_up(seed: int
         for direction in directions:
             sites.network.block(*direction)
         await asyncio.sleep(8.0)
-        assert a.controls[DATA].replica.is_standalone
+        assert failover_state.is_standalone(a.controls[DATA].replica)
         sites.etcd.data.clear()
         b.process.lag += 8.0
         b.process.resume()
@@ -48,7 +49,7 @@ def test_array_does_not_enroll_at_witness_over_link_that_only_seems_up(seed: int
         b.kill(power=False)
         b.start()
         await asyncio.sleep(8.0)
-        assert not b.controls[DATA].replica.is_standalone
+        assert not failover_state.is_standalone(b.controls[DATA].replica)
         for direction in directions:
             sites.network.unblock(*direction)
 
@@ -77,7 +78,7 @@ def test_witness_that_has_lost_the_result_does_not_elect_the_returning_loser(abs
         await asyncio.sleep(1.5)
         sites.network.unblock(winner.name, WITNESS)
         await asyncio.sleep(10.0)
-        assert winner.controls[DATA].replica.is_standalone and loser.controls[DATA].replica.is_fenced
+        assert failover_state.is_standalone(winner.controls[DATA].replica) and loser.controls[DATA].replica.is_fenced
         cluster.faults.repair_all()
 
     assert violations(script, 0) == []

@@ -7,6 +7,7 @@ from unittest.mock import patch
 import pytest
 
 from storage_model.volume import MediumFailure, VolumeError
+from target.replication.replica import local_disk, record_changes
 from target.replication.replica.replica import Replica
 from tests.simulation.active_active import ActiveActiveCluster
 from tests.simulation.features import DATA, LOG, Features
@@ -85,7 +86,7 @@ def test_source_gets_image_when_it_adopts_takeover_of_inconsistent_replica() -> 
 
 def test_replica_whose_flush_fails_during_the_save_of_pair_needs_no_image(monkeypatch: pytest.MonkeyPatch) -> None:
     """The fault precedes the durable PAIR, and the record of the lost writes follows it."""
-    save_copy_done = Replica.save_copy_done
+    save_copy_done = record_changes.save_copy_done
 
     async def script(cluster: ActiveActiveCluster) -> None:
         for host in cluster.hosts:
@@ -102,10 +103,10 @@ def test_replica_whose_flush_fails_during_the_save_of_pair_needs_no_image(monkey
             with failing, suppress(VolumeError):
                 await replica.volume.flush()
             is_in_pair = await save_copy_done(replica, epoch)
-            await replica.handle_disk_error(VolumeError("simulated"))
+            await local_disk.handle_disk_error(replica, VolumeError("simulated"))
             return is_in_pair
 
-        monkeypatch.setattr(Replica, "save_copy_done", fail_flush_and_save)
+        monkeypatch.setattr(record_changes, "save_copy_done", fail_flush_and_save)
         await InterruptedResync(cluster, target).diverge()
 
     result = run_seed(_SEED, features=_FEATURES, script=script)

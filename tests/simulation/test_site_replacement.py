@@ -7,6 +7,7 @@ import re
 import pytest
 
 from storage_model.pair.states import PairRole, PairState
+from target.replication.replica import failover_state
 from tests.chaos.active_active.history import Kind
 from tests.simulation.active_active import ActiveActiveCluster
 from tests.simulation.arrays import SimulatedArray
@@ -144,7 +145,7 @@ def test_authorised_replacement_is_rebuilt_without_a_command_after_a_restart() -
         lost.kill(power=True)
         await asyncio.sleep(2.5)  # the tiebreak is still running
         await accept(survivor)
-        assert survivor.controls[DATA].replica.is_standalone
+        assert failover_state.is_standalone(survivor.controls[DATA].replica)
         survivor.kill(power=False)
         survivor.start()
         await rebuild_machine(lost)

@@ -21,6 +21,7 @@ from storage_model.volume import VolumeError
 from target.replication.control.control import PairControl
 from target.replication.data_path.host_access import AccessCase, classify_access
 from target.replication.data_path.status_report import build_pair_status
+from target.replication.replica import divergence, quorum_state, record_changes
 from target.replication.replica.replica import Replica
 from target.replication.resync.images import describe_inconsistency
 
@@ -120,8 +121,8 @@ class RestoredPairs:
                     ranges = await list_changes(replica.identity.volume_name)
                     pending = replica.record.pending_restore or PendingRestore(should_arm=control in self._armed)
                     was_peer_stale = control.serial in replica.record.ahead
-                    await replica.save_pending_restore(
-                        replace(pending, was_peer_stale=was_peer_stale, is_aborted=False)
+                    await record_changes.save_pending_restore(
+                        replica, replace(pending, was_peer_stale=was_peer_stale, is_aborted=False)
                     )
                     await control.pair.p_vol.admit_unmirrored_write()
                     await replica.dirty.merge(DirtyBitmap.from_ranges(replica.size_bytes, ranges))
@@ -154,8 +155,8 @@ class RestoredPairs:
         for control in self._restored:
             async with control.replica.change_lock:
                 if (pending := _as_aborted(control.replica.record).pending_restore) is not None:
-                    await control.replica.save_pending_restore(pending)
-                await control.replica.save_quarantined({control.serial})
+                    await record_changes.save_pending_restore(control.replica, pending)
+                await record_changes.save_quarantined(control.replica, {control.serial})
 
     def check_peer_usable(self) -> None:
         """Raise UserError unless the peer's replicas can replace the half-restored ones now."""
@@ -204,7 +205,7 @@ class RestoredPairs:
     def send_status(self) -> None:
         """Send the state of the pairs to the peer."""
         if self.paired:
-            self.paired[0].replica.send_status()
+            self.paired[0].replica.group.send_status()
 
 
 def _as_aborted(record: PairRecord) -> PairRecord:
@@ -218,7 +219,7 @@ def _is_suspended_p_vol(replica: Replica) -> bool:
 
 def _should_arm(replica: Replica) -> bool:
     pending = replica.record.pending_restore
-    return replica.is_armed if pending is None else pending.should_arm
+    return quorum_state.is_armed(replica) if pending is None else pending.should_arm
 
 
 def _is_split_p_vol(replica: Replica) -> bool:
@@ -232,7 +233,9 @@ def _check_usable(replica: Replica, *, can_swap: bool) -> None:
     case = classify_access(replica)
     if replica.state is PairState.COPY:
         return
-    is_swappable = replica.state is PairState.PAIR or (replica.is_armed and replica.can_verify)
+    is_swappable = replica.state is PairState.PAIR or (
+        quorum_state.is_armed(replica) and divergence.can_verify(replica)
+    )
     if replica.role is PairRole.S_VOL and not is_swappable:
         raise UserError(
             f"pair {name} is suspended, and this site has its secondary",
@@ -271,7 +274,7 @@ def check_snapshot_point(replicas: Sequence[Replica]) -> None:
             wait = "wait until it is in sync, or take the snapshot at the other site with --site"
             raise UserError(
                 f"the replica of pair {replica.identity.name} at this site is inconsistent: {reason}",
-                fix="restore or accept it (see pairvol health)" if replica.is_half_copied else wait,
+                fix="restore or accept it (see pairvol health)" if divergence.is_half_copied(replica) else wait,
             )
     # A quorum disk is armed without its group, and no data volume depends on the order of its writes.
     replicas = [each for each in replicas if not build_pair_status(each).is_armed]

@@ -32,6 +32,7 @@ from target.array.snapshots.sources import (
     list_unfinished,
 )
 from target.array.volumes import ServedVolumes
+from target.replication.replica import record_changes
 from target.volumes.volume_identity import generate_volume_id
 
 if TYPE_CHECKING:
@@ -338,7 +339,7 @@ class Restores:
             if name in changed:
                 await self._volumes.require(name).set_wwid(wwid)
         for control in self._volumes.list_controls(changed if is_complete else ()):
-            await control.replica.resolve_half_copy()
+            await record_changes.resolve_half_copy(control.replica)
         await restore.subject.end()
         self._update_readiness(restore.volumes)
 

@@ -39,6 +39,7 @@ from target.management.execution.context import (
 )
 from target.management.pair_control.access import Rejection
 from target.management.pair_control.display import PairUnit
+from target.replication.replica import divergence
 from target.scsi.commands.pair_control import build_unit_status, read_pair_names, request_change, require_pair
 from target.scsi.unit.logical_unit import LogicalUnit
 
@@ -218,11 +219,13 @@ async def read_usage(context: Context, request: UsageRequest) -> dict[str, Repli
             status = control.status()
             is_served = status.host_service is not HostService.NONE
             hosts = set(context.array.list_initiators(volume.unit.lun) if is_served else ())
-            sources = tuple(filter(control.replica.needs_new_wwid, (Side.P_VOL, Side.S_VOL)))
+            sources = tuple(
+                side for side in (Side.P_VOL, Side.S_VOL) if divergence.needs_new_wwid(control.replica, side)
+            )
             is_won_by_claim = control.replica.identity.is_won_by_claim
             usage[name] = ReplicaUsage(
                 tuple(sorted(hosts)),
-                control.replica.may_lose_writes,
+                divergence.may_lose_writes(control.replica),
                 sources,
                 quorum_hosts=list_quorum_hosts(context.array.portal, volume.unit.lun) if is_won_by_claim else (),
                 has_registrations=bool(volume.unit.reservation.persistent.registrations),

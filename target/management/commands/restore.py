@@ -40,6 +40,7 @@ from target.management.execution.context import Context, PeerUnavailable, Wait, 
 from target.management.pair_control.progress import GroupProgress
 from target.replication.control.control import PairControl
 from target.replication.data_path.status_report import build_pair_status
+from target.replication.replica import quorum_state
 from target.replication.replica.replica import Replica
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.snapshots.rollback import SnapshotRollback
@@ -137,7 +138,7 @@ class RestoreOutcome:
             notes=tuple(self.notes),
             is_aborted=self._is_aborted,
             restored_bytes=self.restored_bytes,
-            pairs={each.replica.identity.name: each.replica.state_label for each in pairs.controls},
+            pairs={each.replica.identity.name: quorum_state.format_state(each.replica) for each in pairs.controls},
             wwids=_read_wwids(units),
             old_wwids=self._old_wwids,
             stale_hosts=tuple(sorted(stale_hosts)),
@@ -448,7 +449,7 @@ def _find_controls(context: Context, names: Iterable[str]) -> list[PairControl]:
 def _list_borrowed(context: Context, restoration: _Restoration) -> list[PairControl]:
     """Return the borrowed pairs whose P-VOLs are still here. That of a quorum disk stays with a host that wins it."""
     controls = [each for each in _find_controls(context, restoration.borrowed) if each.replica.role is PairRole.P_VOL]
-    return [] if any(each.replica.quorum_owner for each in controls) else controls
+    return [] if any(quorum_state.get_owner(each.replica) for each in controls) else controls
 
 
 async def _change_pair(control: PairControl, request: PairRequest) -> None:

@@ -21,6 +21,7 @@ from target.management.commands.catalog_change import changing_catalog
 from target.management.commands.link import require_link, wait_until
 from target.management.execution.context import Context, PeerUnavailable, Site, handles, require_trusted_link, step
 from target.management.reconcile.shared_catalog import WITNESS
+from target.replication.replica import failover_state
 from target.replication.witness.store import StoreUnreachable
 
 PROTECTION_WAIT_SECONDS = 30.0
@@ -64,7 +65,7 @@ async def set_witness(context: Context, request: WitnessSettings) -> WitnessResu
         await change.commit(lambda catalog: replace(catalog, witness=request), WITNESS)
 
     def is_settled() -> bool:
-        return not any(replica.protection in _WAITING_FOR_WITNESS for replica in peer.replicas)
+        return not any(failover_state.get_protection(replica) in _WAITING_FOR_WITNESS for replica in peer.replicas)
 
     if not is_settled():
         context.progress("waiting until the volumes with automatic failover are protected again")
@@ -181,7 +182,11 @@ async def test(context: Context, request: _TestRequest) -> list[str]:
 def _observe(context: Context) -> WitnessResult:
     peer = context.array.peer
     sites = context.array.sites
-    found = {} if peer is None else {replica.identity.name: replica.protection for replica in peer.replicas}
+    found = (
+        {}
+        if peer is None
+        else {replica.identity.name: failover_state.get_protection(replica) for replica in peer.replicas}
+    )
     without_problem = Protection.NONE, Protection.PROTECTED
     return WitnessResult(
         tuple(sorted(context.array.remote.witness.endpoints)),

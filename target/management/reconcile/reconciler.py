@@ -50,6 +50,7 @@ from target.management.reconcile.shared_catalog import HOSTS, WITNESS, PassResul
 from target.management.reconcile.site_volume import SiteVolume
 from target.replication.control.control import PairControl
 from target.replication.link.interface import LinkDown
+from target.replication.replica import failover_state
 from target.volumes.volume_identity import generate_volume_id
 
 log = logging.getLogger("pairvol.catalog")
@@ -83,7 +84,7 @@ def _is_still_source(control: PairControl) -> bool:
     A restart alone does not stop the removal, because the peer may have no pair left for a handshake.
     """
     replica = control.replica
-    is_only_restarted = replica.awaits_handshake and replica.current.data is DataState.UNKNOWN
+    is_only_restarted = failover_state.awaits_handshake(replica) and replica.current.data is DataState.UNKNOWN
     return _is_current_p_vol(control) or (is_only_restarted and not replica.is_connected)
 
 
@@ -292,7 +293,7 @@ class Reconciler:
         if control.replica.role is PairRole.SMPL or not control.replica.has_nothing_prepared:
             return False
         if removal.source == control.serial:  # without the peer, a cancellation could override the peer's own removal
-            is_resuming = control.replica.awaits_handshake or (
+            is_resuming = failover_state.awaits_handshake(control.replica) or (
                 control.replica.is_fetching and control.replica.state is PairState.COPY
             )
             return not (is_resuming or _is_current_p_vol(control)) and self._catalog.peer_progress is not None

@@ -41,6 +41,7 @@ from target.management.reconcile.stores import (
     store_exists,
 )
 from target.replication.control.control import PairControl
+from target.replication.replica import divergence, quorum_state
 from target.volumes.companion_files import is_taken
 from target.volumes.content_samples import ContentRecord
 from target.volumes.file_opening import probe_file
@@ -97,7 +98,7 @@ class SiteVolume:
             return False
         replica = control.replica
         record = control.replica.record
-        has_written = record.committed.s_vol_writable and replica.has_unmirrored_writes
+        has_written = record.committed.s_vol_writable and divergence.has_unmirrored_writes(replica)
         return has_written or control.serial in record.ahead or record.committed.superseded not in ("", control.serial)
 
     @property
@@ -123,7 +124,7 @@ class SiteVolume:
         reservation = self._array.units[self.require().lun].reservation
         control = self.control
         persistent = reservation.persistent
-        owner = control and control.replica.quorum_owner
+        owner = control and quorum_state.get_owner(control.replica)
         nexuses = (*persistent.registrations, persistent.holder, reservation.holder, owner.nexus if owner else None)
         return sorted({nexus.initiator_name for nexus in nexuses if nexus is not None})
 

@@ -11,7 +11,7 @@ leader commits it if a challenge has expired. The challenge/defence protocol is 
 3. A win or a renewal ends the challenge. No other change of the pair does, so it outlasts a link loss and the resync.
 4. After ``QUORUM_DEFENCE_SECONDS`` the challenge has expired, and the leader arms the disk.
 
-An array that has taken over follows the same steps in PSUE (``Replica.can_arbitrate_alone``).
+An array that has taken over follows the same steps in PSUE (``quorum_state.can_arbitrate_alone``).
 
 Arming keeps the owner. Only a committed claim replaces it, so the clock cannot cause two owners (I3).
 """
@@ -30,6 +30,7 @@ from storage_model.volume import VolumeError
 from target.replication.control.pair import Pair
 from target.replication.control.requests import PairRequester
 from target.replication.link.interface import LinkDown
+from target.replication.replica import quorum_state
 
 log = logging.getLogger("pairvol.pair")
 
@@ -56,7 +57,7 @@ class Arming:
         replica = self._replica
         is_wanted = self._has_expired and not replica.record.committed.should_arm
         has_both_votes = replica.is_leader and replica.is_connected and replica.state is PairState.PAIR
-        return is_wanted and (has_both_votes or replica.can_arbitrate_alone)
+        return is_wanted and (has_both_votes or quorum_state.can_arbitrate_alone(replica))
 
     @property
     def is_forwarding(self) -> bool:
@@ -129,7 +130,7 @@ class Arming:
             replica.identity.name,
             self._owner.describe(replica.sites),
             QUORUM_DEFENCE_SECONDS,
-            "" if replica.can_arbitrate_alone else " as soon as both replicas are in sync",
+            "" if quorum_state.can_arbitrate_alone(replica) else " as soon as both replicas are in sync",
         )
         self._timer = None
         self._has_expired = True

@@ -38,6 +38,7 @@ from target.replication.control.pair import Pair, find_resync_objection
 from target.replication.control.requests import Requests
 from target.replication.link.interface import LinkDown
 from target.replication.link.scheduler import Traffic
+from target.replication.replica import divergence, failover_state, local_disk, peer_requests
 from target.replication.replica.replica import Replica
 from target.replication.resync.resync_queue import ResyncQueue
 from target.runtime.change_signal import ChangeSignal
@@ -154,7 +155,9 @@ async def _probe_peer(replica: Replica) -> str:
     if region is None:
         return ""  # a write that the link or the disk had failed would have left a dirty region
     if replica.record.effective_fence is FenceLevel.DATA and not replica.peer.is_suspended:
-        await replica.send_suspended()  # no unmirrored write has done so, and a mirroring S-VOL ignores the probe
+        await peer_requests.send_suspended(
+            replica
+        )  # no unmirrored write has done so, and a mirroring S-VOL ignores the probe
 
     try:
         with replica.link.scheduler.transfer(replica.identity.name, Traffic.COPY) as transfer:
@@ -178,7 +181,7 @@ async def _probe_source(replica: Replica) -> bool:
     for offset_bytes in (0, replica.size_bytes - block_length):
         with suppress(VolumeError):
             await replica.volume.read(offset_bytes, block_length)
-            await replica.flush()
+            await local_disk.flush(replica)
             replica.disk_health.on_probe_passed()
             return True
 
@@ -284,7 +287,7 @@ class AutoResync:
 
         # A host may have flushed the suspended P-VOL alone. Its writes must be durable at the source too.
         for replica in filter(_has_lost_power, self._find_due()):
-            if not await replica.flush_peer():
+            if not await peer_requests.flush_peer(replica):
                 return True
 
         suspended = [name for name, pair in self._pairs.items() if _needs_resync(pair.replica)]
@@ -354,7 +357,7 @@ def _has_lost_power(p_vol: Replica) -> bool:
 
 
 def _resync_source(replica: Replica) -> Side:
-    if replica.awaits_handshake:
+    if failover_state.awaits_handshake(replica):
         return Side.S_VOL if _has_lost_power(replica) else Side.P_VOL
     if replica.is_fenced:
         return Side.S_VOL  # its array won the tiebreak, even if it has not taken over
@@ -374,7 +377,7 @@ def _awaits_choice(pair: Pair) -> bool:
         return False
     if _needs_resync(replica):
         return not _can_auto_resync(pair)
-    return replica.is_split_brain or replica.has_superseded_writes
+    return divergence.is_split_brain(replica) or divergence.has_superseded_writes(replica)
 
 
 def _can_auto_resync(pair: Pair) -> bool:

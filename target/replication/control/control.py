@@ -36,6 +36,7 @@ from target.replication.data_path.status_report import build_pair_status
 from target.replication.link.interface import LinkDown
 from target.replication.link.long_writes import LongWriteWindow, YieldingTransfer
 from target.replication.link.scheduler import Traffic, Transfer
+from target.replication.replica import divergence, quorum_state
 from target.replication.replica.replica import Replica
 from target.replication.replica.replica_group import ClosedGates
 from target.replication.replica.throttle import VerifyProgress
@@ -425,7 +426,7 @@ class PairControl:
         replica = self.replica
         if replica.role is PairRole.S_VOL:
             raise PairRefused(Refusal.IS_S_VOL, "run the verify at the primary site")
-        if not replica.can_verify:
+        if not divergence.can_verify(replica):
             raise PairRefused(VERIFY_REFUSALS[replica.state])
         if replica.copy.verify_progress is not None and not replica.copy.verify_progress.is_done:
             raise PairRefused(Refusal.BUSY, "a verify is already running")
@@ -479,8 +480,8 @@ class PairControl:
         self.pair.handshake.on_link_down()
         self.forwarding.on_link_down()
         self._long_writes.on_link_down()
-        await self.replica.handle_link_loss(reason)
-        if self.replicates_reserve and self.replica.quorum_owner is not None:
+        await self.replica.group.handle_link_loss(self.replica, reason)
+        if self.replicates_reserve and quorum_state.get_owner(self.replica) is not None:
             self.pair.tasks.add(create_task(self._release_lost_owner()))
 
     async def _release_lost_owner(self) -> None:
@@ -579,7 +580,7 @@ class PairControl:
         self.settings.start()
         if self.group.replicas.images is not None:
             self.group.replicas.images.start(self.replica)
-        await self.replica.handle_link_loss("the array was restarted")
+        await self.replica.group.handle_link_loss(self.replica, "the array was restarted")
 
     async def retire(self) -> None:
         """Shut an SMPL pair down so that a reload can replace it. The caller must hold off host commands.

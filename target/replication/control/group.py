@@ -24,6 +24,7 @@ from target.replication.control.pair import Pair
 from target.replication.control.reconnection import Reconnection
 from target.replication.control.requests import Requests
 from target.replication.control.votes import Votes
+from target.replication.replica import peer_requests, quorum_state
 from target.replication.replica.replica import Replica
 from target.replication.replica.replica_group import RecordStore, ReplicaGroup, Tiebreaker
 from target.replication.replica.throttle import Sleep
@@ -134,7 +135,7 @@ class PairGroup:
 
         async def report() -> None:
             if replica.state is PairState.PSUE:
-                await replica.send_suspended()
+                await peer_requests.send_suspended(replica)
 
         if replica.identity.is_won_by_claim and replica.role is PairRole.P_VOL and replica.is_connected:
             self.requests.tasks.add(create_task(report()))
@@ -142,7 +143,7 @@ class PairGroup:
         if pair is None:  # it has left the group while the suspension was being saved
             return
 
-        if replica.can_arbitrate_alone:
+        if quorum_state.can_arbitrate_alone(replica):
             pair.update_quorum()  # a release or the arming may have waited for the peer
         if replica.has_auto_failover and replica.dirty.has_unflushed:
             pair.flush_if_standalone()

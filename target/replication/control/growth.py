@@ -39,6 +39,7 @@ from target.replication.data_path.holes import (
 )
 from target.replication.link.interface import LinkDown
 from target.replication.link.scheduler import Traffic
+from target.replication.replica import failover_state, local_disk, record_changes
 
 log = logging.getLogger("pairvol.pair")
 
@@ -110,14 +111,14 @@ class Growth:
     def on_peer_resized(self) -> None:
         """Handle a new description of the peer's volume, which may have grown."""
         if self._replica.record.grown_bytes and not self._replica.is_connected:
-            self._replica.send_status()
+            self._replica.group.send_status()
         self.start()
 
     @property
     def can_grow_alone(self) -> bool:
         """True if the peer is absent, and this array has all data and accepts writes without it."""
         replica = self._replica
-        is_serving = replica.accepts_unmirrored_writes and replica.current.data is DataState.UP_TO_DATE
+        is_serving = failover_state.accepts_unmirrored_writes(replica) and replica.current.data is DataState.UP_TO_DATE
         is_changing = replica.group.is_partitioned or replica.hooks.is_busy() or not replica.has_nothing_prepared
         return self._pair.handshake.peer_pair is None and is_serving and not is_changing
 
@@ -129,11 +130,11 @@ class Growth:
         replica = self._replica
         if not (self.can_grow_alone and replica.size_bytes < size_bytes <= replica.volume.size_bytes):
             return
-        await replica.flush()
+        await local_disk.flush(replica)
         async with replica.change_lock:
             if self.can_grow_alone:
-                await replica.save_ahead(replica.identity.serial)
-                await replica.save_grown(size_bytes, lambda: self.can_grow_alone)
+                await record_changes.save_ahead(replica, replica.identity.serial)
+                await record_changes.save_grown(replica, size_bytes, lambda: self.can_grow_alone)
 
     def start(self) -> None:
         """Start the task if both volumes are larger than the pair, unless it is running."""
@@ -177,7 +178,7 @@ class Growth:
             while self.copied_to < size_bytes:
                 await self._copy_next_extents(size_bytes)
             await self._flush_peer()
-            await replica.flush()
+            await local_disk.flush(replica)
             request = PairRequest(PairVerb.GROW, replica.identity.serial, self._epoch, size_bytes=size_bytes)
             await self._submit(request, self._can_grow)
         except (PeerDiskError, VolumeError) as error:

@@ -18,6 +18,7 @@ from target.replication.control.lu_sync import LuSync
 from target.replication.control.messages import PeerStatus, StatusExtras
 from target.replication.control.reservations import PairReservations
 from target.replication.data_path.copy_report import share_mismatches
+from target.replication.replica import divergence, failover_state, quorum_state, record_changes
 from target.replication.replica.replica import Replica
 from target.replication.resync.resync import Resync
 
@@ -193,12 +194,14 @@ class Handshake:
         nothing_prepared = replica.has_nothing_prepared
         health_flags = self._health_flags()
         self._last_sent = committed.epoch, replica.state, reservation_state, nothing_prepared, health_flags
-        flags = (PeerStatusFlag.WRITTEN if replica.has_unmirrored_writes else PeerStatusFlag.NONE) | health_flags
+        flags = (
+            PeerStatusFlag.WRITTEN if divergence.has_unmirrored_writes(replica) else PeerStatusFlag.NONE
+        ) | health_flags
         flags |= PeerStatusFlag.NOTHING_PREPARED if nothing_prepared else PeerStatusFlag.NONE
         payload = encode_parts(encode_json(committed), self._resync.compress_bitmap(), reservation_state)
         # A growth that is being saved is included, so that the peer never connects with the old size.
         self._sent_grown_bytes = (replica.saving.last_record or replica.record).grown_bytes
-        extras = StatusExtras(self._sent_grown_bytes, replica.precedence.forced_at)
+        extras = StatusExtras(self._sent_grown_bytes, failover_state.get_precedence(replica).forced_at)
         if extras != StatusExtras():
             payload += encode_parts(encode_json(extras))
         self.send_attachments(replica.hooks.list_attachments())  # first, because the peer may adopt a WWID
@@ -230,7 +233,7 @@ class Handshake:
             flags |= PeerStatusFlag.DISK_RECOVERED
         if identity.peer_serial in record.disk_failed:
             flags |= PeerStatusFlag.PEER_DISK_FAILED
-        if self._replica.has_dirty_mismatch and record.state in SUSPENDED_STATES:
+        if divergence.has_dirty_mismatch(self._replica) and record.state in SUSPENDED_STATES:
             flags |= PeerStatusFlag.DIRTY_MISMATCH
         if record.has_unshared_wwid:
             flags |= PeerStatusFlag.UNSHARED_WWID
@@ -258,12 +261,12 @@ class Handshake:
         quarantined = {replica.identity.peer_serial} if PeerStatusFlag.SENDER_QUARANTINED in health_flags else set()
         if PeerStatusFlag.RECEIVER_QUARANTINED in health_flags:
             # A quarantined replica cannot know whether the last copy finished, so take that from the peer too.
-            await replica.save_state_rollback(equal=PeerStatusFlag.WAS_IN_SYNC in health_flags)
+            await record_changes.save_state_rollback(replica, equal=PeerStatusFlag.WAS_IN_SYNC in health_flags)
         if PeerStatusFlag.RECEIVER_WRITTEN in health_flags and replica.is_quarantined:
-            await replica.save_ahead(replica.identity.serial)  # so that the resync assigns a new WWID
-        await replica.save_quarantined(quarantined)
+            await record_changes.save_ahead(replica, replica.identity.serial)  # so that the resync assigns a new WWID
+        await record_changes.save_quarantined(replica, quarantined)
         if replica.is_quarantined and replica.state in MIRRORED_STATES:  # the state comes from an adopted epoch
-            await replica.suspend("this replica was rolled back")
+            await replica.group.suspend(replica, "this replica was rolled back")
 
     @property
     def needs_resend(self) -> bool:
@@ -291,7 +294,7 @@ class Handshake:
         if status.committed.epoch != replica.record.committed.epoch:
             return
         if status.is_repaired:
-            await replica.save_repaired(replica.identity.peer_serial)
+            await record_changes.save_repaired(replica, replica.identity.peer_serial)
         # Ignore the peer's disk-failed flag for this replica if the disk has been repaired since.
         replicas = (
             (replica.identity.peer_serial, status.sender_lost_writes),
@@ -299,15 +302,17 @@ class Handshake:
         )
         lost = [serial for serial, is_lost in replicas if is_lost]
         if lost:
-            await replica.save_lost_writes(lost)
+            await record_changes.save_lost_writes(replica, lost)
         if status.state is PairState.PSUE:
             if lost:
-                await replica.suspend(f"{replica.sites.peer} reports a disk that has lost writes")
+                await replica.group.suspend(replica, f"{replica.sites.peer} reports a disk that has lost writes")
             else:
-                await replica.suspend(f"{replica.sites.peer} suspended the pair while the arrays were disconnected")
+                await replica.group.suspend(
+                    replica, f"{replica.sites.peer} suspended the pair while the arrays were disconnected"
+                )
         is_suspended = status.state in (PairState.PSUS, PairState.PSUE)
         if is_suspended and status.has_unmirrored_writes and replica.role is PairRole.S_VOL:
-            await replica.save_ahead(replica.identity.peer_serial)
+            await record_changes.save_ahead(replica, replica.identity.peer_serial)
 
     async def merge_size(self, status: PeerStatus) -> bool:
         """Take the size to which the peer has enlarged the pair alone. Return True if both arrays have the same size.
@@ -327,7 +332,7 @@ class Handshake:
             self.reject_reason = f"size = {replica.volume.size_bytes} here, {peer.size_bytes} at {replica.sites.peer}"
             log.warning("pair %s: %s; it connects once both have grown", replica.identity.name, self.reject_reason)
         else:
-            await replica.save_grown(size_bytes)
+            await record_changes.save_grown(replica, size_bytes)
         if self.reject_reason or max(status.committed.size_bytes, status.grown_bytes) < size_bytes:
             replica.peer.on_disconnected()
             return False
@@ -368,7 +373,7 @@ class Handshake:
         """
         replica = self._replica
         takeover = replica.record.basis
-        if not (replica.can_arbitrate_alone and _has_outrun(status.committed, takeover)):
+        if not (quorum_state.can_arbitrate_alone(replica) and _has_outrun(status.committed, takeover)):
             return None
         return replace(takeover, epoch=status.committed.epoch + 1, group="")
 
@@ -425,9 +430,11 @@ class Handshake:
             is_outranked = epoch.wwid_holder == peer_serial
         else:
             precedence = compute_precedence(epoch, status.forced_at, peer_serial)
-            is_outranked = epoch.p_serial == peer_serial and precedence > replica.precedence
+            is_outranked = epoch.p_serial == peer_serial and precedence > failover_state.get_precedence(replica)
         if is_outranked:
-            await replica.yield_to_peer(f"{replica.sites.peer} has continued alone too, and has precedence")
+            await record_changes.yield_to_peer(
+                replica, f"{replica.sites.peer} has continued alone too, and has precedence"
+            )
 
     async def adopt_reservations(self, status: PeerStatus) -> None:
         """Merge the peer's reservation state. The caller holds ``change_lock``; this never waits for the peer."""

@@ -18,6 +18,7 @@ from target.replication.data_path.forwarded_commands import CommandForwarder, Fo
 from target.replication.data_path.intent_cleaner import IntentCleaner
 from target.replication.data_path.p_vol import PrimaryVolume
 from target.replication.data_path.s_vol import SecondaryVolume
+from target.replication.replica import divergence, failover_state, local_disk
 from target.replication.replica.replica import Replica
 from target.replication.resync.resync import Resync
 from target.runtime.background_tasks import BackgroundTasks, WaitWithTimeout
@@ -100,9 +101,9 @@ class Pair:
 
         async def flush() -> None:
             with suppress(VolumeError):  # the replica has handled it as a disk error
-                await self.replica.flush()
+                await local_disk.flush(self.replica)
 
-        if self.replica.accepts_unmirrored_writes and not self.replica.group.has_disk_fault:
+        if failover_state.accepts_unmirrored_writes(self.replica) and not self.replica.group.has_disk_fault:
             self.tasks.add(create_task(flush()))
 
     def on_writes_lost(self) -> None:
@@ -113,8 +114,8 @@ class Pair:
         replica = self.replica
 
         async def handle() -> None:
-            if replica.has_lost_writes:  # a resync may have taken over their recovery
-                await replica.handle_disk_error(MediumFailure("the disk has lost acknowledged writes"))
+            if replica.disk_health.has_lost_writes:  # a resync may have taken over their recovery
+                await local_disk.handle_disk_error(replica, MediumFailure("the disk has lost acknowledged writes"))
 
         self.tasks.add(create_task(handle()))
 
@@ -130,7 +131,7 @@ class Pair:
 def check_pairable(replica: Replica, *, is_source: bool, is_forced: bool) -> None:
     """Raise PairRefused if the volume is busy, or if it would be a source of the new pair and may lack its data."""
     check_not_busy(replica)
-    if is_source and replica.has_lost_writes:
+    if is_source and replica.disk_health.has_lost_writes:
         raise PairRefused(Refusal.DISK_FAILED)
     if is_source and replica.is_quarantined and not is_forced:
         raise PairRefused(Refusal.RECORD_LOST)
@@ -145,7 +146,7 @@ def find_resync_objection(replica: Replica, *, is_source: bool) -> Refusal | Non
     if not record.mismatches or record.quarantined or record.pending_restore:
         return None  # after a rollback or a restore, the target is discarded as a whole
     may_be_dirty_at_peer = PeerStatusFlag.DIRTY_MISMATCH in at_peer or record.committed.s_vol_writable
-    return Refusal.MISMATCHED if replica.has_dirty_mismatch or may_be_dirty_at_peer else None
+    return Refusal.MISMATCHED if divergence.has_dirty_mismatch(replica) or may_be_dirty_at_peer else None
 
 
 def check_not_busy(replica: Replica) -> None:

@@ -23,6 +23,7 @@ from target.replication.control.arming import Arming
 from target.replication.control.pair import Pair
 from target.replication.control.requests import PairRequester
 from target.replication.data_path.confirmed_reads import check_up_to_date
+from target.replication.replica import quorum_state, record_changes
 from target.runtime.background_tasks import WaitWithTimeout
 
 log = logging.getLogger("pairvol.pair")
@@ -77,7 +78,9 @@ class QuorumOwner:
         epoch = await self._submit(request)
         if is_renewal:
             self.arming.on_renewed()  # on an armed disk, the owner has won a new epoch
-        await replica.save_withdrawn()  # a stale withdrawal on disk would revoke the ownership after a restart
+        await record_changes.save_withdrawn(
+            replica
+        )  # a stale withdrawal on disk would revoke the ownership after a restart
 
         # Confirm last. If the claim waited before its request, it could undo a later withdrawal.
         if is_renewal and replica.has_auto_failover:
@@ -133,7 +136,7 @@ class QuorumOwner:
 
     async def _wait_for_copy(self) -> None:
         replica = self._replica
-        await replica.group.changes.wait_until(lambda: not replica.awaits_arming)
+        await replica.group.changes.wait_until(lambda: not quorum_state.awaits_arming(replica))
         async with replica.change_lock:
             pass  # the copy holds the lock until the peer is in PAIR too
 
@@ -166,14 +169,14 @@ class QuorumOwner:
         claimant = prepared.owner if prepared is not None else None
         if claimant is not None and claimant != committed.owner and claimant.serial == replica.identity.serial:
             replica.saving.withdraw_claim(claimant.nexus)
-        if replica.can_arbitrate_alone:
+        if quorum_state.can_arbitrate_alone(replica):
             self._release_if_withdrawn()  # no handshake may follow
 
     async def _withdraw(self, name: ITNexus) -> None:
         if name == self._renewing_owner:
             self._renewing_owner = None
         self._replica.saving.withdraw_claim(name)
-        await self._replica.save_withdrawn(must_be_durable=False)
+        await record_changes.save_withdrawn(self._replica, must_be_durable=False)
         await self._release(name)
 
     async def _release(self, nexus: ITNexus) -> None:

@@ -13,6 +13,7 @@ from target.replication.control.messages import PeerStatus
 from target.replication.control.pair import Pair
 from target.replication.control.restart import lift_restart_fence
 from target.replication.control.votes import Votes
+from target.replication.replica import divergence, record_changes
 from target.replication.replica.replica_group import ReplicaGroup
 
 log = logging.getLogger("pairvol.pair")
@@ -123,11 +124,10 @@ class Reconnection:
         stays = [name for name, pair in agreed.items() if pair.handshake.stays_quarantined(statuses[name])]
         for name, pair in agreed.items():
             # Record the unmirrored writes first, because the adopted epoch supersedes this replica.
-            if (
-                statuses[name].committed.superseded == pair.replica.identity.serial
-                and pair.replica.has_unmirrored_writes
+            if statuses[name].committed.superseded == pair.replica.identity.serial and divergence.has_unmirrored_writes(
+                pair.replica
             ):
-                await pair.replica.save_ahead(pair.replica.identity.serial)
+                await record_changes.save_ahead(pair.replica, pair.replica.identity.serial)
         records = self._replicas.records(agreed)
         identity = next(iter(self._replicas.values())).identity
         serials = identity.serial, identity.peer_serial

@@ -25,6 +25,7 @@ from storage_model.protocol.pair_json import format_resync_command
 from storage_model.site_names import SiteNames
 from target.replication.control.control import PairControl
 from target.replication.control.group import PairGroup
+from target.replication.replica import record_changes
 from target.replication.replica.replica import Replica
 
 log = logging.getLogger("pairvol.array")
@@ -224,7 +225,7 @@ class Replacement:
             log.error("%s", self._describe_retirement())
         serial = self._serials[0]
         for control in list(self._peer.controls.values()):
-            await control.replica.save_quarantined({serial})
+            await record_changes.save_quarantined(control.replica, {serial})
         offline = ((name, self._store.load_pair(name)) for name in self._peer.offline_pairs)
         if marked := {name: with_quarantined(each, serial) for name, each in offline if serial not in each.quarantined}:
             await self._store.save_pairs(marked)

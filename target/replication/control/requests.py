@@ -45,6 +45,7 @@ from target.replication.control.pair import (
 )
 from target.replication.control.votes import Votes
 from target.replication.link.interface import LinkDown
+from target.replication.replica import divergence, failover_state, quorum_state
 from target.replication.replica.replica import Replica
 from target.replication.replica.replica_group import ReplicaGroup
 from target.runtime.background_tasks import BackgroundTasks, WaitWithTimeout
@@ -255,7 +256,9 @@ class Requests:
             if replica.peer.pair is None:
                 raise PairRefused(Refusal.PEER_UNREACHABLE)
             written = [
-                each.identity.name for each in replicas if each.role is PairRole.S_VOL and each.has_unsynced_data
+                each.identity.name
+                for each in replicas
+                if each.role is PairRole.S_VOL and divergence.has_unsynced_data(each)
             ]
             frame = Frame(FrameType.REQUEST, replica.peer.pair.ldev, payload=encode_request(request, written))
             reply_task = create_task(_send_request(frame, replicas, lambda: self._replicas.clear_swap_doubt(names)))
@@ -341,7 +344,7 @@ class Requests:
             raise PairRefused(Refusal.BUSY)
         self._check_not_reserved(change, epochs)
 
-        is_standalone_delete = change.replica.is_standalone and change.request.verb is PairVerb.DELETE
+        is_standalone_delete = failover_state.is_standalone(change.replica) and change.request.verb is PairVerb.DELETE
         if is_standalone_delete or _is_arbitrated_alone(change.replica, change.request):
             return await self._commit_alone(change, epochs)
         if not all(self._replicas[name].is_connected for name in epochs):
@@ -380,13 +383,13 @@ class Requests:
                 replace(_with_fence_level(self._pairs[name], asked), s_vol_written=name in change.written_s_vols),
                 other_serial=identity.peer_serial if asked.serial == identity.serial else identity.serial,
                 quorum=identity.is_won_by_claim,
-                p_vol_written=replica.has_unsynced_data,
-                volume_ids=replica.volume_ids,
+                p_vol_written=divergence.has_unsynced_data(replica),
+                volume_ids=_list_volume_ids(replica),
                 joins_group=identity.needs_arbiter and any(each.is_member for each in self._replicas.values()),
                 # The verbs of Figure 4 name no source, and a claim must not take the disk from its host.
                 renews_wwid=asked.good_side is not Side.NONE
                 and asked.claim is None
-                and replica.needs_new_wwid(asked.good_side),
+                and divergence.needs_new_wwid(replica, asked.good_side),
                 settings=identity.settings,
                 is_active_active=identity.is_active_active,
             )
@@ -574,12 +577,12 @@ def _may_restore(request: PairRequest) -> bool:
 def _is_arbitrated_alone(replica: Replica, request: PairRequest) -> bool:
     """Return True if this array decides a local host's claim or release, or the arming, without the peer."""
     is_local = request.serial == replica.identity.serial and request.verb not in SWAP_VERBS
-    return is_local and is_ownership_change(request) and replica.can_arbitrate_alone
+    return is_local and is_ownership_change(request) and quorum_state.can_arbitrate_alone(replica)
 
 
 def _is_owner_renewal(replica: Replica, request: PairRequest) -> bool:
     """Return True for a repeated RESERVE that needs no commit."""
-    if replica.record.committed.should_arm and replica.can_arbitrate_alone:
+    if replica.record.committed.should_arm and quorum_state.can_arbitrate_alone(replica):
         return False  # the owner must disarm the disk, as in PSUS
     return keeps_ownership(replica.record, request, replica.saving.pending_epoch or replica.record.prepared)
 
@@ -603,7 +606,7 @@ def _check_not_superseded(replica: Replica, request: PairRequest) -> None:
 
 def _forced_epoch(replica: Replica, value: PairEpoch) -> PairEpoch:
     identity = replica.identity
-    number = replica.next_standalone_epoch
+    number = failover_state.next_standalone_epoch(replica)
     serials = identity.serial, identity.peer_serial
     return make_forced_epoch(replica.record, value, number, serials)
 
@@ -663,3 +666,13 @@ async def _send_request(
     if is_final_refusal(reply):
         await clear_swap_doubt()
     return reply
+
+
+def _list_volume_ids(replica: Replica) -> dict[str, str]:
+    """Return the WWID that each of the two volumes has when unpaired, by array serial number.
+
+    The peer's entry is "" while the peer is disconnected.
+    """
+    identity = replica.identity
+    peer = replica.peer.pair
+    return {identity.serial: identity.volume_id, identity.peer_serial: "" if peer is None else peer.volume_id}

@@ -44,6 +44,7 @@ from storage_model.volume import HoldTimedOut, MediumFailure, OutcomeUnknown, Vo
 from target.replication.control.messages import RefusalDetails, decode_pr_outcome, encode_refusal
 from target.replication.data_path.confirmed_reads import check_up_to_date
 from target.replication.link.interface import LinkDown
+from target.replication.replica import failover_state, local_disk, quorum_state
 from target.replication.replica.replica import Replica
 
 log = logging.getLogger("pairvol.pair")
@@ -198,7 +199,7 @@ class PairReservations:
                 if refused.refusal is not Refusal.BUSY and not (is_partitioned or can_repeat):
                     raise
             except VolumeError as error:
-                replica.raise_if_failing_over(error)
+                local_disk.raise_if_failing_over(replica, error)
                 raise
             async with replica.change_lock:
                 pass  # wait for the swap that is moving the leader
@@ -308,7 +309,9 @@ class PairReservations:
             if replica.record.is_owner_in_doubt:  # like writes, updates continue during any other in-doubt change
                 raise PairRefused(Refusal.IN_DOUBT)
             if replica.is_mirror_source and not replica.is_connected:
-                await replica.suspend(f"{replica.sites.peer} is unreachable")  # imminent anyway; allows a commit alone
+                await replica.group.suspend(
+                    replica, f"{replica.sites.peer} is unreachable"
+                )  # imminent anyway; allows a commit alone
             await self.resolve_in_doubt()
             if aborted():
                 raise PairRefused(Refusal.BUSY)  # the peer retries if the request arrived after the preemption
@@ -358,7 +361,7 @@ class PairReservations:
         A cluster must be able to fence the lost site, so that array commits updates without the peer. The S-VOL's array
         changes nothing while disconnected, and adopts the state when it reconnects.
         """
-        return not self._replica.is_connected and self._replica.accepts_unmirrored_writes
+        return not self._replica.is_connected and failover_state.accepts_unmirrored_writes(self._replica)
 
     async def _commit(self, proposal: ReservationProposal) -> Event:
         """Commit a reservation update at both arrays, or only locally if this P-VOL is running without the peer.
@@ -390,7 +393,7 @@ class PairReservations:
     async def _wait_out_link_loss(self) -> None:
         """Wait until the pair is suspended or its tiebreak is decided. Raises InTransition on a timeout."""
         if not self._replica.is_connected:
-            await self._replica.handle_link_loss(f"{self._replica.sites.peer} is unreachable")
+            await self._replica.group.handle_link_loss(self._replica, f"{self._replica.sites.peer} is unreachable")
         await self._replica.group.wait_for_tiebreak()
 
     async def resolve_in_doubt(self) -> None:
@@ -625,7 +628,7 @@ class PairReservations:
 
     def _update_unit(self) -> None:
         self._replica.reservation_seq = self.record.committed.number
-        self._replica.set_reserve_holder(self._find_reserve_holder())
+        quorum_state.set_reserve_holder(self._replica, self._find_reserve_holder())
         prepared = self.record.prepared
         in_doubt = None if prepared is None else translate_ports(prepared.update.state, self._first_port)
         self.unit.set_state(translate_ports(self.record.committed.state, self._first_port), in_doubt)

@@ -14,6 +14,7 @@ from storage_model.pair.states import PairState
 from storage_model.protocol.link_frames import PeerStatusFlag
 from target.replication.control.messages import PeerStatus
 from target.replication.data_path.status_report import describe_restart_fence
+from target.replication.replica import failover_state
 from target.replication.replica.replica import Replica
 from target.replication.replica.replica_group import ReplicaGroup
 
@@ -39,7 +40,7 @@ async def fence_after_restart(replicas: ReplicaGroup, *, has_lost_power: bool) -
     cause = "the machine stopped with unflushed writes" if has_lost_power else "the array was restarted"
     await replicas.save(restart, list(replicas), must_be_durable=has_lost_power, faults=dict.fromkeys(replicas, cause))
 
-    fenced = [replica for replica in replicas.values() if replica.awaits_handshake]
+    fenced = [replica for replica in replicas.values() if failover_state.awaits_handshake(replica)]
     for replica in fenced:
         replica.peer.start_grace_period()
     if fenced:
@@ -57,7 +58,7 @@ async def lift_restart_fence(replicas: ReplicaGroup, statuses: Mapping[str, Peer
 
     The caller has merged the peer's ``statuses`` into the records.
     """
-    fenced = {name: replica for name, replica in replicas.items() if replica.awaits_handshake}
+    fenced = {name: replica for name, replica in replicas.items() if failover_state.awaits_handshake(replica)}
     reported = {name: status for name, status in statuses.items() if name in fenced}
     if not reported:
         return
@@ -102,7 +103,11 @@ async def wait_until_resumed(fenced: Collection[Replica]) -> None:
 
     async def wait(replica: Replica) -> None:
         await replica.group.changes.wait_until(
-            lambda: not (replica.awaits_handshake or (replica.link.is_up and replica.state is PairState.PSUE))
+            lambda: (
+                not (
+                    failover_state.awaits_handshake(replica) or (replica.link.is_up and replica.state is PairState.PSUE)
+                )
+            )
         )
 
     for replica in fenced:

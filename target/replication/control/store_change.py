@@ -12,6 +12,7 @@ from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal, Side
 from storage_model.pair.timeouts import COMMIT_TIMEOUT_SECONDS
 from target.replication.control.control import PairControl
+from target.replication.replica import divergence, record_changes
 from target.replication.replica.replica import Replica
 
 _RETRY_SECONDS = 0.05
@@ -38,11 +39,13 @@ def find_source_problem(replica: Replica, *, accepts_stale: bool) -> str:
         return "is not paired"
     if replica.is_quarantined or is_copy_target(record, replica.role):
         return "is incomplete or rolled back"
-    if replica.has_lost_writes or serial in record.disk_failed or replica.watched_disk.is_stalled:
+    if replica.disk_health.has_lost_writes or serial in record.disk_failed or replica.watched_disk.is_stalled:
         return "has a failed disk too"
     if prepared is not None and prepared.state is PairState.COPY and prepared.source is Side.S_VOL:
         return "has a resync from this site in doubt"
-    is_modified = replica.role is PairRole.S_VOL and record.is_s_vol_writable and replica.has_unmirrored_writes
+    is_modified = (
+        replica.role is PairRole.S_VOL and record.is_s_vol_writable and divergence.has_unmirrored_writes(replica)
+    )
     if is_modified and not accepts_stale:
         return "was modified after the split"
     known = replace(record, ahead=()) if record.is_peer_ahead_assumed and not replica.is_connected else record
@@ -51,7 +54,7 @@ def find_source_problem(replica: Replica, *, accepts_stale: bool) -> str:
 
 def has_own_writes(record: PairRecord, serial: str, replica: Replica | None) -> bool:
     """Return True if the local replica has acknowledged writes that the peer lacks. It is None while offline."""
-    is_ahead = serial in record.ahead or (replica is not None and replica.has_unmirrored_writes)
+    is_ahead = serial in record.ahead or (replica is not None and divergence.has_unmirrored_writes(replica))
     return is_ahead and not (is_copy_target(record, record.committed.role_at(serial)) or serial in record.quarantined)
 
 
@@ -100,9 +103,9 @@ async def locked_for_store_change(control: PairControl, *, force: bool, needs_pe
             )
         for each in control.group.replicas.values():
             each.peer.start_grace_period()  # writes that the fence level blocks are retried
-        await replica.save_quarantined({replica.identity.serial})
+        await record_changes.save_quarantined(replica, {replica.identity.serial})
         await control.group.replicas.stop_mirroring(replica, "the backing store is being replaced")
-        await replica.persist()
+        await record_changes.persist(replica)
         await replica.dirty.reset(marked=True)  # the peer may start a resync before it learns of the change
         yield
     finally:

@@ -32,6 +32,7 @@ from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.protocol.proposal_frames import Proposal, decode_dirty_bitmaps, encode_dirty_bitmaps
 from target.replication.control.pair import Pair
 from target.replication.link.interface import LinkDown
+from target.replication.replica import peer_requests
 from target.replication.replica.replica import Replica
 from target.replication.replica.replica_group import ClosedGates, ReplicaGroup
 from target.runtime.background_tasks import gather_all
@@ -112,7 +113,7 @@ class Votes:
         for replica in [self._replicas[name] for name, value in epochs.items() if value.state is PairState.PAIR]:
             async with replica.saving.lock:  # a suspension may be waiting for the save of the prepare
                 pass
-            if replica.state is PairState.PSUE and not await replica.send_suspended():
+            if replica.state is PairState.PSUE and not await peer_requests.send_suspended(replica):
                 raise PairRefused(Refusal.NO_VOTE, f"{replica.sites.peer} did not confirm that the pair is suspended")
 
     async def prepare(self, epochs: EpochsByPair) -> None:
@@ -216,10 +217,10 @@ class Votes:
         await gather_all(replica.dirty.reset(marked=False) for replica in replicas if replica.state is PairState.SMPL)
         for replica in replicas:
             if not replica.link.is_up:
-                await replica.handle_link_loss("the replication link went down during a pair change")
+                await replica.group.handle_link_loss(replica, "the replication link went down during a pair change")
             elif self._replicas.is_partitioned and _is_outside_tiebreak(replica):
                 # The tiebreak no longer covers this pair, so it would never act on the fault that started it.
-                await replica.suspend("the pair has given up its arbiter during a tiebreak")
+                await replica.group.suspend(replica, "the pair has given up its arbiter during a tiebreak")
 
     async def handle_proposal(self, frame: Frame) -> Frame:
         """Vote on a PROPOSE frame, commit it if it is valid, and return the reply. Raises RemoteProtocolError."""
@@ -238,7 +239,7 @@ class Votes:
                     replica.peer.pair is None
                     # The connection may have closed during the commit, even if a new one is up by now.
                 ):
-                    await replica.handle_link_loss("the replication link went down during a pair change")
+                    await replica.group.handle_link_loss(replica, "the replication link went down during a pair change")
         if not voted:
             return refused
         # Check after the commit, because a disk can lose writes until then, and the commit stops tracking them.

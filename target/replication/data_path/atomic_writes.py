@@ -7,6 +7,7 @@ it, and the peer confirms only after its write has completed. The lock here cove
 from typing import cast
 
 from storage_model.volume import AtomicVolume, Buffer, VolumeError
+from target.replication.replica import local_disk, record_changes
 from target.replication.replica.replica import Replica
 from target.scsi.unit.block_range_lock import BlockRangeLock
 
@@ -40,8 +41,8 @@ class AtomicWrites:
             try:
                 await replica.volume.write(offset_bytes, data, fua=True)
             except VolumeError as error:
-                await replica.save_lost_writes((replica.identity.serial,))
-                await replica.handle_disk_error(error)
+                await record_changes.save_lost_writes(replica, (replica.identity.serial,))
+                await local_disk.handle_disk_error(replica, error)
                 raise
 
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:

@@ -61,7 +61,9 @@ def is_comparing(replica: Replica) -> bool:
 def _can_compare(replica: Replica) -> bool:
     """Return False if a store of the pair is new or has lost writes, and no resync has completed since."""
     record = replica.record
-    return not (record.has_new_store or record.needs_rewrite or record.disk_failed or replica.has_lost_writes)
+    return not (
+        record.has_new_store or record.needs_rewrite or record.disk_failed or replica.disk_health.has_lost_writes
+    )
 
 
 async def find_differences(replica: Replica, regions: Sequence[int], flags: DigestFlag) -> list[int]:

@@ -22,6 +22,7 @@ from storage_model.protocol.forward_frames import MAX_CONFIRM_EXTENTS, decode_ex
 from storage_model.protocol.link_frames import Answer, Frame, FrameType, confirm_refusal_frame
 from storage_model.volume import MediumFailure
 from target.replication.link.interface import LinkDown
+from target.replication.replica import local_disk
 
 if TYPE_CHECKING:
     from target.replication.replica.replica import Replica
@@ -71,8 +72,8 @@ class ConfirmedReads:
                 data = await source(offset_bytes, length_bytes)
             finally:
                 replica.range_lock.release(held)
-        if replica.has_lost_writes:
-            await replica.handle_disk_error(MediumFailure("the disk has lost acknowledged writes"))
+        if replica.disk_health.has_lost_writes:
+            await local_disk.handle_disk_error(replica, MediumFailure("the disk has lost acknowledged writes"))
             return None
         if replica.group.is_partitioned or replica.record.committed.epoch != epoch:
             return None  # the data may yet be discarded, or may already have been replaced
@@ -84,11 +85,11 @@ class ConfirmedReads:
         self._queue_confirm([(offset_bytes, length_bytes)], partial(_resolve_future, future))
         reply = await future
         if isinstance(reply, LinkDown):
-            await replica.handle_link_loss(str(reply) or "the replication link went down")
+            await replica.group.handle_link_loss(replica, str(reply) or "the replication link went down")
         elif self._is_confirmed(reply, epoch):
             return data
         elif reply.flags not in (Answer.DONE, Answer.STALE_EPOCH):
-            await replica.handle_link_loss(f"{replica.sites.peer} is no longer mirroring the pair")
+            await replica.group.handle_link_loss(replica, f"{replica.sites.peer} is no longer mirroring the pair")
         return None
 
     def confirm(self, extents: Sequence[tuple[int, int]], done: Callable[[bool], None]) -> None:
@@ -179,7 +180,7 @@ async def check_up_to_date(replica: Replica) -> None:
                     return
                 async with replica.change_lock:  # this array may be saving the peer's newer state
                     continue
-        await replica.handle_link_loss(f"{replica.sites.peer} is unreachable")
+        await replica.group.handle_link_loss(replica, f"{replica.sites.peer} is unreachable")
     raise PairRefused(Refusal.BUSY if replica.is_connected else Refusal.PEER_UNREACHABLE)
 
 

@@ -11,6 +11,7 @@ from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.copy_frames import CopyReport
 from storage_model.protocol.link_frames import Frame, FrameType
 from target.replication.data_path.status_report import build_copy_report
+from target.replication.replica import divergence, record_changes
 from target.replication.replica.replica import Replica
 
 
@@ -50,9 +51,9 @@ async def handle_report(replica: Replica, frame: Frame) -> None:
     def merge(record: PairRecord) -> Extents:
         if record.committed.epoch != frame.epoch or record.state is PairState.SMPL:
             return record.mismatches
-        if replica.role is PairRole.S_VOL and replica.can_verify:
+        if replica.role is PairRole.S_VOL and divergence.can_verify(replica):
             return report.mismatches  # a verify may have found regions equal again
         return cover_extents([*record.mismatches, *report.mismatches])
 
     if report.mismatches or replica.record.mismatches:
-        await replica.save_mismatches(merge, must_be_durable=False)
+        await record_changes.save_mismatches(replica, merge, must_be_durable=False)

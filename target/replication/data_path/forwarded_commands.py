@@ -140,7 +140,7 @@ class CommandForwarder:
     async def _wait_for_peer(self, *, writes: bool) -> ForwardedOutcome:
         """Wait for the tiebreak, because the peer is unreachable. Return BUSY, or raise this path's error."""
         replica = self._replica
-        await replica.handle_link_loss(f"{replica.sites.peer} is unreachable")
+        await replica.group.handle_link_loss(replica, f"{replica.sites.peer} is unreachable")
         await replica.group.wait_for_tiebreak()
         if replica.role is PairRole.S_VOL:
             (check_write if writes else check_read)(replica)
@@ -177,7 +177,7 @@ class CommandForwarder:
         except LinkDown as error:
             reply = error
         if isinstance(reply, LinkDown):
-            await replica.handle_link_loss(str(reply) or "the replication link went down")
+            await replica.group.handle_link_loss(replica, str(reply) or "the replication link went down")
             await asyncio.sleep(0)  # let the link's own handler of the loss run first
             return _UNKNOWN_OUTCOME
         if reply.flags == Answer.DONE:

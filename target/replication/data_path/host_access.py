@@ -25,6 +25,7 @@ from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import HoldTimedOut, InTransition, NotReady, ReplicationRefused
 from target.replication.data_path.confirmed_reads import check_up_to_date
+from target.replication.replica import failover_state
 from target.scsi.unit.command_row import MediumAccess
 
 if TYPE_CHECKING:
@@ -108,11 +109,11 @@ def classify_access(replica: Replica) -> AccessCase:
         return AccessCase.QUARANTINED
     if replica.record.is_restoring:
         return AccessCase.RESTORING
-    if replica.awaits_handshake:
+    if failover_state.awaits_handshake(replica):
         return AccessCase.RESTARTED
     if replica.is_fenced:
         return AccessCase.FENCED
-    if replica.is_isolated:
+    if failover_state.is_isolated(replica):
         return AccessCase.ISOLATED
     if replica.role is PairRole.S_VOL:
         if replica.is_active_active_s_vol:

@@ -45,6 +45,7 @@ from target.replication.data_path.host_access import check_read, check_unmirrore
 from target.replication.data_path.in_doubt_writes import LocalWrite, LocalWrites
 from target.replication.data_path.resync_deferral import ResyncDeferral
 from target.replication.link.interface import LinkDown
+from target.replication.replica import local_disk, peer_requests, record_changes
 from target.replication.replica.disk_health import DiskStalled
 from target.replication.replica.extent_lock import Extents
 from target.replication.replica.replica import Replica
@@ -144,7 +145,7 @@ class PrimaryVolume:
         try:
             return await replica.watched_disk.read(offset_bytes, length_bytes)
         except VolumeError as error:
-            replica.raise_if_failing_over(error)
+            local_disk.raise_if_failing_over(replica, error)
             raise
 
     async def _read_fetched(self, offset_bytes: int, length_bytes: int, skipped: list[int]) -> Buffer | None:
@@ -290,7 +291,7 @@ class PrimaryVolume:
                 check_write(replica)
             await (self._mirror if replica.state in MIRRORED_STATES else self._write_unmirrored)(batch)
         except MediumFailure as error:  # of the volume or of the state directory
-            replica.raise_if_failing_over(error)
+            local_disk.raise_if_failing_over(replica, error)
             raise
         finally:
             clean.end_write()
@@ -304,7 +305,7 @@ class PrimaryVolume:
         Waiting flushes share one FLUSH frame and one local flush (group commit), which start after they all arrived.
         """
         if self._replica.state not in MIRRORED_STATES:
-            await self._replica.flush()
+            await local_disk.flush(self._replica)
             await self._check_local_flush()
         elif not await self._flushes.submit(None):
             await self.check_fence_level()
@@ -383,7 +384,7 @@ class PrimaryVolume:
         """Flush both replicas. If the peer's flush fails, suspend the pair and return False. Raises VolumeError."""
         replica = self._replica
         pending_reply = replica.link.request(replica.make_frame(_FLUSH))
-        await replica.flush()
+        await local_disk.flush(replica)
         try:
             reply = await pending_reply
             if reply.flags == _DONE:
@@ -391,7 +392,7 @@ class PrimaryVolume:
             reason = f"{replica.sites.peer} failed a flush ({reply.answer_name})"
         except LinkDown as error:
             reason = str(error)
-        await replica.suspend(reason)
+        await replica.group.suspend(replica, reason)
         return False
 
     async def _mirror(self, batch: _Batch) -> None:
@@ -430,14 +431,14 @@ class PrimaryVolume:
             if once is not None and isinstance(error, DiskStalled):
                 once.may_be_applied = True
             if isinstance(error, VolumeError):
-                await replica.handle_disk_error(error)
-                replica.raise_if_failing_over(error)
+                await local_disk.handle_disk_error(replica, error)
+                local_disk.raise_if_failing_over(replica, error)
             elif isinstance(error, Exception):
-                await replica.suspend(f"local disk error: {error}")
+                await replica.group.suspend(replica, f"local disk error: {error}")
             raise
         dirty.end_write(regions, equal=not fault)
         if fault:
-            await replica.suspend(fault)
+            await replica.group.suspend(replica, fault)
             await self.admit_unmirrored_write()
 
     def _send(self, batch: _Batch) -> Awaitable[Frame]:
@@ -505,8 +506,8 @@ class PrimaryVolume:
         replica = self._replica
         if replica.identity.serial in replica.record.ahead:
             return
-        await replica.save_ahead(replica.identity.serial)
-        await replica.send_suspended(_STALE)
+        await record_changes.save_ahead(replica, replica.identity.serial)
+        await peer_requests.send_suspended(replica, _STALE)
 
     def _write_local(self, batch: _Batch) -> Awaitable[None]:
         disk = self._replica.watched_disk
@@ -522,7 +523,11 @@ class PrimaryVolume:
         if not (replica.is_joining or replica.state is PairState.PSUS):  # no tiebreak decides for such a pair
             await replica.group.wait_for_tiebreak(inside=True)
         is_status = replica.record.effective_fence is FenceLevel.STATUS
-        if is_status and not (replica.is_fetching or replica.peer.is_suspended) and await replica.send_suspended():
+        if (
+            is_status
+            and not (replica.is_fetching or replica.peer.is_suspended)
+            and await peer_requests.send_suspended(replica)
+        ):
             replica.peer.note_state(PairState.PSUE)
         check_unmirrored_write(replica)
 
@@ -581,7 +586,7 @@ class PrimaryVolume:
             try:
                 blocks = await find_differences(replica, span, _FETCH_DIGESTS)
             except LinkDown as error:
-                await replica.suspend(str(error))
+                await replica.group.suspend(replica, str(error))
                 raise NotReady(f"the region is only on the secondary, which is unreachable: {error}") from None
             skipped += await copy_differences(replica, span, blocks, self.fetch_bytes)
         return skipped
@@ -594,14 +599,14 @@ class PrimaryVolume:
         try:
             reply = await replica.link.request(self._replica.make_frame(FrameType.READ, start, length, WriteFlag.ZEROS))
         except LinkDown as error:
-            await replica.suspend(str(error))
+            await replica.group.suspend(replica, str(error))
             raise NotReady(f"the region is only on the secondary, which is unreachable: {error}") from None
         if reply.flags == Answer.UNREADABLE:
             raise SourceUnreadable(_PEER_CANNOT_READ)
         runs = split_at_zeros(reply.zero_mask, length)
         data = memoryview(reply.payload)
         if reply.flags != Answer.DONE or len(data) != sum(len(run) for run, is_zero in runs if not is_zero):
-            await replica.suspend(f"{replica.sites.peer} failed a read ({reply.answer_name})")
+            await replica.group.suspend(replica, f"{replica.sites.peer} failed a read ({reply.answer_name})")
             raise NotReady(f"the region is only on the secondary, and {replica.sites.peer} cannot read it")
         replica.copy.count_fetched(length_bytes=len(data))
         for run, is_zero in runs:

@@ -27,6 +27,7 @@ from target.replication.data_path.host_access import check_read, check_write
 from target.replication.data_path.p_vol import PrimaryVolume
 from target.replication.data_path.read_batch import ReadBatches
 from target.replication.data_path.s_vol import SecondaryVolume
+from target.replication.replica import local_disk
 from target.replication.replica.replica import Replica
 from target.runtime import eager
 from target.runtime.background_tasks import RunningTasks
@@ -153,7 +154,7 @@ class PairedVolume:
 
     def _check_wwid_kept(self) -> None:
         """Fail a command that has waited while a delete gave this replica a new WWID. It was meant for the old one."""
-        if self._replica.has_lost_wwid:
+        if _has_lost_wwid(self._replica):
             raise InTransition(f"the pair was deleted, and {self._replica.sites.peer} has kept the WWID")
 
     def submit_reads(
@@ -279,7 +280,7 @@ class PairedVolume:
             elif replica.role is PairRole.S_VOL and not replica.record.is_s_vol_writable:
                 await self._secondary.flush()
             else:
-                await replica.flush()
+                await local_disk.flush(replica)
         finally:
             replica.host_gate.leave()
 
@@ -321,3 +322,8 @@ class PairedVolume:
     async def close(self) -> None:
         """Close the local volume."""
         await self._replica.volume.close()
+
+
+def _has_lost_wwid(replica: Replica) -> bool:
+    """Return True if the pair was deleted, and this volume has not kept the pair's WWID."""
+    return replica.role is PairRole.SMPL and replica.record.committed.wwid not in ("", replica.wwid)

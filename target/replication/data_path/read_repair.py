@@ -16,6 +16,7 @@ from storage_model.volume import Buffer, InTransition, MediumFailure, VolumeErro
 from target.replication.data_path.p_vol import describe_mirror_failure
 from target.replication.data_path.snapshot_reads import SnapshotReads
 from target.replication.link.interface import LinkDown
+from target.replication.replica import local_disk
 from target.replication.replica.replica import Replica
 from target.snapshots.snapshot_volume import SnapshotVolume
 
@@ -158,7 +159,7 @@ class ReadRepair:
         try:
             await replica.watched_disk.write([(offset_bytes, data)])
         except VolumeError as error:
-            await replica.handle_disk_error(error)
+            await local_disk.handle_disk_error(replica, error)
         finally:
             replica.host_gate.leave()
 
@@ -202,4 +203,4 @@ class ReadRepair:
             return  # the link-loss handler suspends the pair
         if fault := describe_mirror_failure(reply, replica.sites):
             replica.peer.note_rejection(reply)
-            await replica.suspend(fault)
+            await replica.group.suspend(replica, fault)

@@ -33,6 +33,7 @@ from target.replication.data_path.p_vol import MAX_CONCURRENT_FLUSHES, MAX_FLUSH
 from target.replication.data_path.read_repair import ReadRepair
 from target.replication.data_path.snapshot_reads import SnapshotReads
 from target.replication.link.interface import LinkDown
+from target.replication.replica import divergence, local_disk, record_changes
 from target.replication.replica.replica import Replica
 from target.runtime import eager
 from target.runtime.background_tasks import RunningTasks
@@ -122,7 +123,7 @@ class SecondaryVolume:
         """
         replica = self._replica
         if not replica.peer_gate.in_flight:
-            replica.send_status()
+            replica.group.send_status()
         elif not self.is_stalled:
             self.is_stalled = True
             log.info(
@@ -137,7 +138,7 @@ class SecondaryVolume:
         if self.is_stalled and not replica.peer_gate.in_flight:
             self.is_stalled = False
             log.info("pair %s: local disk recovered; stalled replicated writes have completed", replica.identity.name)
-            replica.send_status()  # lets the peer start a resync
+            replica.group.send_status()  # lets the peer start a resync
 
     def _decode_writes(self, frame: Frame) -> Sequence[tuple[int, Buffer]]:
         """Return the offset and data of each write in a WRITE, WRITES or FORWARDED frame.
@@ -187,7 +188,7 @@ class SecondaryVolume:
             # Take the change lock outside the gate, because a pair change holds that lock while it drains the gate.
             async with replica.change_lock:  # orders this save with a concurrent forced takeover
                 if frame.epoch == replica.record.committed.epoch and replica.role is PairRole.S_VOL:
-                    await replica.save_ahead(replica.identity.peer_serial)
+                    await record_changes.save_ahead(replica, replica.identity.peer_serial)
         return reply
 
     async def _replicate(self, frame: Frame) -> Frame:
@@ -199,13 +200,16 @@ class SecondaryVolume:
             if frame.type is not FrameType.STATE:
                 states = _GROWING_STATES if frame.flags & _GROWTH else MIRRORED_STATES
                 is_expected = replica.state in (_PROBED_STATES if frame.type is FrameType.DISK_PROBE else states)
-                if not (is_expected or (frame.type in (FrameType.DIGEST, FrameType.HOLES) and replica.can_verify)):
+                if not (
+                    is_expected
+                    or (frame.type in (FrameType.DIGEST, FrameType.HOLES) and divergence.can_verify(replica))
+                ):
                     return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
                 replica.watched_disk.check_not_stalled()  # an abandoned write could overwrite this one
             return await self._execute(frame)
         except VolumeError as error:
-            if replica.has_lost_writes:
-                await replica.handle_disk_error(error)
+            if replica.disk_health.has_lost_writes:
+                await local_disk.handle_disk_error(replica, error)
             full = isinstance(error, SpaceExhausted)
             return Frame(FrameType.ANSWER, flags=Answer.SPACE_EXHAUSTED if full else Answer.MEDIUM_FAILURE)
         except (RemoteProtocolError, ValueError):
@@ -226,7 +230,7 @@ class SecondaryVolume:
         if frame.epoch != replica.record.committed.epoch or not has_all:
             return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
         try:
-            await replica.flush()
+            await local_disk.flush(replica)
         except VolumeError:
             return Frame(FrameType.ANSWER, flags=Answer.MEDIUM_FAILURE)
         return Frame(FrameType.ANSWER)
@@ -305,10 +309,10 @@ class SecondaryVolume:
         try:
             data = await replica.volume.read(frame.offset_bytes, frame.length_bytes)
         except MediumFailure:
-            if not frame.flags & _ZEROS or replica.has_lost_writes:
+            if not frame.flags & _ZEROS or replica.disk_health.has_lost_writes:
                 raise
             return Frame(FrameType.ANSWER, flags=Answer.UNREADABLE)
-        await replica.rewrite_if_lost(frame.offset_bytes, data)
+        await local_disk.rewrite_if_lost(replica, frame.offset_bytes, data)
         mask = find_zero_mask(data) if frame.flags & _ZEROS else 0
         return Frame(FrameType.ANSWER, offset_bytes=mask, payload=omit_zeros(data, mask))
 
@@ -319,7 +323,7 @@ class SecondaryVolume:
         region that is unreadable. Only the resync can repair either.
         """
         replica = self._replica
-        if replica.has_lost_writes or replica.record.is_s_vol_writable:
+        if replica.disk_health.has_lost_writes or replica.record.is_s_vol_writable:
             return
         if frame.flags & _FUA:
             await replica.volume.flush()
@@ -351,16 +355,18 @@ class SecondaryVolume:
         """
         replica = self._replica
         if state is PairState.PSUE:
-            await replica.suspend(f"{replica.sites.peer} has suspended the pair")
-            await replica.persist()  # the reply lets the peer continue alone, so a restart must not undo this
+            await replica.group.suspend(replica, f"{replica.sites.peer} has suspended the pair")
+            await record_changes.persist(
+                replica
+            )  # the reply lets the peer continue alone, so a restart must not undo this
         elif state is PairState.COPY:
             if replica.state is PairState.COPY:  # False if this array has restarted since it voted
                 replica.dirty.set_cache_lost(is_lost=False)
             await replica.dirty.reset(marked=False)  # the P-VOL has merged these bits and tracks the copy
         elif state is PairState.PAIR:
-            if replica.has_lost_writes:  # nothing was copied, or a flush would have reported the loss
-                await replica.flush()
-            if not await replica.save_copy_done(epoch):
+            if replica.disk_health.has_lost_writes:  # nothing was copied, or a flush would have reported the loss
+                await local_disk.flush(replica)
+            if not await record_changes.save_copy_done(replica, epoch):
                 return False
             await replica.dirty.reset(marked=False)
         return True
@@ -382,7 +388,7 @@ class SecondaryVolume:
             replica.link.request(replica.make_frame(FrameType.FLUSH)) if replica.state in MIRRORED_STATES else None
         )
         try:
-            await replica.flush()
+            await local_disk.flush(replica)
         except VolumeError:
             if not replica.identity.is_active_active:
                 raise  # an active/active S-VOL is now suspended, and the P-VOL has all of the host's writes

@@ -92,7 +92,7 @@ class SnapshotReads:
         record = replica.record
         end = offset_bytes + length_bytes
         is_mirroring = replica.state in MIRRORED_STATES and replica.is_connected and not replica.is_fetching
-        has_fault = record.disk_failed or replica.has_lost_writes or replica.group.is_partitioned
+        has_fault = record.disk_failed or replica.disk_health.has_lost_writes or replica.group.is_partitioned
         if not is_mirroring or has_fault or end > replica.size_bytes:
             return False
         is_dirty = any(map(replica.dirty.is_out_of_sync, DirtyBitmap.regions(offset_bytes, length_bytes)))

@@ -12,6 +12,7 @@ from storage_model.pair.states import Arbiter, PairRole, PairState, Side
 from storage_model.protocol.copy_frames import CopyReport
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, VerifyState, WorkBytes
 from target.replication.data_path.host_access import ACCESS_TABLE, Verdict, classify_access
+from target.replication.replica import divergence, failover_state, quorum_state
 
 if TYPE_CHECKING:
     from target.replication.replica.replica import Replica
@@ -31,7 +32,7 @@ def build_pair_status(replica: Replica, of_group: Protection | None = None) -> P
     """Return the data that REPORT PAIR STATUS reports for ``replica``. ``of_group`` is its group's protection."""
     identity = replica.identity
     committed = replica.record.committed
-    owner = replica.quorum_owner
+    owner = quorum_state.get_owner(replica)
     flags = StatusFlag.CONFIGURED
     broken = replica.state in (PairState.PSUS, PairState.PSUE) and not committed.superseded
     has_stale_survivor = committed.is_survivor_stale and committed.empty_at == identity.serial
@@ -42,7 +43,7 @@ def build_pair_status(replica: Replica, of_group: Protection | None = None) -> P
         (StatusFlag.IN_DOUBT, replica.is_in_doubt or replica.record.swap_in_doubt),
         (StatusFlag.SUPERSEDED, committed.superseded == identity.serial),
         (StatusFlag.PEER_SUPERSEDED, committed.superseded == identity.peer_serial),
-        (StatusFlag.SPLIT_BRAIN, replica.is_split_brain or replica.has_superseded_writes),
+        (StatusFlag.SPLIT_BRAIN, divergence.is_split_brain(replica) or divergence.has_superseded_writes(replica)),
         (StatusFlag.QUARANTINED, replica.is_quarantined),
         (StatusFlag.PEER_QUARANTINED, identity.peer_serial in replica.record.quarantined),
         (StatusFlag.P_VOL_INCONSISTENT, replica.record.inconsistent_side is Side.P_VOL),
@@ -83,7 +84,9 @@ def build_pair_status(replica: Replica, of_group: Protection | None = None) -> P
         suspended_at=replica.record.suspended_at,
         copy_rate=replica.copy.throttle.bytes_per_second,
         arbiter=replica.current.arbiter if committed.arbiter else Arbiter.NONE,  # not one that is only prepared
-        protection=replica.protection if of_group is None else replica.derive_protection(of_group),
+        protection=failover_state.get_protection(replica)
+        if of_group is None
+        else failover_state.derive_protection(replica, of_group),
         is_active_active=identity.is_active_active,
         host_service=get_host_service(replica),
         is_isolated=replica.group.is_isolated,
@@ -109,7 +112,7 @@ def get_host_service(replica: Replica) -> HostService:
 
 def describe_restart_fence(replica: Replica) -> str:
     """Return the reason why a restart keeps ``replica`` from serving hosts, or "" if it does not."""
-    if not replica.awaits_handshake:
+    if not failover_state.awaits_handshake(replica):
         return ""
     event = "lost power" if replica.record.restart is Restart.LOST_POWER else "restarted"
     return f"the primary has {event}, and is waiting for {replica.sites.peer}"
@@ -148,7 +151,7 @@ def _reported_state(replica: Replica) -> PairState:
 
     Operators and scripts take PAIR as the signal that an array may be stopped or restarted.
     """
-    return PairState.COPY if replica.awaits_arbiter else replica.record.visible_state
+    return PairState.COPY if failover_state.awaits_arbiter(replica) else replica.record.visible_state
 
 
 def _measure_work(replica: Replica, report: CopyReport | None) -> WorkBytes | None:

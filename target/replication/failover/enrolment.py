@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 
 from storage_model.pair.timeouts import WITNESS_MAX_BLOCKED_ENROLMENTS
 from target.replication.control.control import PairControl
+from target.replication.replica import peer_requests
 from target.replication.replica.replica import Replica
 
 log = logging.getLogger("pairvol.witness")
@@ -31,7 +32,7 @@ class EnrolmentCheck:
         if self._blocked_attempts > WITNESS_MAX_BLOCKED_ENROLMENTS:
             await gather(*map(_fence, unconnected))
         ready = [control.replica for control in self._controls.values() if control.replica.is_failover_ready]
-        return self._is_linked() and all(await gather(*(replica.confirm_epoch() for replica in ready)))
+        return self._is_linked() and all(await gather(*(peer_requests.confirm_epoch(replica) for replica in ready)))
 
 
 def _is_blocking(replica: Replica) -> bool:

@@ -26,6 +26,7 @@ from storage_model.pair.record import SUSPENDED_STATES, PairEpoch
 from storage_model.pair.states import PairRole, PairState
 from storage_model.pair.tiebreak import epoch_logs, is_p_vol_arbiter, takeover_logs
 from storage_model.pair.timeouts import TAKEOVER_POLL_SECONDS, TAKEOVER_POLLED_PAIRS_PER_SECOND
+from target.replication.replica import failover_state, record_changes
 from target.replication.replica.replica import Replica
 from target.replication.replica.replica_group import ReplicaGroup
 
@@ -114,7 +115,7 @@ class ForcedTakeover:
         if not self._witness.is_configured or replica.is_quarantined:
             return False
         if not replica.is_connected:
-            return replica.state in SUSPENDED_STATES or bool(replica.precedence.forced_at)
+            return replica.state in SUSPENDED_STATES or bool(failover_state.get_precedence(replica).forced_at)
 
         can_name_repeat = replica.role is not PairRole.SMPL and not committed.arbiter
         return can_name_repeat and self._checked_epochs.get(replica.identity.name) != committed
@@ -173,16 +174,18 @@ async def _apply(replica: Replica, entry: _Entry) -> None:
     identity = replica.identity
     replica.peer.note_forced(entry.forced_at)
     if _is_overruled(replica, entry):
-        await replica.yield_to_peer(f"the witness shows a forced takeover by {identity.peer_name}")
+        await record_changes.yield_to_peer(replica, f"the witness shows a forced takeover by {identity.peer_name}")
 
     if _lacks_writes(replica, entry):
         peer = identity.peer_name
         log.warning("pair %s: this replica is stale: the witness shows writes that only %s has", identity.name, peer)
-        await replica.save_ahead(identity.peer_serial)
+        await record_changes.save_ahead(replica, identity.peer_serial)
 
 
 def _is_overruled(replica: Replica, entry: _Entry) -> bool:
-    return bool(entry.forced_at) and Precedence(entry.forced_at, True, entry.serial) > replica.precedence
+    return bool(entry.forced_at) and Precedence(entry.forced_at, True, entry.serial) > failover_state.get_precedence(
+        replica
+    )
 
 
 def _lacks_writes(replica: Replica, entry: _Entry) -> bool:
@@ -195,7 +198,7 @@ def _lacks_writes(replica: Replica, entry: _Entry) -> bool:
 def _make_entry(replica: Replica) -> _Entry:
     serial = replica.identity.serial
     has_writes = replica.role is PairRole.P_VOL and serial in replica.record.ahead
-    return _Entry(serial, replica.precedence.forced_at, has_writes)
+    return _Entry(serial, failover_state.get_precedence(replica).forced_at, has_writes)
 
 
 def _list_writable_logs(replica: Replica) -> tuple[str, ...]:

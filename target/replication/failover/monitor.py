@@ -72,6 +72,7 @@ from target.replication.failover.self_fencing import SelfFencing
 from target.replication.failover.tiebreak import PartitionClaims, Tiebreak, TiebreakRegisters
 from target.replication.link.heartbeat import Heartbeat
 from target.replication.link.interface import ReplicationLink
+from target.replication.replica import local_disk, quorum_state
 from target.replication.replica.replica import Replica
 from target.replication.replica.replica_group import ReplicaGroup
 from target.replication.witness.registers import WitnessRegisters
@@ -280,7 +281,9 @@ def enable_failover(
 
 def _quorum_site(replicas: Iterable[Replica]) -> str:
     """Return the serial number of the array that has the owners of all owned active/active quorum volumes; else ""."""
-    sites = {each.quorum_owner.serial for each in replicas if each.identity.is_active_active and each.quorum_owner}
+    sites = {
+        owner.serial for each in replicas if each.identity.is_active_active and (owner := quorum_state.get_owner(each))
+    }
     return sites.pop() if len(sites) == 1 else ""
 
 
@@ -296,7 +299,7 @@ async def flush_when_idle(replicas: ReplicaGroup, sleep: Callable[[float], Await
             replica.saving.clean.enable()
             if replica.is_failover_ready and not (replica.record.is_clean or replica.watched_disk.is_stalled):
                 with suppress(VolumeError):  # the replica has handled it as a disk error
-                    await replica.flush()
+                    await local_disk.flush(replica)
         if len(idle) == len(watched):  # the next write to a clean replica changes its record
             await replicas.changes.wait_until(
                 lambda: any(each.is_failover_ready and not each.record.is_clean for each in replicas.values())

@@ -29,6 +29,7 @@ from storage_model.pair.timeouts import (
 from storage_model.site_names import SiteNames
 from storage_model.volume import VolumeError
 from target.replication.control.control import PairControl
+from target.replication.replica import record_changes
 from target.runtime.state_watchdog import StateWatchdog
 
 log = logging.getLogger("pairvol.pair")
@@ -148,7 +149,7 @@ class SelfFencing:
         try:
             await self._probe()
             for control in list(self._controls.values()):
-                await control.replica.persist()
+                await record_changes.persist(control.replica)
                 await control.replica.dirty.save()
         except VolumeError:
             return False

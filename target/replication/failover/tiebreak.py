@@ -35,6 +35,7 @@ from target.replication.control.group import PairGroup
 from target.replication.control.votes import Votes
 from target.replication.data_path.host_access import check_read
 from target.replication.link.interface import ReplicationLink
+from target.replication.replica import failover_state, peer_requests
 from target.replication.replica.replica import Replica
 from target.replication.replica.replica_group import ClosedGates, ReplicaGroup
 from target.runtime.background_tasks import BackgroundTasks, WaitWithTimeout
@@ -259,7 +260,7 @@ class Tiebreak:
                     f"{self._replicas.sites.of(winner)} won the tiebreak at the witness; this array is fenced"
                 )
                 if any(replica.is_connected for replica in ready):
-                    ready[0].send_status()  # the peer reconnected during the tiebreak
+                    ready[0].group.send_status()  # the peer reconnected during the tiebreak
                 return True
         return not (is_passive or is_leased) and await self._take_over(ready, registers, reason)
 
@@ -302,7 +303,7 @@ class Tiebreak:
         if self._replicas.has_disk_fault and await self._can_peer_take_over():
             return await self._hand_over()
         for replica in p_vols or ready:
-            if not await (replica.send_suspended() if p_vols else replica.confirm_epoch()):
+            if not await (peer_requests.send_suspended(replica) if p_vols else peer_requests.confirm_epoch(replica)):
                 return False
         if p_vols:
             await self._replicas.stop_mirroring(p_vols[0], reason)
@@ -313,7 +314,7 @@ class Tiebreak:
         """Return True if this array has the P-VOLs of the whole group, and the peer confirms that all are in PAIR."""
         for replica in self._replicas.members:
             is_eligible = replica.is_mirror_source and replica.record.can_hand_over(replica.identity.serial)
-            if not (is_eligible and await replica.confirm_epoch()):
+            if not (is_eligible and await peer_requests.confirm_epoch(replica)):
                 return False
         return True
 
@@ -346,7 +347,7 @@ class Tiebreak:
                     )
                     return False
             if any(replica.is_connected for replica in ready):
-                ready[0].send_status()  # the peer has reconnected and does not know the new epoch
+                ready[0].group.send_status()  # the peer has reconnected and does not know the new epoch
         cause = "it won the tiebreak at the witness" if registers else "it was the agreed arbiter (no witness)"
         self._result_text = f"this array is standalone: {cause}"
         log.warning("pair %s: %s", ", ".join(names), self._result_text)
@@ -355,7 +356,10 @@ class Tiebreak:
     def _standalone_epochs(self, ready: Sequence[Replica]) -> Mapping[str, PairEpoch]:
         return {
             replica.identity.name: make_standalone_epoch(
-                replica.record, replica.identity.serial, replica.identity.peer_serial, replica.next_standalone_epoch
+                replica.record,
+                replica.identity.serial,
+                replica.identity.peer_serial,
+                failover_state.next_standalone_epoch(replica),
             )
             for replica in ready
         }
@@ -398,7 +402,7 @@ def list_won_registers(replicas: Iterable[Replica]) -> dict[str, str]:
         keeps_wwid = replica.role is PairRole.SMPL and committed.wwid_holder == serial and not replica.is_connected
         if replica.is_failover_ready:
             undecided.update(possible_arbiters(replica.record))
-        elif replica.is_standalone or keeps_wwid:
+        elif failover_state.is_standalone(replica) or keeps_wwid:
             won |= dict.fromkeys(committed.arbiter.split(), serial)
     return {each: serial for each, serial in won.items() if each not in undecided and not is_p_vol_arbiter(each)}
 

@@ -78,6 +78,9 @@ class OwnerNexus:
             self.recorded = self.current = owner
             self._nexuses.set_quorum_owner(None if owner is None else owner.initiator_name)
 
+    def set_reserve_holder(self, holder: Owner | None) -> None:
+        self.reserve_holder = holder
+
     @property
     def is_logged_out(self) -> bool:
         """True if the owner is at this array, and no session acts for it."""

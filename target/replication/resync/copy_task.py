@@ -46,6 +46,7 @@ from target.replication.data_path.holes import find_common_holes, find_holes, is
 from target.replication.data_path.p_vol import PrimaryVolume
 from target.replication.link.interface import LinkDown
 from target.replication.link.scheduler import Traffic
+from target.replication.replica import local_disk
 from target.replication.replica.replica import Replica
 from target.replication.replica.throttle import CopyWindow
 from target.replication.replica.unreadable import SKIP_BYTES, SourceUnreadable, complete_regions
@@ -122,7 +123,7 @@ class CopyTask:
         try:
             await self._skip_common_holes()
         except (LinkDown, VolumeError) as error:
-            await replica.suspend(f"the copy failed: {error}")
+            await replica.group.suspend(replica, f"the copy failed: {error}")
         await self._run_pass()
         self._primary.deferral.stop()  # a region with an unreadable block can stay out of sync for days
         while self._has_skipped and self._is_unfinished:
@@ -266,7 +267,7 @@ class CopyTask:
             finally:
                 replica.range_lock.release(held)
         except (LinkDown, VolumeError) as error:
-            await replica.suspend(f"the copy failed: {error}")
+            await replica.group.suspend(replica, f"the copy failed: {error}")
             return None
         finally:
             replica.host_gate.leave()
@@ -364,11 +365,11 @@ class CopyTask:
                 await self._primary.checkpoint()
                 await replica.dirty.save()
             elif replica.is_fetching:
-                await replica.flush()
+                await local_disk.flush(replica)
             else:
                 await request_done(replica, replica.make_frame(FrameType.FLUSH))
         except (LinkDown, VolumeError) as error:
-            await replica.suspend(f"the copy failed: {error}")
+            await replica.group.suspend(replica, f"the copy failed: {error}")
         finally:
             replica.host_gate.leave()
 
@@ -411,7 +412,7 @@ class CopyTask:
             start, length = self._byte_range(run)
             extents = await replica.volume.block_status(start, length)
         except VolumeError as error:
-            await replica.suspend(f"the copy failed: {error}")
+            await replica.group.suspend(replica, f"the copy failed: {error}")
             return []
         known = sum(extent.length_bytes for extent in extents)  # treat the unreported remainder as data
         mapped = set(replica.dirty.bitmap.regions(start + known, length - known))
@@ -474,7 +475,7 @@ class CopyTask:
                 self._flush_due.set()
         except (LinkDown, VolumeError) as error:
             # Do not cancel the other workers, because one could leave the gate with its write still in flight.
-            await replica.suspend(f"the copy failed: {error}")
+            await replica.group.suspend(replica, f"the copy failed: {error}")
         finally:
             replica.host_gate.leave()
         return True
@@ -523,13 +524,13 @@ class CopyTask:
             if data is None:
                 data = await self._replica.volume.read(start, length)
         except MediumFailure as error:
-            if self._replica.has_lost_writes:
+            if self._replica.disk_health.has_lost_writes:
                 raise
             if length > SKIP_BYTES or not self._can_repair:
                 raise SourceUnreadable(error) from None
             await self._repair(start, length)
             return
-        await self._replica.rewrite_if_lost(start, data)
+        await local_disk.rewrite_if_lost(self._replica, start, data)
         sent_bytes = await send_sparse(self._replica, start, data)
         self.progress.sent_bytes += sent_bytes
         self.progress.hole_regions += (length - sent_bytes) // REGION_BYTES

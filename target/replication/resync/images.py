@@ -30,6 +30,7 @@ from storage_model.pair.timeouts import QUORUM_IMAGE_TIMEOUT_SECONDS, RESYNC_IMA
 from storage_model.protocol.pair_status import ImageState, ImageStatus
 from storage_model.snapshot import RESYNC_IMAGE_NAME, UNLIMITED_BYTES, SnapshotKind, SnapshotRecord, SnapshotState
 from storage_model.volume import VolumeError
+from target.replication.replica import divergence
 from target.replication.replica.replica import Replica
 from target.replication.replica.replica_group import ReplicaGroup
 from target.runtime.background_tasks import BackgroundTasks, WaitWithTimeout, gather_all
@@ -155,7 +156,7 @@ def _as_restored(records: RecordsByPair) -> RecordsByPair:
 
 def describe_inconsistency(replica: Replica) -> str:
     """Return the reason why no snapshot may be taken of ``replica`` now, or "" if it is an image of a point in time."""
-    half_copy = "its data is from a copy that never finished" if replica.is_half_copied else ""
+    half_copy = "its data is from a copy that never finished" if divergence.is_half_copied(replica) else ""
     return _describe_unfit_for_image(replica) or half_copy
 
 
@@ -170,12 +171,16 @@ def _describe_unfit_for_image(replica: Replica) -> str:
 
 def _describe_damage(replica: Replica) -> str:
     damage = describe_damage(replica.record, replica.identity.serial)
-    return damage or ("the disk has lost writes" if replica.has_lost_writes else "")
+    return damage or ("the disk has lost writes" if replica.disk_health.has_lost_writes else "")
 
 
 def _overwrites_mismatch(target: Replica, value: PairEpoch) -> bool:
     """Return True if a resync overwrites data that may be the correct version. The bitmaps must be merged."""
-    return value.state is PairState.COPY and target.has_dirty_mismatch and not _describe_unfit_for_image(target)
+    return (
+        value.state is PairState.COPY
+        and divergence.has_dirty_mismatch(target)
+        and not _describe_unfit_for_image(target)
+    )
 
 
 class ResyncImages:

@@ -13,6 +13,7 @@ from storage_model.volume import VolumeError
 from target.replication.data_path.copy_report import share_mismatches
 from target.replication.data_path.p_vol import PrimaryVolume
 from target.replication.link.interface import LinkDown
+from target.replication.replica import peer_requests, record_changes
 from target.replication.replica.replica import Replica
 from target.replication.resync.copy_task import CopyTask
 from target.runtime.background_tasks import BackgroundTasks
@@ -97,7 +98,7 @@ class Resync:
         )
         if has_lost_writes and value.state is PairState.COPY and not is_source:
             # The cache may still return the lost data, so the copy must also rewrite regions that compare equal.
-            await replica.save_lost_writes((replica.identity.serial,))
+            await record_changes.save_lost_writes(replica, (replica.identity.serial,))
         if replica.role is PairRole.SMPL and value.state in (PairState.COPY, PairState.PSUS, PairState.PSUE):
             await replica.dirty.reset(marked=True)  # a new pair needs a full copy
         elif value.state is PairState.COPY:
@@ -135,8 +136,10 @@ class Resync:
         It does if its copy overwrites them, or if an operator has forced this replica to be the source.
         """
         replica = self._replica
-        if value.state is not PairState.COPY or (is_source and not (value.is_forced and replica.has_lost_writes)):
-            return replica.has_lost_writes
+        if value.state is not PairState.COPY or (
+            is_source and not (value.is_forced and replica.disk_health.has_lost_writes)
+        ):
+            return replica.disk_health.has_lost_writes
         return replica.disk_health.clear_lost_writes()
 
     async def _merge(self, value: PairEpoch, peer_bitmap: bytes | None, size_bytes: int) -> None:
@@ -170,23 +173,23 @@ class Resync:
         await self._send_state(value.epoch, PairState.COPY)
         try:
             is_complete = await copy.run()
-            if is_complete and (differing or replica.dirty.has_unflushed or replica.has_lost_writes):
+            if is_complete and (differing or replica.dirty.has_unflushed or replica.disk_health.has_lost_writes):
                 await self._primary.checkpoint()
         finally:
             summary = copy.progress.summary(replica.copy.throttle.clock())
             left = f"; {len(replica.dirty)} of {differing} regions are still out of sync" if len(replica.dirty) else ""
             log.info("pair %s: copy ended: %s%s", replica.identity.name, summary, left)
         if replica.state is PairState.PSUE:  # or the peer would show COPY until a host writes
-            await replica.send_suspended()
+            await peer_requests.send_suspended(replica)
         if not is_complete:
             return
         async with replica.change_lock:
             try:
-                if replica.is_in_doubt or not await replica.save_copy_done(value.epoch):
+                if replica.is_in_doubt or not await record_changes.save_copy_done(replica, value.epoch):
                     return
             except VolumeError as error:
                 # Or the pair would stay in COPY with no copy running.
-                await replica.suspend(f"cannot save the state 'in sync': {error}")
+                await replica.group.suspend(replica, f"cannot save the state 'in sync': {error}")
                 return
             await self._drain_visible_writes()
             if replica.state is PairState.PAIR:  # one of those writes may have suspended the pair
@@ -212,7 +215,9 @@ class Resync:
         except LinkDown:
             return  # the link-loss handler suspends the pair
         if reply.flags != Answer.DONE:
-            await replica.suspend(f"{replica.sites.peer} rejected the change to {state.label!r} ({reply.answer_name})")
+            await replica.group.suspend(
+                replica, f"{replica.sites.peer} rejected the change to {state.label!r} ({reply.answer_name})"
+            )
 
 
 def _is_s_vol_current(p_vol: Replica) -> bool:

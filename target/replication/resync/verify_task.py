@@ -23,6 +23,7 @@ from target.replication.data_path.holes import find_common_holes
 from target.replication.data_path.p_vol import PrimaryVolume
 from target.replication.data_path.read_repair import ReadRepair
 from target.replication.link.interface import LinkDown
+from target.replication.replica import divergence, record_changes
 from target.replication.replica.replica import Replica
 from target.replication.replica.throttle import CopyWindow, VerifyProgress
 from target.replication.resync.copy_task import CHUNK_REGIONS, COMPARISON_SECONDS, MAX_COMPARISONS_IN_FLIGHT
@@ -80,7 +81,7 @@ class VerifyTask:
     def _has_pair_changed(self) -> bool:
         replica = self._replica
         is_same_epoch = replica.record.committed.epoch == self._epoch
-        return not (is_same_epoch and replica.role is PairRole.P_VOL and replica.can_verify)
+        return not (is_same_epoch and replica.role is PairRole.P_VOL and divergence.can_verify(replica))
 
     @asynccontextmanager
     async def _in_gate(self) -> AsyncIterator[None]:
@@ -216,7 +217,7 @@ class VerifyTask:
             return cover_extents([*subtract_extent(record.mismatches, start, end), *found])
 
         if (found or replica.record.mismatches) and update(replica.record) != replica.record.mismatches:
-            await replica.save_mismatches(update)
+            await record_changes.save_mismatches(replica, update)
             send_report(replica)
         if differing:
             await replica.dirty.save_exact()  # last, because active extents omit only the recorded mismatches

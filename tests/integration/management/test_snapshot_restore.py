@@ -32,6 +32,7 @@ from target.catalog.settings import Mode
 from target.management.commands.restore import _find_peer_effects
 from target.management.commands.snapshots import list_abort_losses
 from target.management.commands.volume.move import check_source
+from target.replication.replica import record_changes
 from target.snapshots import write_back
 from target.snapshots.chain import SnapshotChain
 from target.snapshots.file_store import SideFileDirectory
@@ -456,7 +457,10 @@ def test_deleted_pair_that_is_created_again_has_the_wwid_of_the_restored_data(ar
     restore(b)
     new = get_wwid(b, 1)
     replica = a.pairs[1].replica
-    array_pair.wait_until(lambda: replica.volume_ids[b.pairs[1].serial] == b.pairs[1].replica.wwid, what="the peer")
+    array_pair.wait_until(
+        lambda: replica.peer.pair is not None and replica.peer.pair.volume_id == b.pairs[1].replica.wwid,
+        what="the peer",
+    )
     array_pair.wait_until(lambda: replica.record.committed == b.pairs[1].replica.record.committed, what="the epoch")
     request(b, PairVerb.CREATE)
     assert old != new == get_wwid(a, 1) == get_wwid(b, 1)
@@ -575,7 +579,7 @@ def test_rollback_invalidates_the_snapshots_unless_the_backup_was_of_a_stopped_a
     if was_stopped:
         b.thread.run(b._stop())
     b.restart()
-    b.thread.run(b.pairs[1].replica.save_state_rollback())
+    b.thread.run(record_changes.save_state_rollback(b.pairs[1].replica))
     (record,) = (each for each in b.array.snapshots.table.list_records() if each.name == "one")
     assert record.state is (SnapshotState.VALID if was_stopped else SnapshotState.INVALID)
 

@@ -27,6 +27,7 @@ from target.backup.restore.damaged_volumes import take_over
 from target.backup.source.job import REFRESH_SECONDS
 from target.management.execution import space
 from target.management.setup.commands import SiteOptions, init_vault
+from target.replication.replica import record_changes
 from target.snapshots.rollback import SnapshotRollback
 from target.volumes.file_system import PageCache
 from target.volumes.file_volume import FileVolume
@@ -694,7 +695,7 @@ async def refusal_names_a_first_step_if_both_replicas_are_rolled_back(world: Wor
     await back_up(world, "log")
     for site in world.sites.values():
         replica = site.array.volumes.list_controls(["log"])[0].replica
-        await site.process.start(replica.save_quarantined({replica.identity.serial}))
+        await site.process.start(record_changes.save_quarantined(replica, {replica.identity.serial}))
     for site in world.sites.values():
         await site.stop()
     for site in world.sites.values():
@@ -712,8 +713,8 @@ async def refusal_names_a_first_step_if_both_disks_have_failed(world: World) -> 
     await back_up(world, "log")
     for site in world.sites.values():
         replica = site.array.volumes.list_controls(["log"])[0].replica
-        await site.process.start(replica.save_lost_writes([replica.identity.serial]))
-        await site.process.start(replica.suspend("the disk has failed"))
+        await site.process.start(record_changes.save_lost_writes(replica, [replica.identity.serial]))
+        await site.process.start(replica.group.suspend(replica, "the disk has failed"))
     await asyncio.sleep(SETTLE_SECONDS)
     await expect_refusal(world, "backup restore log latest --force", "stop the array at berlin", "paris")
     await expect_refusal(world, "backup restore log latest --force", "stop the array at paris")

@@ -64,6 +64,7 @@ from target.management.pair_control.progress import measure_progress
 from target.management.reconcile.shared_catalog import HOSTS
 from target.management.reconcile.stores import list_overwrite_losses, probe_file_data
 from target.replication.data_path.status_report import build_pair_status
+from target.replication.replica import failover_state, quorum_state
 from target.replication.replica.replica import Replica
 from target.replication.resync.data_scan import Content
 
@@ -761,11 +762,14 @@ async def wait_until_protected(context: Context, result: VolumeResult) -> Volume
         warning, patience_seconds = _assess(context, replica)
         is_copying = replica.state is PairState.COPY and replica.is_connected
         if not warning or (0.0 if is_copying else wait.idle_seconds) >= patience_seconds:
-            is_protected = replica.protection is Protection.PROTECTED
+            is_protected = failover_state.get_protection(replica) is Protection.PROTECTED
             return replace(
-                result, state=replica.state_label, is_protected=is_protected, warning=warning or result.warning
+                result,
+                state=quorum_state.format_state(replica),
+                is_protected=is_protected,
+                warning=warning or result.warning,
             )
-        progress = Progress(f"waiting: {replica.protection.describe(replica.sites.peer)}")
+        progress = Progress(f"waiting: {failover_state.get_protection(replica).describe(replica.sites.peer)}")
         if replica.state is not PairState.PAIR:
             progress = measure_progress([build_pair_status(replica)])
         await wait.pause(progress, has_advanced=is_copying)
@@ -774,12 +778,12 @@ async def wait_until_protected(context: Context, result: VolumeResult) -> Volume
 def _assess(context: Context, replica: Replica) -> tuple[str, float]:
     """Return why the pair is not protected yet, or "", and how many seconds it is worth waiting for that to change."""
     config = context.array.config
-    protection = replica.protection
+    protection = failover_state.get_protection(replica)
     if not replica.is_connected:
         return f"not replicated, because {config.peer_site_name} is not connected; see pairvol health", 0.0
     if replica.state is PairState.SMPL:
         return "not replicated, because another command has deleted the pair; see pairvol health", 0.0
-    if replica.awaits_arming:
+    if quorum_state.awaits_arming(replica):
         return "no host can win the quorum disk, because it is not armed yet; see pairvol health", SETTLE_SECONDS
     is_armed = build_pair_status(replica).is_armed
     if replica.state is PairState.PSUS and not is_armed:
@@ -790,7 +794,7 @@ def _assess(context: Context, replica: Replica) -> tuple[str, float]:
         return "", 0.0
     if config.witness is None and not replica.identity.is_active_active:
         text = "without a witness, the loss of the primary site needs a forced takeover; run pairvol witness set TOKEN"
-        return text, SETTLE_SECONDS if replica.awaits_arbiter else 0.0
+        return text, SETTLE_SECONDS if failover_state.awaits_arbiter(replica) else 0.0
     if config.witness is None:
         return "no automatic failover, because there is no witness; run pairvol witness set TOKEN", 0.0
     reason = protection.describe(config.peer_site_name, config.site_name)

@@ -23,6 +23,7 @@ from target.configuration.volumes import Pending, check_name
 from target.management.execution.context import Context, Site, handles, step
 from target.management.execution.space import measure_allocation
 from target.management.reconcile.site_volume import SiteVolume
+from target.replication.replica import divergence
 from target.replication.resync.data_scan import Content, scan_content
 
 
@@ -128,7 +129,7 @@ def describe_volume(context: Context, volume: SiteVolume) -> VolumeSurvey:
         pair_state="" if control is None else control.status().state_name,
         role=PairRole.SMPL if control is None else control.replica.role,
         is_current=control is None or control.replica.current.data is DataState.UP_TO_DATE,
-        is_half_copied=control is not None and control.replica.is_half_copied,
+        is_half_copied=control is not None and divergence.is_half_copied(control.replica),
         is_managed=own.is_managed,
         reserved_by=tuple(volume.list_reserving_hosts()),
         used_by=tuple(volume.list_users()),

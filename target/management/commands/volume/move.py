@@ -58,6 +58,7 @@ from target.replication.control.store_change import (
     suspend_failover,
 )
 from target.replication.data_path.status_report import build_pair_status
+from target.replication.replica import quorum_state
 from target.replication.replica.replica import Replica
 from target.replication.resync.data_scan import Content, has_data, scan_content
 
@@ -121,7 +122,7 @@ async def move_volume(context: Context, request: VolumeMoveRequest) -> VolumeMov
     control = _require_control(context, pair.name) if request.no_wait else await _wait_for_copy(context, pair.name)
     after = await gather_usage(context, UsageRequest((pair.name,)))
     changes = after.find_wwid_changes(before, [control.status()])
-    return replace(result, state=control.replica.state_label, wwid_changes=changes)
+    return replace(result, state=quorum_state.format_state(control.replica), wwid_changes=changes)
 
 
 @step("volume.plan-move", is_read_only=True)
@@ -339,7 +340,7 @@ async def _is_replaced(replica: Replica, current: Store | None, wanted: Store | 
         return False
     if replica.is_quarantined:
         return wanted is not None or not await has_data(replica.volume)
-    if replica.has_lost_writes or replica.identity.serial in replica.record.disk_failed:
+    if replica.disk_health.has_lost_writes or replica.identity.serial in replica.record.disk_failed:
         return False
     return wanted is not None or (is_generated and replica.state in (PairState.COPY, PairState.PAIR))
 

@@ -10,6 +10,7 @@ from storage_model.protocol.link_frames import FrameType
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
 from target.management.pair_control.takeover import TakeoverMethod, plan_takeover
+from target.replication.replica import failover_state, local_disk, record_changes
 from target.scsi.unit.task import ScsiTask
 from target.testing.harness.waiting import wait_until
 from tests.support.plain_write import execute_batched
@@ -108,7 +109,7 @@ async def test_link_loss_during_swap_leaves_the_winner_serving(pair: ActiveActiv
     pair.wire.cut_at(is_type(FrameType.PROPOSE) if lost == "proposal" else answers_proposal(pair.wire), delivered=False)
     pair.witness.set_reachable_from(survivor)
     assert await refusal(pair.b.do(PairVerb.SWAP_RESYNC)) is Refusal.NO_VOTE
-    await wait_until(lambda: survivor.replica.is_standalone, what="a takeover")
+    await wait_until(lambda: failover_state.is_standalone(survivor.replica), what="a takeover")
     await write_with_retry(pair, survivor, 1, "new")
     pair.witness.set_reachable_from(pair.a, pair.b)
     await pair.connect()
@@ -121,7 +122,7 @@ async def test_s_vol_that_fails_during_swap_does_not_serve_alone_and_hands_back(
         swap = asyncio.create_task(refusal(pair.b.do(PairVerb.SWAP_RESYNC)))
         await wait_until(lambda: pair.a.replica.is_in_doubt, what="the prepare")
         pair.b.disk.volume.fail("write")
-        await pair.b.replica.handle_disk_error(MediumFailure("EIO"))
+        await local_disk.handle_disk_error(pair.b.replica, MediumFailure("EIO"))
     await swap
     promoted = next(each for each in pair.b.disk.records if each.committed.p_serial == pair.b.serial)
     assert promoted.is_stale(pair.b.serial), "A is still failover-ready, and could win the witness"
@@ -136,6 +137,6 @@ async def test_loss_of_writes_during_a_swap_is_remembered() -> None:
         with pair.wire.delay_frames_from(pair.a.name, once=lambda: pair.a.replica.is_in_doubt):
             swap = asyncio.create_task(pair.b.do(PairVerb.SWAP_RESYNC))
             await wait_until(lambda: pair.a.replica.is_in_doubt, what="the prepared swap")
-            await pair.a.replica.save_lost_writes([pair.a.serial])
+            await record_changes.save_lost_writes(pair.a.replica, [pair.a.serial])
         await swap
         assert pair.a.disk.record.disk_failed == (pair.a.serial,)

@@ -14,6 +14,7 @@ from storage_model.protocol.forward_frames import ForwardedCommand
 from storage_model.standards.scsi_cdb import MaintenanceIn, MaintenanceOut, OperationCode, ServiceActionIn16
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskAttribute
+from target.replication.replica import failover_state, record_changes
 from target.scsi.commands.table import COMMAND_ROWS
 from target.scsi.peer_commands import PeerCommands
 from target.scsi.unit.command_row import CommandRow
@@ -47,7 +48,7 @@ def cdb_of(row: CommandRow) -> bytes:
 async def lose_tiebreak(pair: ActiveActive, winner: Site, loser: Site) -> Site:
     pair.witness.set_reachable_from(winner)
     pair.wire.cut()
-    await wait_until(lambda: winner.replica.is_standalone, what="the takeover")
+    await wait_until(lambda: failover_state.is_standalone(winner.replica), what="the takeover")
     pair.witness.set_reachable_from(winner, loser)
     await wait_until(lambda: loser.replica.state is PairState.PSUE, what="the loser self-fences")
     return loser
@@ -64,7 +65,7 @@ async def fenced_s_vol(pair: ActiveActive) -> Site:
 async def restart_after_takeover(pair: ActiveActive, winner: Site, loser: Site) -> Site:
     """Restart the loser, which still has the pair in PAIR. Its first command arrives during its tiebreak."""
     await loser.crash()
-    await wait_until(lambda: winner.replica.is_standalone, what="the takeover")
+    await wait_until(lambda: failover_state.is_standalone(winner.replica), what="the takeover")
     await loser.start()
     return loser
 
@@ -93,7 +94,7 @@ async def isolated_p_vol(pair: ActiveActive) -> Site:
 async def quarantined_p_vol(pair: Pair) -> Site:
     await pair.split()
     pair.wire.cut()
-    await pair.a.replica.save_quarantined({pair.a.serial})
+    await record_changes.save_quarantined(pair.a.replica, {pair.a.serial})
     await pair.connect()
     return pair.a
 
@@ -199,6 +200,6 @@ async def test_array_without_peer_and_witness_reports_a_path_failure_after_the_h
     async with active_active_pair() as pair:
         pair.witness.set_reachable_from(pair.b)
         pair.wire.cut()
-        await wait_until(lambda: pair.b.replica.is_standalone, what="the takeover")
+        await wait_until(lambda: failover_state.is_standalone(pair.b.replica), what="the takeover")
         pair.a.times_out.set()
         assert await host(pair.a, "client", 1).answer(cdb, bytes(BLOCK)) == PATH_UNAVAILABLE

@@ -15,6 +15,7 @@ from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal, Si
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.volume import MediumFailure, NotReady
 from target.replication.control.votes import Votes
+from target.replication.replica import record_changes
 from target.replication.replica.replica import Replica
 from tests.support.two_sites.array import Site
 from tests.support.two_sites.link import answers_proposal, is_type
@@ -157,7 +158,7 @@ async def test_claim_fails_while_owners_release_is_being_committed(pair: Pair) -
     await pair.until(PairState.PAIR)
     for state_dir in (pair.a.state_dir, pair.b.state_dir):
         pair.a.replica.saving.withdraw_claim(pair.a.nexus())
-        await pair.a.replica.save_withdrawn()  # so that only the vote waits for the disk
+        await record_changes.save_withdrawn(pair.a.replica)  # so that only the vote waits for the disk
         state_dir.running.clear()
         releasing = asyncio.create_task(pair.a.control.on_release(pair.a.nexus()))
         await pair.quiet()
@@ -177,16 +178,16 @@ async def test_claim_waits_only_for_saves_of_withdrawals(pair: Pair) -> None:
     vote = {"quorum0": replace(replica.record.committed, epoch=replica.record.committed.epoch + 1)}
     voting = asyncio.create_task(pair.a.control.group.votes.prepare(vote))
     await pair.quiet()
-    await asyncio.wait_for(replica.save_withdrawn(), 30)
+    await asyncio.wait_for(record_changes.save_withdrawn(replica), 30)
     replica.saving.withdraw_claim(nexus)
-    withdrawing = asyncio.create_task(replica.save_withdrawn())
+    withdrawing = asyncio.create_task(record_changes.save_withdrawn(replica))
     pair.a.state_dir.running.set()
     await voting
     pair.a.state_dir.running.clear()
     await pair.quiet()
     # Simulate a new claim while the withdrawal is still being saved.
     replica.saving.withdrawn_claims.pop(nexus)
-    claiming = asyncio.create_task(replica.save_withdrawn())
+    claiming = asyncio.create_task(record_changes.save_withdrawn(replica))
     await pair.quiet()
     assert not claiming.done()
     pair.a.state_dir.running.set()
@@ -491,7 +492,7 @@ async def test_withdrawal_takes_effect_if_peer_is_already_suspended(pair: Pair) 
     await pair.arm()
     await pair.a.claim()
     await pair.until(PairState.PAIR)
-    await pair.b.replica.suspend("a fault")
+    await pair.b.replica.group.suspend(pair.b.replica, "a fault")
     await pair.a.control.withdraw(pair.a.nexus())
     await pair.until(PairState.PSUE)
     assert pair.a.owner is pair.b.owner is None
@@ -535,11 +536,11 @@ async def test_failed_copy_suspends_pair_even_if_metadata_cannot_be_saved(pair: 
 async def test_copy_whose_end_cannot_be_saved_suspends_the_pair(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     """A pair left in COPY without a copy task would reject every resync until a restart (simulator seed 1797)."""
 
-    async def fail(self: Replica, epoch: int) -> bool:
+    async def fail(replica: Replica, epoch: int) -> bool:
         raise MediumFailure("full")
 
     with monkeypatch.context() as patch:
-        patch.setattr(Replica, "save_copy_done", fail)
+        patch.setattr(record_changes, "save_copy_done", fail)
         assert await refusal(pair.a.do(PairVerb.CREATE)) is None
         await pair.quiet()
     assert pair.a.replica.state is PairState.PSUE

@@ -9,6 +9,7 @@ from storage_model.pair.states import PairVerb, Refusal
 from storage_model.pair.timeouts import FIRST_CONTACT_SECONDS
 from storage_model.site_names import SiteNames
 from target.replication.control.first_contact import FirstContact, Hold
+from target.replication.replica import record_changes
 from target.replication.witness.store import NoWitness
 from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import sleep
@@ -80,7 +81,7 @@ async def test_hold_of_a_fenced_primary_outlasts_the_contact_but_not_the_timeout
 
 async def test_volume_with_a_lost_record_is_a_copy_source_only_by_force() -> None:
     async with Pair(quorum=False) as pair:
-        await pair.b.replica.save_record_lost("the test says so")
+        await record_changes.save_record_lost(pair.b.replica, "the test says so")
         assert await refusal(pair.b.do(PairVerb.CREATE)) is Refusal.RECORD_LOST
         assert await refusal(pair.a.do(PairVerb.CREATE, no_copy=True)) is Refusal.RECORD_LOST
         await pair.b.do(PairVerb.CREATE, force=True)

@@ -68,7 +68,7 @@ async def test_takeover_of_a_group_swaps_all_its_pairs(group: Group, suspended: 
 
 async def test_request_rejected_by_one_pair_is_rejected_for_all(group: Group) -> None:
     await group.mirror()
-    await group.a.members["log"].replica.suspend("a fault")
+    await group.a.members["log"].replica.group.suspend(group.a.members["log"].replica, "a fault")
     assert group.a.states == {(PairRole.P_VOL, PairState.PSUE)}
     await group.a.members["data"].do(PairVerb.RECOVER, good_side=Side.P_VOL)
     await group.quiet()
@@ -363,7 +363,7 @@ async def test_a_fault_of_one_pair_suspends_all_before_its_write_is_acknowledged
     if fault == "s_vol":
         group.b.members["data"].disk.volume.fail("write")
     elif fault == "s_side":
-        await group.b.members["data"].replica.suspend("a fault there")
+        await group.b.members["data"].replica.group.suspend(group.b.members["data"].replica, "a fault there")
     else:
         group.a.members["data"].disk.volume.fail("write")
     try:
@@ -426,7 +426,7 @@ async def test_claim_fails_if_one_pair_cannot_be_swapped(with_quorum: Group) -> 
     group = with_quorum
     await group.mirror()
     await group.a.members["quorum"].do(PairVerb.SPLIT)
-    await group.a.members["log"].replica.suspend("a fault")
+    await group.a.members["log"].replica.group.suspend(group.a.members["log"].replica, "a fault")
     before = group.b.epochs
     assert await refusal(group.b.members["quorum"].claim()) is Refusal.SUSPENDED_BY_ERROR
     assert group.b.epochs == before

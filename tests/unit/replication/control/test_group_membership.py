@@ -7,6 +7,7 @@ import pytest
 
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
+from target.replication.replica import failover_state
 from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import Array, Site
 from tests.support.two_sites.hosts import read, write, write_with_retry
@@ -90,7 +91,9 @@ async def test_group_fails_over_during_the_copy_and_the_new_pair_follows(group: 
     assert await write(new, 3, "new")
     new.replica.copy.set_throttle(new.replica.copy.throttle.with_rate(1))
     await new.do(PairVerb.CREATE)
-    assert copy.replica.state is PairState.COPY and copy.replica.protection is Protection.NOT_IN_SYNC
+    assert (
+        copy.replica.state is PairState.COPY and failover_state.get_protection(copy.replica) is Protection.NOT_IN_SYNC
+    )
     await group.fail_over()
     assert copy.replica.role is PairRole.S_VOL and await read(copy, 3) is None
     await group.a.start()
@@ -132,7 +135,7 @@ async def test_fault_of_a_joining_pair_suspends_only_that_pair(group: GrowingGro
     new, _ = await group.configure_both()
     new.replica.copy.set_throttle(new.replica.copy.throttle.with_rate(1))
     await new.do(PairVerb.CREATE)
-    await new.replica.suspend("a fault")
+    await new.replica.group.suspend(new.replica, "a fault")
     assert await write(new, 3, "new")
     assert not group.a.group.replicas.is_partitioned and group.count_states() == states
 

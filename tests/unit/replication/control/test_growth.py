@@ -11,6 +11,7 @@ from storage_model.protocol.link_frames import FrameType, WriteFlag
 from storage_model.standards.scsi_sense import AscAscq
 from storage_model.volume import Extent, Volume
 from target.replication.control import growth
+from target.replication.replica import divergence, failover_state
 from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import BLOCK, REGIONS, Site, block
 from tests.support.two_sites.hosts import read, reserve, write
@@ -158,7 +159,9 @@ async def test_size_never_decreases_when_an_array_dies_during_growth(
     seen = max(served(dead), served(survivor))
     assert seen == (NEW if lost == "vote" else OLD)
     await dead.crash()
-    await wait_until(lambda: survivor.replica.is_standalone and not survivor.replica.is_in_doubt, what="the takeover")
+    await wait_until(
+        lambda: failover_state.is_standalone(survivor.replica) and not survivor.replica.is_in_doubt, what="the takeover"
+    )
     assert served(survivor) >= seen and await write(survivor, seen // BLOCK - 1, "alone")
     await dead.start()
     await active_active.connect()
@@ -277,7 +280,7 @@ async def test_growth_alone_does_not_outrank_a_takeover_at_the_partitioned_peer(
     await grow_alone(a)
     assert await a.write(LAST, "at a") and await b.write(0, "at b")
     await pair.connect()
-    assert a.replica.role is PairRole.S_VOL and b.replica.is_split_brain and served(b) == OLD
+    assert a.replica.role is PairRole.S_VOL and divergence.is_split_brain(b.replica) and served(b) == OLD
     await b.grow(NEW)
     await until_served(pair, NEW)
     await pair.quiet()

@@ -9,6 +9,7 @@ from storage_model.errors import CheckCondition
 from storage_model.pair.states import PairState, PairVerb, Refusal, Side
 from storage_model.protocol.pair_status import StatusFlag
 from storage_model.standards.scsi_sense import AscAscq
+from target.replication.replica import record_changes
 from tests.support.two_sites.array import Site
 from tests.support.two_sites.pairs import Pair, refusal
 
@@ -30,7 +31,7 @@ async def restored(site: Site, pair: Pair, *, detected_by: str) -> None:
     await site.disk.volume.write(0, volume)
     await site.start()
     detector = pair.a if detected_by == "a" else pair.b
-    await detector.replica.save_quarantined({site.serial})
+    await record_changes.save_quarantined(detector.replica, {site.serial})
     await pair.connect()
 
 
@@ -78,7 +79,7 @@ async def test_resync_needs_named_source_if_both_replicas_are_quarantined() -> N
         await pair.arm()
         both = {pair.a.serial, pair.b.serial}
         for site in (pair.a, pair.b):
-            await site.replica.save_quarantined(both)
+            await record_changes.save_quarantined(site.replica, both)
         assert await refusal(pair.a.do(PairVerb.RESYNC)) is Refusal.ROLLED_BACK
         await pair.a.do(PairVerb.RECOVER, good_side=Side.S_VOL)
         await pair.until(PairState.PAIR)
@@ -87,7 +88,7 @@ async def test_resync_needs_named_source_if_both_replicas_are_quarantined() -> N
 async def test_rollback_survives_restart_and_takeover_requires_force() -> None:
     async with Pair(quorum=False) as pair:
         await pair.mirror()
-        await pair.b.replica.save_quarantined({pair.b.serial})
+        await record_changes.save_quarantined(pair.b.replica, {pair.b.serial})
         await pair.b.crash()
         await pair.b.start()
         assert pair.b.replica.is_quarantined

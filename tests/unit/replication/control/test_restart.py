@@ -11,6 +11,7 @@ import pytest
 from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal
 from storage_model.pair.timeouts import RECONNECT_GRACE_SECONDS
 from storage_model.protocol.link_frames import FrameType
+from target.replication.replica import divergence, failover_state
 from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import SERIALS, Array, sleep
 from tests.support.two_sites.hosts import execute, read, write
@@ -44,7 +45,10 @@ async def written_group(mode: str = "manual", *, has_witness: bool = False) -> A
 
 async def until_in_sync(group: Group) -> None:
     await wait_until(
-        lambda: all(each.state is PairState.PAIR and not each.awaits_arbiter for each in group.replicas), what="PAIR"
+        lambda: all(
+            each.state is PairState.PAIR and not failover_state.awaits_arbiter(each) for each in group.replicas
+        ),
+        what="PAIR",
     )
     await group.quiet()
 
@@ -107,8 +111,8 @@ async def test_resync_of_a_former_primary_loses_writes_only_if_it_has_acknowledg
         await group.connect()
 
         replica = group.a.members["data"].replica
-        assert replica.role is PairRole.S_VOL and replica.has_unsynced_data
-        assert replica.may_lose_writes is has_written_alone
+        assert replica.role is PairRole.S_VOL and divergence.has_unsynced_data(replica)
+        assert divergence.may_lose_writes(replica) is has_written_alone
 
 
 @in_every_mode
@@ -166,7 +170,9 @@ async def test_witness_decides_unless_unflushed_writes_are_lost(mode: str, loses
 async def test_winner_of_a_tiebreak_serves_the_mirrored_writes_after_a_power_loss(mode: str) -> None:
     async with written_group(mode) as group:
         await group.disconnect()
-        await wait_until(lambda: group.a.members["data"].replica.is_standalone, what="the tiebreak", interval=0.001)
+        await wait_until(
+            lambda: failover_state.is_standalone(group.a.members["data"].replica), what="the tiebreak", interval=0.001
+        )
         await group.quiet()
         await restart(group.a, loses_power=True)
         assert await read_all(group.a) == {"new"}

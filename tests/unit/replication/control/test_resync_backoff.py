@@ -10,6 +10,7 @@ from storage_model.pair.states import FenceLevel, PairState, PairVerb, Side
 from storage_model.pair.timeouts import RESYNC_STABLE_SECONDS
 from storage_model.protocol.link_frames import FrameType
 from target.replication.control import auto_resync
+from target.replication.replica import record_changes
 from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import sleep
 from tests.support.two_sites.pairs import Pair
@@ -126,5 +127,5 @@ async def test_resync_to_a_damaged_replica_does_not_wait_for_room(pair: Pair) ->
     await pair.split()
     pair.b.array.snapshots.measure_room = AsyncMock(return_value=0)
     assert await pair.b.control.measure_image_room() == 0
-    await pair.b.replica.save_lost_writes([pair.b.serial])
+    await record_changes.save_lost_writes(pair.b.replica, [pair.b.serial])
     assert await pair.b.control.measure_image_room() > REGION_BYTES

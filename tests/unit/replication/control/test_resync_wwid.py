@@ -7,6 +7,7 @@ import pytest
 
 from storage_model.pair.states import PairState, PairVerb, Side
 from storage_model.volume import InTransition
+from target.replication.replica import divergence, record_changes
 from tests.support.two_sites.pairs import Pair
 
 
@@ -80,7 +81,7 @@ async def test_wwid_from_the_takeover_of_a_stale_replica_is_kept() -> None:
         await pair.disconnect()
         await pair.b.do(PairVerb.TAKEOVER, force=True)
         await pair.connect()
-        assert pair.b.replica.is_split_brain
+        assert divergence.is_split_brain(pair.b.replica)
         assert not await changes_wwid(pair, Side.P_VOL)
 
 
@@ -99,7 +100,7 @@ async def test_swap_and_discarded_s_vol_writes_keep_the_wwid() -> None:
 async def test_forced_resync_from_a_quarantined_replica_changes_the_wwid() -> None:
     async with PairWithWwid() as pair:
         await cut_and_write(pair, is_written=False)
-        await pair.a.replica.save_quarantined({pair.a.serial})
+        await record_changes.save_quarantined(pair.a.replica, {pair.a.serial})
         await pair.connect()
         assert await changes_wwid(pair, Side.P_VOL, force=True)
 

@@ -10,6 +10,7 @@ from storage_model.pair.timeouts import ARBITER_MAX_FAILED_POLLS, ARBITER_POLL_S
 from storage_model.protocol.link_frames import FrameType
 from storage_model.standards.scsi_task import ScsiStatus
 from target.replication.link.heartbeat import Heartbeat
+from target.replication.replica import failover_state
 from target.scsi.unit.task import ScsiTask
 from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import BLOCK, Site, block, sleep
@@ -234,7 +235,10 @@ async def test_takeover_waits_for_a_lease_whose_commit_is_in_doubt(monkeypatch: 
         await sleep(HANDSHAKE_TIMEOUT_SECONDS)
         assert pair.b.replica.settings.uses_leases and pair.a.replica.group.is_partitioned
         monkeypatch.setattr(Heartbeat, "has_granted_lease", False)
-        await wait_until(lambda: pair.a.replica.is_standalone or pair.b.replica.is_standalone, what="a takeover")
+        await wait_until(
+            lambda: failover_state.is_standalone(pair.a.replica) or failover_state.is_standalone(pair.b.replica),
+            what="a takeover",
+        )
 
 
 async def test_fence_level_of_the_creation_outlasts_a_change_of_group() -> None:

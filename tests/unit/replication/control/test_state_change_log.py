@@ -30,7 +30,7 @@ async def test_operations_and_faults_are_logged_with_their_causes(caplog: pytest
         await pair.a.do(PairVerb.SPLIT)
         await pair.b.do(PairVerb.SWAP_RESYNC)
         await pair.until(PairState.PAIR)
-        await pair.b.replica.suspend("a test fault")
+        await pair.b.replica.group.suspend(pair.b.replica, "a test fault")
         await pair.a.do(PairVerb.DELETE, force=True)
     changes = logged_changes(caplog)
     assert {

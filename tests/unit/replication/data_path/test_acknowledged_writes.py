@@ -274,7 +274,7 @@ async def test_flush_during_split_waits_for_commit() -> None:
 
 async def test_write_rejected_by_s_vol_suspends_pair_and_is_resynced(pair: Pair) -> None:
     await pair.mirror()
-    await pair.b.replica.suspend("for a reason of its own")
+    await pair.b.replica.group.suspend(pair.b.replica, "for a reason of its own")
     assert await pair.a.write(0, "alone")
     assert pair.a.replica.state is PairState.PSUE
     assert pair.b.stored(0) == ""

@@ -8,6 +8,7 @@ import pytest
 
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer
+from target.replication.replica import failover_state
 from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import BLOCK, Site
 from tests.support.two_sites.hosts import execute
@@ -63,7 +64,7 @@ async def test_read_at_either_array_never_sees_part_of_an_atomic_write(
 
 async def test_atomic_write_of_a_standalone_array_is_resynced(pair: ActiveActive) -> None:
     await pair.a.crash()
-    await wait_until(lambda: pair.b.replica.is_standalone, what="the takeover")
+    await wait_until(lambda: failover_state.is_standalone(pair.b.replica), what="the takeover")
     assert (await execute(pair.b, WRITE_ATOMIC, DATA)).status is ScsiStatus.GOOD
     await pair.a.start()
     await pair.connect()

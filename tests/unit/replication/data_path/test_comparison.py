@@ -11,7 +11,7 @@ from storage_model.pair.states import PairState, PairVerb, Side
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.volume import Buffer, NotReady
 from target.replication.control.store_change import locked_for_store_change, start_rebuild
-from target.replication.replica import throttle
+from target.replication.replica import record_changes, throttle
 from target.replication.replica.throttle import CopyProgress
 from target.replication.resync import copy_task
 from tests.support.fake_disk import FakeDisk
@@ -292,7 +292,7 @@ async def test_data_that_only_the_page_cache_of_the_target_has_is_copied(good: S
 @pytest.mark.parametrize("is_interrupted", [False, True])
 async def test_target_that_has_lost_writes_gets_every_region(pair: CrashedPair, is_interrupted: bool) -> None:
     await pair.crash()
-    await pair.target.replica.save_lost_writes([pair.target.serial])
+    await record_changes.save_lost_writes(pair.target.replica, [pair.target.serial])
     if is_interrupted:
         pair.hold_copy()
         await pair.begin_resync()

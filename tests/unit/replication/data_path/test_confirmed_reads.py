@@ -11,6 +11,7 @@ from storage_model.pair.timeouts import LEASE_GRANT_SECONDS
 from storage_model.protocol.link_frames import FrameType
 from storage_model.volume import Buffer
 from target.replication.data_path.confirmed_reads import ConfirmedReads
+from target.replication.replica import failover_state
 from target.runtime.completion import Completion
 from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import BLOCK, Site, block
@@ -121,7 +122,7 @@ async def test_takeover_waits_until_granted_lease_expires(leased: ActiveActive) 
     leased.witness.set_reachable_from(leased.a)
     leased.wire.cut()
     await asyncio.sleep(LEASE_GRANT_SECONDS / 2)  # the tiebreak's own delays are 100 times shorter
-    assert leased.a.replica.is_failover_ready and not leased.a.replica.accepts_unmirrored_writes
+    assert leased.a.replica.is_failover_ready and not failover_state.accepts_unmirrored_writes(leased.a.replica)
     await wait_until(lambda: leased.a.replica.state is PairState.PSUE, what="the takeover by A")
 
 

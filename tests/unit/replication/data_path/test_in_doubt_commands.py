@@ -9,6 +9,7 @@ import pytest
 from storage_model.pair.states import FenceLevel
 from storage_model.protocol.link_frames import FrameType
 from storage_model.standards.scsi_task import ScsiStatus
+from target.replication.replica import failover_state
 from target.scsi.unit.task import OUTCOME_UNKNOWN
 from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import Site, block
@@ -54,7 +55,7 @@ async def end_partition(pair: ActiveActive, ending: str) -> Site:
         return pair.a
     winner: Site = getattr(pair, ending)
     pair.witness.set_reachable_from(winner)
-    await wait_until(lambda: winner.replica.is_standalone, what="the takeover")
+    await wait_until(lambda: failover_state.is_standalone(winner.replica), what="the takeover")
     pair.witness.set_reachable_from(pair.a, pair.b)
     return winner
 

@@ -7,6 +7,7 @@ import pytest
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.protocol.link_frames import FrameType
 from storage_model.volume import MediumFailure
+from target.replication.replica import record_changes
 from tests.support.two_sites.array import BLOCK, REGIONS, block
 from tests.support.two_sites.pairs import Pair
 
@@ -38,7 +39,7 @@ async def test_host_gets_no_block_from_a_peer_that_may_differ(pair: Pair, cause:
     elif cause == "link loss":
         pair.wire.cut_at(lambda frame: frame.type is FrameType.READ, delivered=False)
     else:
-        await pair.a.replica.save_mismatches(lambda record: ((REGION_BYTES, 2 * REGION_BYTES),))
+        await record_changes.save_mismatches(pair.a.replica, lambda record: ((REGION_BYTES, 2 * REGION_BYTES),))
     pair.a.disk.volume.unreadable.add(BAD_OFFSET)
     with pytest.raises(MediumFailure):
         await pair.a.volume.read(BAD_OFFSET, PAGE_BYTES)

@@ -8,6 +8,7 @@ import pytest
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer, Extent
+from target.replication.replica import record_changes
 from target.replication.replica.disk_health import DiskWatchdog
 from target.scsi.unit.task import TaskOutcome
 from tests.support.fake_disk import FakeDisk
@@ -144,7 +145,7 @@ async def test_read_does_not_return_a_write_that_a_forced_takeover_has_discarded
     await pair.until(PairState.PSUE)
     pair.has_split_brain = True
     await pair.b.do(PairVerb.TAKEOVER, force=True)
-    await pair.a.replica.yield_to_peer("a forced takeover")
+    await record_changes.yield_to_peer(pair.a.replica, "a forced takeover")
     assert (pair.a.stored(LBA), pair.b.stored(LBA)) == ("new", "")
     get_disk(pair).is_ready.set()
     assert (await reading).status is ScsiStatus.CHECK_CONDITION

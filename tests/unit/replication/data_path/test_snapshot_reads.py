@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from storage_model.pair.states import PairState
+from target.replication.replica import record_changes
 from target.snapshots.interfaces import RegionLost
 from tests.support.two_sites.array import BLOCK, Site
 from tests.support.two_sites.hosts import execute
@@ -58,7 +59,7 @@ async def test_s_vol_loses_a_bad_block_that_the_p_vol_has_already_overwritten(pa
 
 async def test_peer_that_may_differ_is_not_read(pair: Pair) -> None:
     number = await break_block_of_snapshot(pair, pair.a)
-    await pair.a.replica.save_mismatches(lambda record: ((0, 1 << 16),))
+    await record_changes.save_mismatches(pair.a.replica, lambda record: ((0, 1 << 16),))
     with pytest.raises(RegionLost):
         await read_snapshot(pair.a, number)
 

@@ -12,6 +12,7 @@ from storage_model.pair.timeouts import DISK_FLUSH_TIMEOUT_TICKS, DISK_IO_TIMEOU
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure, SpaceExhausted
 from target.replication.data_path.p_vol import MAX_CONCURRENT_FLUSHES
+from target.replication.replica import local_disk
 from target.testing.harness.waiting import wait_until
 from tests.support.fake_disk import Call, FakeDisk
 from tests.support.plain_write import submit_write
@@ -219,7 +220,7 @@ async def test_resync_to_full_disk_waits_until_space_is_available(bad: str) -> N
 async def test_end_of_earlier_resync_keeps_disk_failed_flag(pair: ActiveActive) -> None:
     """In simulator seed 814101, the failing disk became the resync source and lost the only copy of some data."""
     pair.a.control.group.start_auto_resync()
-    await pair.a.replica.handle_disk_error(MediumFailure("EIO"))
+    await local_disk.handle_disk_error(pair.a.replica, MediumFailure("EIO"))
     await wait_until(lambda: pair.b.replica.role is PairRole.P_VOL, what="the failover to B")
 
 

@@ -7,6 +7,7 @@ from functools import partial
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.standards.scsi_task import ScsiStatus
+from target.replication.replica import failover_state, record_changes
 from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import BLOCK, Site, block
 from tests.support.two_sites.hosts import execute, read, write, write_with_retry
@@ -217,7 +218,7 @@ async def test_failed_p_vol_disk_is_not_resync_source_while_swap_is_blocked(pair
 
 async def test_replica_with_lost_writes_yields_tiebreak(pair: ActiveActive) -> None:
     pair.wire.cut()
-    await pair.b.replica.save_lost_writes([pair.b.serial])
+    await record_changes.save_lost_writes(pair.b.replica, [pair.b.serial])
     pair.witness.set_reachable_from(pair.b)
     await wait_until(lambda: pair.b.replica.state is PairState.PSUE, what="B self-fences")
     pair.witness.set_reachable_from(pair.a, pair.b)
@@ -230,7 +231,7 @@ async def test_fenced_array_rejects_registrations(pair: ActiveActive) -> None:
     there = host(pair.b, "b", 0xB)
     pair.witness.set_reachable_from(pair.b)
     pair.wire.cut()
-    await wait_until(lambda: pair.b.replica.is_standalone, what="B takes over")
+    await wait_until(lambda: failover_state.is_standalone(pair.b.replica), what="B takes over")
     pair.witness.set_reachable_from(pair.a, pair.b)
     await wait_until(lambda: pair.a.replica.is_fenced, what="A self-fences")
     assert await here.register() == NOT_CURRENT

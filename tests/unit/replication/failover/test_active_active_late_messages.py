@@ -7,6 +7,7 @@ import pytest
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.standards.scsi_task import ScsiStatus
+from target.replication.replica import failover_state
 from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import block
 from tests.support.two_sites.hosts import execute, read, reserve, write
@@ -77,7 +78,7 @@ async def test_witness_reply_after_reconnect_is_ignored(pair: ActiveActive) -> N
 async def test_late_link_loss_notification_does_not_suspend_pair(pair: ActiveActive) -> None:
     """The notification is for the previous connection, and the peer has seen no link loss."""
     assert await write(pair.a, 1, "a")
-    await pair.b.replica.handle_link_loss("a frame of the connection before was lost")
+    await pair.b.replica.group.handle_link_loss(pair.b.replica, "a frame of the connection before was lost")
     assert await read(pair.b, 1) == "a"
     assert pair.a.replica.state is PairState.PAIR
 
@@ -178,7 +179,7 @@ async def test_winner_does_not_take_over_while_it_confirms_a_suspension(pair: Ac
     await pair.quiet()
     pair.wire.cut_at(lambda frame: frame.type is FrameType.ANSWER, delivered=True)
     pair.b.state_dir.running.set()
-    await wait_until(lambda: pair.a.replica.is_standalone, what="A continuing alone")
+    await wait_until(lambda: failover_state.is_standalone(pair.a.replica), what="A continuing alone")
     await pair.quiet()
     assert await write(pair.a, 1, "a") and not await write(pair.b, 1, "b")
 
@@ -195,7 +196,7 @@ async def test_fault_while_first_arbiter_is_saved_does_not_leave_peer_failover_r
             pair.a.state_dir.running.clear()
         if not is_fault_first:
             await pair.quiet()
-        suspending = asyncio.create_task(pair.a.replica.suspend("a read error"))
+        suspending = asyncio.create_task(pair.a.replica.group.suspend(pair.a.replica, "a read error"))
         await pair.quiet()
         pair.wire.cut_at(lambda frame: frame.type is FrameType.ANSWER and frame.epoch == 2, delivered=False)  # the vote
         pair.a.state_dir.running.set()
@@ -204,4 +205,4 @@ async def test_fault_while_first_arbiter_is_saved_does_not_leave_peer_failover_r
         pair.witness.set_reachable_from(pair.a, pair.b)
         await pair.quiet()
         await wait_until(lambda: not any(site.replica.group.is_partitioned for site in (pair.a, pair.b)))
-        assert [site.replica.is_standalone for site in (pair.a, pair.b)].count(True) == 1
+        assert [failover_state.is_standalone(site.replica) for site in (pair.a, pair.b)].count(True) == 1

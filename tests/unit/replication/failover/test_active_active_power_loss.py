@@ -10,6 +10,7 @@ from storage_model.pair.states import PairState, PairVerb
 from storage_model.protocol.link_frames import FrameType
 from storage_model.volume import DirectVolume, MediumFailure, VolumeError
 from target.replication.failover import monitor
+from target.replication.replica import failover_state, local_disk
 from target.replication.replica.save_state import MAX_SAVES_UNDER_LOAD
 from target.testing.harness.waiting import wait_until
 from tests.support.plain_write import submit_write
@@ -52,7 +53,7 @@ async def test_array_that_was_flushed_takes_over(pair: ActiveActive, host: str, 
     assert await write(getattr(pair, host), 1, "flushed")
     await getattr(pair, host).volume.flush()
     await blackout(pair, site)
-    await wait_until(lambda: site.replica.is_standalone, what="a takeover")
+    await wait_until(lambda: failover_state.is_standalone(site.replica), what="a takeover")
     assert await read(site, 1) == "flushed"
 
 
@@ -73,7 +74,7 @@ async def test_idle_pair_becomes_clean_without_a_host_flush(pair: ActiveActive) 
     await write_with_retry(pair, pair.a, 1, "idle")
     await wait_until(lambda: pair.a.disk.record.is_clean and pair.b.disk.record.is_clean, what="clean replicas")
     await blackout(pair, pair.b)
-    await wait_until(lambda: pair.b.replica.is_standalone, what="a takeover")
+    await wait_until(lambda: failover_state.is_standalone(pair.b.replica), what="a takeover")
     assert await read(pair.b, 1) == "idle"
 
 
@@ -101,7 +102,7 @@ async def test_flush_does_not_cover_a_write_that_was_in_flight_before_it(pair: A
 
 async def test_clean_array_repairs_the_peer_that_lost_writes(pair: ActiveActive) -> None:
     assert await write(pair.a, 1, "only at b")
-    await pair.b.replica.flush()
+    await local_disk.flush(pair.b.replica)
     await blackout(pair, pair.b)
     await power_on(pair, pair.a)
     await pair.connect()

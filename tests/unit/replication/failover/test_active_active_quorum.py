@@ -10,6 +10,7 @@ from storage_model.pair.timeouts import QUORUM_DEFENCE_SECONDS
 from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut, encode_claim
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
+from target.replication.replica import quorum_state
 from target.testing.harness.waiting import wait_until
 from tests.support.two_sites import array
 from tests.support.two_sites.array import Site
@@ -136,7 +137,9 @@ async def test_host_at_surviving_site_wins_at_its_first_attempt(pair: ActiveActi
     owner, other = sites(pair, names)
     assert await reserve(owner) and await write(owner, 1, "first")
     await owner.crash()
-    await wait_until(lambda: other.replica.quorum_owner is None, what="the release of the lost owner's reservation")
+    await wait_until(
+        lambda: quorum_state.get_owner(other.replica) is None, what="the release of the lost owner's reservation"
+    )
     assert await reserve(other) and await write(other, 1, "second")
     await owner.start()
     await pair.connect()

@@ -7,6 +7,7 @@ import pytest
 
 from storage_model.pair.states import PairState, PairVerb, Side
 from storage_model.standards.scsi_task import ScsiStatus
+from target.replication.replica import failover_state, quorum_state, record_changes
 from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import Site, block
 from tests.support.two_sites.hosts import read, reserve, write
@@ -24,7 +25,7 @@ async def take_over(pair: ActiveActive, site: Site) -> None:
     """Cut the link, let ``site`` take over, and wait until both arrays are in PSUE."""
     pair.witness.set_reachable_from(site)
     pair.wire.cut()
-    await wait_until(lambda: site.replica.is_standalone, what=f"array {site.name} takes over")
+    await wait_until(lambda: failover_state.is_standalone(site.replica), what=f"array {site.name} takes over")
     pair.witness.set_reachable_from(pair.a, pair.b)
     await wait_until(lambda: pair.a.replica.state is pair.b.replica.state is PairState.PSUE, what="PSUE at both arrays")
 
@@ -113,7 +114,10 @@ async def test_owner_changes_at_peer_do_not_undo_forced_takeover(quorum: ActiveA
     await quorum.b.do(PairVerb.TAKEOVER, force=True)
     assert await write(quorum.b, 0, "b")
     await quorum.connect()
-    assert quorum.b.replica.is_leader and quorum.a.replica.quorum_owner is quorum.b.replica.quorum_owner is None
+    assert (
+        quorum.b.replica.is_leader
+        and quorum_state.get_owner(quorum.a.replica) is quorum_state.get_owner(quorum.b.replica) is None
+    )
     assert await read(quorum.b, 0) == "b"
 
 
@@ -128,7 +132,7 @@ async def test_forced_takeover_reaches_witness_despite_later_reserve(quorum: Act
 
 async def test_disk_that_recovers_before_failover_keeps_later_writes(pair: ActiveActive) -> None:
     replica = pair.a.replica
-    await pair.b.replica.suspend("a fault")  # so that A suspends the pair before it hands over
+    await pair.b.replica.group.suspend(pair.b.replica, "a fault")  # so that A suspends the pair before it hands over
     async with replica.change_lock:  # delays the handover
         pair.a.disk.volume.fail("write")
         await write(pair.a, 1, "lost")
@@ -157,7 +161,7 @@ async def test_array_restored_to_a_split_does_not_adopt_in_sync(pair: ActiveActi
     await restored.disk.volume.write(len(block("")), block("old"))
     await restored.start()
     for site in (restored, intact):
-        await site.replica.save_quarantined({restored.serial})
+        await record_changes.save_quarantined(site.replica, {restored.serial})
     await pair.connect()
     await pair.until(PairState.PSUE)
     await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL if intact is pair.a else Side.S_VOL)

@@ -6,6 +6,7 @@ import pytest_asyncio
 
 from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.pair.timeouts import RESYNC_MIN_BACKOFF_SECONDS
+from target.replication.replica import divergence
 from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import Site, sleep
 from tests.support.two_sites.hosts import read, write
@@ -88,5 +89,5 @@ async def test_no_resync_overwrites_replica_that_is_unaware_of_takeover(pair: Ac
         assert await write(pair.a, 1, "a")
         await sleep(10 * RESYNC_MIN_BACKOFF_SECONDS)
         assert pair.b.replica.is_connected and not pair.b.replica.is_in_doubt
-    await wait_until(lambda: pair.b.replica.is_split_brain, what="a split brain")
+    await wait_until(lambda: divergence.is_split_brain(pair.b.replica), what="a split brain")
     assert pair.a.stored(1) == "a"

@@ -10,6 +10,7 @@ from storage_model.pair.states import PairRole, PairState, PairVerb, Refusal, Si
 from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_status import StatusFlag
 from target.replication.control import auto_resync
+from target.replication.replica import failover_state
 from target.testing.harness.waiting import wait_until
 from tests.support.health import health_text
 from tests.support.two_sites.array import Site
@@ -38,7 +39,7 @@ def health(site: Site) -> str:
 async def lose_tiebreak(pair: ActiveActive) -> None:
     """Let B take over, and restart A without the link, so that it finds the result at the witness."""
     await pair.a.crash()
-    await wait_until(lambda: pair.b.replica.is_standalone, what="the takeover at B")
+    await wait_until(lambda: failover_state.is_standalone(pair.b.replica), what="the takeover at B")
     await pair.a.start()
     await wait_until(lambda: pair.a.replica.is_fenced, what="A fenced")
 
@@ -169,6 +170,6 @@ async def test_forced_delete_during_a_handover_leaves_the_wwid_to_the_peer(
         await site.control.group.replicas.stop_mirroring(site.replica, "a fault")
     pair.wire.cut_at(is_type(FrameType.PROPOSE), delivered=True)
     assert await refusal(pair.a.do(PairVerb.HAND_OVER)) is Refusal.NO_VOTE
-    await wait_until(lambda: pair.b.replica.is_standalone, what="the commit at B")
+    await wait_until(lambda: failover_state.is_standalone(pair.b.replica), what="the commit at B")
     await pair.a.do(PairVerb.DELETE, force=True)
     assert pair.a.replica.wwid != pair.b.replica.wwid == WWID

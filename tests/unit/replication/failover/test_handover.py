@@ -10,6 +10,7 @@ from storage_model.pair.timeouts import DISK_FLUSH_TIMEOUT_TICKS
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
+from target.replication.replica import failover_state
 from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import Site
 from tests.support.two_sites.hosts import execute, read, write, write_with_retry
@@ -91,12 +92,12 @@ async def test_array_with_failed_disk_wins_tiebreak_only_if_peer_is_dead(
         await pair.b.crash()
     assert not await write(pair.a, 1, "failed")
     winner = pair.b if is_peer_alive else pair.a
-    await wait_until(lambda: winner.replica.is_standalone, what="the takeover")
+    await wait_until(lambda: failover_state.is_standalone(winner.replica), what="the takeover")
 
 
 async def test_handover_is_refused_without_the_peer_or_after_unmirrored_writes(pair: ActiveActive) -> None:
     pair.wire.cut()
-    await wait_until(lambda: pair.a.replica.is_standalone, what="the takeover")
+    await wait_until(lambda: failover_state.is_standalone(pair.a.replica), what="the takeover")
     assert await refusal(pair.a.do(PairVerb.HAND_OVER)) is Refusal.PEER_UNREACHABLE
     await write_with_retry(pair, pair.a, 1, "only at A")
     assert await refusal(pair.a.do(PairVerb.HAND_OVER)) is Refusal.SUSPENDED_BY_ERROR
@@ -120,7 +121,7 @@ async def test_flush_on_stalled_s_vol_times_out_after_the_pair_was_suspended(pai
     pair.b.disk.volume.hold("flush")
     flushing = asyncio.create_task(execute(pair.b, "35000000000000000000"))
     await pair.quiet()
-    await pair.b.replica.suspend("a fault")
+    await pair.b.replica.group.suspend(pair.b.replica, "a fault")
     for _ in range(DISK_FLUSH_TIMEOUT_TICKS + 1):
         pair.b.replica.watched_disk.tick()
     await flushing

@@ -9,6 +9,7 @@ import pytest
 
 from storage_model.pair.states import PairState
 from target.replication.failover.tiebreak import PartitionClaims
+from target.replication.replica import failover_state
 from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import sleep
 from tests.support.two_sites.pairs import ActiveActive
@@ -47,17 +48,17 @@ async def test_array_that_wins_one_pair_has_won_the_others_before_it_loses_the_w
     arrays.link.is_up = False
     arrays.witness.set_reachable_from(first.a)
     first.wire.cut()
-    await wait_until(lambda: first.a.replica.is_standalone, what="A's win")
+    await wait_until(lambda: failover_state.is_standalone(first.a.replica), what="A's win")
     arrays.witness.set_reachable_from(first.b)
     second.wire.cut()
     await wait_until(lambda: second.b.replica.state is PairState.PSUE, what="B's result")
-    assert not second.b.replica.is_standalone
-    await wait_until(lambda: second.a.replica.is_standalone, what="A's takeover of the second pair")
+    assert not failover_state.is_standalone(second.b.replica)
+    await wait_until(lambda: failover_state.is_standalone(second.a.replica), what="A's takeover of the second pair")
 
 
 async def test_tiebreak_of_one_pair_leaves_other_registers_unused_while_the_link_is_up(arrays: Arrays) -> None:
     first, _ = arrays.pairs
     arrays.witness.set_reachable_from(first.a)
     first.wire.cut()
-    await wait_until(lambda: first.a.replica.is_standalone, what="A's win")
+    await wait_until(lambda: failover_state.is_standalone(first.a.replica), what="A's win")
     assert list(arrays.witness.registers) == [first.a.replica.record.committed.arbiter]

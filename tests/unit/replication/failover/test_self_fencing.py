@@ -15,6 +15,7 @@ from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
 from target.replication.failover.self_fencing import SelfFencing
+from target.replication.replica import failover_state, peer_requests
 from target.runtime.state_watchdog import StateWatchdog
 from target.testing.harness.waiting import wait_until
 from tests.support.health import health_text, suggested_commands
@@ -138,7 +139,7 @@ async def test_isolated_array_resumes_if_its_peer_is_dead(pair: Watched) -> None
 
 async def test_change_in_memory_is_saved_before_the_array_reconnects(pair: Watched) -> None:
     break_state_directory(pair.b, "fails")
-    await pair.b.replica.suspend("a fault")
+    await pair.b.replica.group.suspend(pair.b.replica, "a fault")
     assert pair.b.disk.record.state is PairState.PAIR and not pair.wire.up
     pair.wire.connect = pair.quiet  # type: ignore[method-assign]  # keeps the link down
     repair_state_directory(pair.b)
@@ -182,10 +183,10 @@ async def test_s_vol_does_not_confirm_a_suspension_that_it_cannot_save() -> None
     """After a restart it would be failover-ready again, win the unused register, and serve old data."""
     async with active_active_pair() as pair:
         pair.b.state_dir.error = MediumFailure("EIO")
-        assert not await pair.a.replica.send_suspended()
-        assert not await pair.a.replica.send_suspended(), "the suspension is still in memory only"
+        assert not await peer_requests.send_suspended(pair.a.replica)
+        assert not await peer_requests.send_suspended(pair.a.replica), "the suspension is still in memory only"
         pair.b.state_dir.error = None
-        assert await pair.a.replica.send_suspended() and pair.b.disk.record.state is PairState.PSUE
+        assert await peer_requests.send_suspended(pair.a.replica) and pair.b.disk.record.state is PairState.PSUE
 
 
 async def test_first_unmirrored_write_fails_if_it_cannot_be_recorded() -> None:
@@ -193,7 +194,7 @@ async def test_first_unmirrored_write_fails_if_it_cannot_be_recorded() -> None:
     async with active_active_pair() as pair:
         assert await write(pair.a, 1, "mirrored")
         pair.wire.cut()
-        await wait_until(lambda: pair.a.replica.is_standalone, what="the takeover")
+        await wait_until(lambda: failover_state.is_standalone(pair.a.replica), what="the takeover")
         pair.a.state_dir.error = MediumFailure("EIO")
         assert not await write(pair.a, 1, "unmirrored")
 

@@ -10,6 +10,7 @@ from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_status import StatusFlag
 from storage_model.volume import Buffer, MediumFailure, NotReady, ReplicationRefused, VolumeError
 from target.replication.data_path.host_access import AccessCase, classify_access
+from target.replication.replica import local_disk
 from target.volumes.memory_volume import MemoryVolume
 from target.volumes.unflushed_writes import UnflushedWrites
 from tests.support.fake_disk import FakeDisk
@@ -103,7 +104,7 @@ FLUSH_TRIGGERS: dict[str, Callable[[LosingPair], Awaitable[object]]] = {
     "a bitmap checkpoint runs": lambda pair: pair.a.control.pair.p_vol.checkpoint(),
     "an operator splits the pair": lambda pair: refusal(pair.a.do(PairVerb.SPLIT)),
     "the bad array stops": lambda pair: next(
-        outcome(pair.site(name).replica.flush()) for name, volume in pair.volumes.items() if volume.bad
+        outcome(local_disk.flush(pair.site(name).replica)) for name, volume in pair.volumes.items() if volume.bad
     ),
 }
 
@@ -144,7 +145,7 @@ async def test_failed_flush_without_data_loss_suspends_pair_at_both_arrays(pair:
     await pair.mirror()
     await pair.a.volume.flush()
     pair.volumes[bad].bad = True
-    assert await outcome(pair.site(bad).replica.flush()) is MediumFailure
+    assert await outcome(local_disk.flush(pair.site(bad).replica)) is MediumFailure
     pair.volumes[bad].bad = False
     await pair.quiet()
     assert pair.a.replica.state is pair.b.replica.state is PairState.PSUE
@@ -267,7 +268,7 @@ async def test_unforced_resync_from_replica_with_unannounced_loss_suspends_pair(
     await pair.disconnect()
     await pair.connect()
     assert pair.a.replica.state is PairState.PSUE
-    pair.b.replica.send_status = lambda: None  # type: ignore[method-assign]
+    pair.b.replica.group.send_status = lambda: None  # type: ignore[method-assign]
     await pair.volumes["b"].write(0, block("not flushed"))
     pair.volumes["b"].bad = True
     assert await outcome(pair.b.volume.flush()) is MediumFailure
@@ -355,7 +356,7 @@ async def test_replica_recovers_when_lost_ranges_are_rewritten(pair: LosingPair,
         await pair.disconnect()
     await pair.volumes["a"].write(7 * BLOCK, block("again"))
     await pair.a.replica.dirty.mark_out_of_sync(range(1))
-    await pair.a.replica.flush()
+    await local_disk.flush(pair.a.replica)
     if disconnected:
         await pair.connect()
     await pair.quiet()
@@ -374,11 +375,11 @@ async def test_replica_that_loses_more_writes_during_recovery_stays_failed(pair:
     volume = pair.volumes["a"]
     await volume.write(7 * BLOCK, block("again"))
     async with replica.saving.lock:
-        healing = asyncio.create_task(replica.flush())
+        healing = asyncio.create_task(local_disk.flush(replica))
         await pair.quiet()
         await volume.write(0, block("another one"))
         volume.bad = True
-        losing_more = asyncio.create_task(outcome(replica.flush()))
+        losing_more = asyncio.create_task(outcome(local_disk.flush(replica)))
         await pair.quiet()
         volume.bad = False
     await healing
@@ -394,13 +395,13 @@ async def test_loss_before_restart_is_not_repaired_by_later_writes(pair: LosingP
     await pair.a.crash()
     pair.volumes["a"].clear_lost_writes()
     await pair.a.start()
-    await pair.a.replica.flush()
+    await local_disk.flush(pair.a.replica)
     pair.volumes["a"].bad = True
     await pair.volumes["a"].write(0, block("another one"))
-    assert await outcome(pair.a.replica.flush()) is MediumFailure
+    assert await outcome(local_disk.flush(pair.a.replica)) is MediumFailure
     pair.volumes["a"].bad = False
     await pair.volumes["a"].write(0, block("another one"))
-    await pair.a.replica.flush()
+    await local_disk.flush(pair.a.replica)
     assert pair.a.replica.record.disk_failed == (pair.a.serial,)
 
 

@@ -4,6 +4,7 @@ import ast
 from pathlib import Path
 
 import target
+from target.replication.replica.replica import Replica
 
 TARGET = Path(target.__file__).parent
 
@@ -16,6 +17,10 @@ def assigned_attributes(path: Path) -> set[str]:
 
 def test_replica_has_at_most_30_attributes() -> None:
     assert 0 < len(assigned_attributes(TARGET / "replication" / "replica" / "replica.py")) <= 30
+
+
+def test_replica_has_at_most_30_methods() -> None:
+    assert len([member for member in vars(Replica).values() if callable(member) or isinstance(member, property)]) <= 30
 
 
 def test_other_modules_change_a_replica_through_methods() -> None:

@@ -26,6 +26,7 @@ from target.management.pair_control import steps
 from target.management.pair_control.access import Reporter
 from target.management.pair_control.display import PairUnit
 from target.management.pair_control.exit_codes import EX_VOLCUR, OK
+from target.replication.replica import record_changes
 from target.replication.replica.replica import Replica
 from target.replication.replica.throttle import CopyControl
 from target.replication.resync.copy_task import CopyTask
@@ -321,7 +322,7 @@ async def test_commit_does_not_wait_for_a_stalled_side_file(sites: Sites, monkey
 
 async def test_image_of_a_disk_that_has_lost_writes_is_dropped(interrupted: Sites) -> None:
     b = interrupted.b
-    await b.members["log"].replica.save_lost_writes([b.serial])
+    await record_changes.save_lost_writes(b.members["log"].replica, [b.serial])
     assert await refusal(b.do(PairVerb.TAKEOVER)) is Refusal.STALE
     await interrupted.quiet()
     assert (image_states(b), snapshot_numbers(b)) == (both(ImageState.DROPPED), set())

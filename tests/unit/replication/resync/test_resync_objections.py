@@ -6,6 +6,7 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairState, Refusal
 from storage_model.protocol.link_frames import PeerStatusFlag
 from target.replication.control.pair import find_resync_objection
+from target.replication.replica import record_changes
 from tests.support.two_sites.array import BLOCK, block
 from tests.support.two_sites.pairs import Pair
 
@@ -21,7 +22,7 @@ async def test_claim_that_overwrites_a_mismatch_keeps_it_in_a_snapshot(
         await pair.arm()
         await pair.b.disk.volume.write(LBA * BLOCK, block("right"))
         for replica in pair.replicas:
-            await replica.save_mismatches(lambda record: ((LBA * BLOCK, LBA * BLOCK + REGION_BYTES),))
+            await record_changes.save_mismatches(replica, lambda record: ((LBA * BLOCK, LBA * BLOCK + REGION_BYTES),))
         assert await pair.a.write(written_lba, "since the split")
         await pair.site(claimant).claim()
         await pair.until(PairState.PAIR)

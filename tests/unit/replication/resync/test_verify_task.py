@@ -14,6 +14,8 @@ from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import VerifyState
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Extent
+from target.replication.replica import record_changes
+from target.replication.replica.replica import Replica
 from target.replication.replica.throttle import Throttle
 from target.replication.resync.copy_task import CHUNK_REGIONS, MAX_COMPARISONS_IN_FLIGHT
 from target.replication.resync.verify_task import PIECE_REGIONS
@@ -153,13 +155,14 @@ async def test_resync_of_a_mismatch_that_a_host_has_written_needs_an_operator(is
 async def test_crash_after_a_verify_under_load_leaves_the_mismatch_alone(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    save_mismatches = pair.a.replica.save_mismatches
+    save_mismatches = record_changes.save_mismatches
 
-    async def write_and_save(compute: Callable[[PairRecord], Extents]) -> None:
-        assert await pair.a.write(PIECE_REGIONS * PER_REGION, "activates the extent")
-        await save_mismatches(compute)
+    async def write_and_save(replica: Replica, compute: Callable[[PairRecord], Extents], **options: bool) -> None:
+        if replica is pair.a.replica:
+            assert await pair.a.write(PIECE_REGIONS * PER_REGION, "activates the extent")
+        await save_mismatches(replica, compute, **options)
 
-    monkeypatch.setattr(pair.a.replica, "save_mismatches", write_and_save)
+    monkeypatch.setattr(record_changes, "save_mismatches", write_and_save)
     await find_mismatch(pair)
     await pair.a.crash()
     await pair.a.start()
