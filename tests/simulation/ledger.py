@@ -104,9 +104,11 @@ class Ledger:
             self._journal.violated(f"{pair}: array {serial} rolled back to epoch {record.committed.epoch}")
         self._records[pair, serial] = record
         if record.committed.epoch > before.committed.epoch:
-            if self._is_forced(serial, pair, record.committed):
+            if self._is_lone_race(serial, pair, before, record):  # first, because it must not use up a takeover
+                self._go_alone(serial, pair, record.committed)
+            elif self._is_forced(serial, pair, record.committed):
                 self._force(serial, pair, before, record)
-            elif self._is_deletion(serial, pair, record.committed) or self._is_lone_race(serial, pair, before, record):
+            elif self._is_deletion(serial, pair, record.committed):
                 self._go_alone(serial, pair, record.committed)
         self._join(pair)
         self._votes_of(serial, pair, record)
@@ -142,6 +144,9 @@ class Ledger:
 
     def _is_lone_race(self, serial: str, pair: str, before: PairRecord, record: PairRecord) -> bool:
         """Return True if an array that has taken over changes only the owner or the arming of its quorum disk."""
+        if record.forced_at != before.forced_at:
+            return False
+
         old = before.committed
         new = record.committed
         has_taken_over = bool(old.superseded) and old.p_serial == serial

@@ -374,6 +374,25 @@ def test_two_forced_epochs_at_one_array_are_not_a_split_brain() -> None:
     assert sorted(there.seen) == [7] and here.anything
 
 
+def test_each_forced_takeover_needs_a_request_and_a_lone_arming_uses_up_none() -> None:
+    journal = Journal()
+    ledger = Ledger(journal, ("1", "2"), (DATA,))
+
+    def commit_alone(epoch: int, *, forced_at: int, should_arm: bool) -> None:
+        value = PairEpoch(epoch, "2", PairState.PSUE, superseded="1", should_arm=should_arm)
+        ledger.saved("2", DATA, PairRecord(value, value.state, was_in_sync=True, forced_at=forced_at))
+
+    ledger.forced(DATA, "2", incomplete=True)
+    commit_alone(1, forced_at=10, should_arm=False)
+    ledger.forced(DATA, "2")
+    commit_alone(2, forced_at=10, should_arm=True)
+    commit_alone(3, forced_at=20, should_arm=True)
+    assert not journal.violations
+
+    commit_alone(4, forced_at=30, should_arm=False)
+    assert "epoch 4 without the peer's vote" in journal.violations[0]
+
+
 def digest_in_subprocess(seed: int, hash_seed: int) -> str:
     command = [sys.executable, "-m", "tests.simulation", "--seed", str(seed)]
     environment = os.environ | {"PYTHONHASHSEED": str(hash_seed)}
