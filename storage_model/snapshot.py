@@ -9,6 +9,10 @@ from storage_model.pair.extents import Extents
 
 MAX_SNAPSHOTS = 64
 """The limit for the snapshots that operators take of one volume."""
+BATCH_REGIONS = 32
+"""The most regions (2 MiB) that one request to a vault reads, writes or hashes."""
+MAX_SCAN_REGIONS = 1 << 18
+"""The most regions (16 GiB) that one request to a vault searches for holes."""
 MAX_RETAINED_SNAPSHOTS = 500
 """The most snapshots of one volume that a schedule or a vault's retention can keep besides those."""
 RESYNC_IMAGE_NAME = "resync-image"

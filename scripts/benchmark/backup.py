@@ -25,11 +25,12 @@ from scripts.harness.managed_sites import ManagedSite
 from storage_model.options.sizes import format_bytes, parse_size
 from storage_model.options.token import VaultToken
 from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.snapshot import BATCH_REGIONS
 from target.backup.data_path.images import VaultImage
 from target.backup.data_path.transport import VaultClient
-from target.backup.model.protocol import BATCH_REGIONS, BEGIN, COMMIT, BeginRequest, PointRequest, VolumeShape
+from target.backup.model.protocol import BEGIN, COMMIT, BeginRequest, PointRequest, VolumeShape
 from target.backup.vault.packs import MAX_CACHED_NODES
-from target.management.setup import commands
+from target.backup.vault.setup import init_vault
 from target.management.setup.options import VAULT_PORT
 from target.testing.harness.processes import running
 
@@ -189,7 +190,7 @@ async def _run(directory: Path, size_bytes: int, experiments: list[str]) -> None
     vault = ManagedSite(directory, "oslo", host=_NEAR)
     await _start_long_link(VAULT_PORT)
     source.init()
-    token = VaultToken.decode(commands.init_vault(vault.state, vault.options, None, "100")["vault_token"])
+    token = VaultToken.decode(init_vault(vault.state, vault.options, None, "100")["vault_token"])
     async with running(source), running(vault):
         bench = _Bench(directory, await Programs.build(directory), source, vault, token, size_bytes)
         for name in experiments:

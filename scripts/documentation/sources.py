@@ -10,6 +10,7 @@ from pathlib import Path
 
 from scripts.documentation.http_reference import render_http_reference
 from scripts.documentation.navigation import Navigation
+from target.assembly.command_table import COMMANDS
 from target.management.services.api.openapi import encode_openapi
 from target.testing.harness.processes import ROOT
 
@@ -24,8 +25,8 @@ def write_sources(tree: Path, navigation: Navigation) -> None:
     for page in navigation.pages:
         _write(tree / page.relative_to(ROOT), page.read_text() + _render_navigation(navigation, page))
     _write(tree / "reference/python.rst", Path(__file__).with_name("python_reference.rst").read_text())
-    _write(tree / "reference/openapi.json", encode_openapi().decode())
-    _write(tree / "reference/http.md", render_http_reference(json.loads(encode_openapi())))
+    _write(tree / "reference/openapi.json", encode_openapi(COMMANDS.values()).decode())
+    _write(tree / "reference/http.md", render_http_reference(json.loads(encode_openapi(COMMANDS.values()))))
     for page in navigation.pages:
         for link in _RELATIVE_LINK.findall(page.read_text()):
             path = (page.parent / link).resolve()

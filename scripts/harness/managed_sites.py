@@ -12,6 +12,7 @@ from storage_model.options.address import Address
 from storage_model.options.token import JoinToken
 from target.api.commands.witness import WitnessSettings
 from target.api.protocol import JsonObject
+from target.backup.vault.setup import init_vault
 from target.emulator.faults.proxy import LinkProxy
 from target.management.setup import commands
 from target.testing.harness.arrays import NamedTarget
@@ -63,7 +64,7 @@ class ManagedSite(SiteProcess):
 
     def init_vault(self, keep: str | None) -> str:
         """Do the work of ``pairvol init --vault`` in this process, and return the vault's token."""
-        self.settings = commands.init_vault(self.state, self.options, free_port(), keep)
+        self.settings = init_vault(self.state, self.options, free_port(), keep)
         return str(self.settings["vault_token"])
 
     async def join(self, token: str) -> JsonObject:

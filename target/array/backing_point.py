@@ -4,9 +4,8 @@ from storage_model.errors import UserError
 from storage_model.volume import NotReady, VolumeError
 from target.array.backends import Backend
 from target.array.storage import Storage
-from target.backup.data_path.images import VaultImage
 from target.configuration.volumes import Pending, PointUse, VolumeConfig
-from target.snapshots.backed_volume import BackedVolume
+from target.snapshots.backed_volume import BackedVolume, BackingPoint
 from target.snapshots.copy_on_write import measure_map
 
 
@@ -18,10 +17,10 @@ async def open_backed_volume(storage: Storage, config: VolumeConfig, backend: Ba
     point = config.source_point
     assert point is not None
 
-    def open_point() -> VaultImage:
+    def open_point() -> BackingPoint:
         if storage.vault is None:
             raise NotReady(f"the vault with {point.describe()} has not started")
-        return VaultImage(storage.vault, point.backup, point.id, point.volume)
+        return storage.vault.open_point(point)
 
     is_limited = point.use is PointUse.DRILL and backend.regular_file is not None
     space = backend.side_files if is_limited else None

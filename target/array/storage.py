@@ -2,21 +2,21 @@
 
 import asyncio
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING, Protocol
 
 from storage_model.errors import UserError
 from storage_model.pair.dirty_bitmap import DirtyBitmap
 from storage_model.volume import Volume
 from target.array.backends import Backend, create_image, open_backend
-from target.backup.model.protocol import VaultAccess
 from target.configuration.array_identity import choose_serial
 from target.configuration.config import ArrayConfig
 from target.configuration.volume_files import base_directory
-from target.configuration.volumes import VolumeConfig
+from target.configuration.volumes import SourcePoint, VolumeConfig
 from target.snapshots.file_store import SideFileDirectory, TemporarySideFiles, directory_beside
 from target.snapshots.interfaces import SideFileStore
 from target.snapshots.memory_store import MemorySideFiles
@@ -40,6 +40,19 @@ from target.volumes.store_access import CHANGE_TIMEOUT_SECONDS, access_store
 from target.volumes.unflushed_writes import merge_ranges
 from target.volumes.volume_identity import write_volume_id
 
+if TYPE_CHECKING:
+    from target.snapshots.backed_volume import BackingPoint
+
+
+class LocalVault(Protocol):
+    """The recovery points from which promoted volumes read."""
+
+    def open_point(self, point: SourcePoint) -> "BackingPoint": ...
+
+    async def list_damage(self, point: SourcePoint) -> Sequence[tuple[int, int]] | None:
+        """Return the offset and the length in bytes of each lost range, or None if the whole point is missing."""
+        ...
+
 
 class Storage:
     """The only way in which an array reaches its disks. The simulator and ``--check`` substitute subclasses.
@@ -60,7 +73,7 @@ class Storage:
         for pair in metadata.load_known_pairs().values():  # its record says whether the replica has lost writes
             self.lost_writes.forget(pair.parameters.volume)
         self.sanitize = SanitizeStore(metadata, config.background_rate)
-        self.vault: VaultAccess | None = None
+        self.vault: LocalVault | None = None
         """The array's own vault, from which promoted volumes read, once that has started."""
         self._directory = directory
 

@@ -2,14 +2,7 @@
 
 from typing import Any, TypeVar
 
-from target.api.protocol import command_path
-from target.backup.commands import restore as backup_restore
-from target.backup.commands import schedules, stored_points, vault_policy
-from target.backup.restore import damaged_volumes
-from target.backup.restore import in_place as backup_in_place
-from target.backup.restore import new_volumes as restored_volumes
-from target.backup.source import linked_trackers as backup_tracking
-from target.backup.vault import flatten
+from target.backup.commands.table import BACKUP_MODULES
 from target.management.commands import (
     api_access,
     array_pairs,
@@ -24,13 +17,14 @@ from target.management.commands import (
     reattach,
     restore,
     site,
+    snapshot_schedules,
     snapshots,
     witness,
 )
 from target.management.commands.volume import accept, add, facts, grow, image_import, move, remove
 from target.management.commands.volume import set as volume_set
 from target.management.execution import context
-from target.management.execution.context import CommandHandler, Intent, Operation, Step
+from target.management.execution.context import CommandHandler, Handlers, Intent, Operation, Step
 
 _OperationT = TypeVar("_OperationT", bound=Operation | Intent[Any])
 _MODULES = (
@@ -38,15 +32,10 @@ _MODULES = (
     add,
     api_access,
     image_import,
-    backup_in_place,
-    backup_restore,
-    backup_tracking,
-    damaged_volumes,
     configuration,
     context,
     exports,
     facts,
-    flatten,
     credentials,
     grow,
     hosts,
@@ -60,13 +49,11 @@ _MODULES = (
     volume_set,
     move,
     restore,
-    restored_volumes,
-    schedules,
+    snapshot_schedules,
     site,
     snapshots,
-    stored_points,
-    vault_policy,
     witness,
+    *BACKUP_MODULES,
 )
 """The modules that define functions with ``@handles``, ``@step`` or ``@intent``."""
 
@@ -81,6 +68,6 @@ def _collect(kind: type[_OperationT]) -> dict[str, _OperationT]:
 
 
 COMMANDS: dict[str, CommandHandler[Any, Any]] = _collect(CommandHandler)
-COMMANDS_BY_PATH = {command_path(name): command for name, command in COMMANDS.items()}
 PEER_STEPS: dict[str, Step[Any, Any]] = _collect(Step)
 INTENTS: dict[str, Intent[Any]] = _collect(Intent)
+HANDLERS = Handlers(COMMANDS, PEER_STEPS, INTENTS)

@@ -6,7 +6,7 @@ schedules, the join listener and the web UI. Signals and the tuning of the proce
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from importlib import import_module
@@ -18,6 +18,9 @@ from target.array.reload import Reloader
 from target.assembly.config_source import ConfigSource
 from target.configuration.config import ArrayConfig
 from target.emulator.control.testbed import Testbed
+from target.management.execution.backups import Backups
+from target.management.execution.context import Context, Handlers
+from target.management.reconcile.shared_catalog import SharedCatalog
 from target.management.services.command_service import ManagementService
 from target.management.services.web_ui import serving_web_ui
 from target.runtime.background_tasks import RunningTasks
@@ -25,6 +28,7 @@ from target.runtime.background_tasks import RunningTasks
 DEFERRED_MODULES = (
     "target.ceph.gateway_unit",
     "target.ceph.rbd_pool",
+    "target.management.execution.scheduler",
     "target.management.reconcile.reconciler",
     "target.management.services.api.server",
     "target.management.services.join_service",
@@ -75,7 +79,7 @@ async def running_array(
     if source.config_file or config.state_dir:
         import_deferred_modules()
     running = _open(source, config) if testbed is None else _open_on_testbed(source, config, testbed)
-    management = ManagementService(running.array, running.reloader)
+    management = create_management(running.array, running.reloader)
     await running.array.start(management.execute_call)
     async with AsyncExitStack() as services:
         services.push_async_callback(lambda: running.array.stop(gracefully=running.stops_gracefully))
@@ -96,6 +100,22 @@ async def running_array(
         await services.enter_async_context(_serve_joins(management, config))
         await services.enter_async_context(serving_web_ui(management.new_context("the web UI")))
         yield running
+
+
+def create_management(array: Array, reloader: Reloader) -> ManagementService:
+    """Return the management service with all commands and with backups. Raises UserError."""
+
+    def load_handlers() -> Handlers:
+        from target.assembly.command_table import HANDLERS  # see import_deferred_modules
+
+        return HANDLERS
+
+    def create_backups(catalog: SharedCatalog, new_context: Callable[[str], Context]) -> Backups:
+        from target.backup.service import BackupService  # see import_deferred_modules
+
+        return BackupService(array, reloader, catalog, new_context)
+
+    return ManagementService(array, reloader, load_handlers, create_backups)
 
 
 def _open(source: ConfigSource, config: ArrayConfig) -> RunningArray:

@@ -10,10 +10,11 @@ completes. A flush or a FUA write therefore concerns only the store, and the reg
 from asyncio import create_task, gather, shield
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import cast
+from typing import Protocol, cast
 
 from storage_model.errors import ErrorCode, UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
+from storage_model.snapshot import BATCH_REGIONS, MAX_SCAN_REGIONS
 from storage_model.volume import (
     AtomicVolume,
     BatchVolume,
@@ -29,8 +30,6 @@ from storage_model.volume import (
     Volume,
     Writes,
 )
-from target.backup.data_path.images import Image
-from target.backup.model.protocol import BATCH_REGIONS, MAX_SCAN_REGIONS
 from target.runtime.background_tasks import RunningTasks
 from target.snapshots.copy_on_write import CopyOnWrite
 from target.snapshots.interfaces import SideFileStore
@@ -38,6 +37,18 @@ from target.snapshots.side_file import count_regions
 from target.volumes.zeroing import write_zeros
 
 _MAGIC = b"PVBACK01"
+
+
+class BackingPoint(Protocol):
+    """One volume of a recovery point, in whole regions. The methods raise UserError or VolumeError."""
+
+    async def scan(self, regions: range) -> list[tuple[int, int]]:
+        """Return the first region and the end of each run that may have data, for up to ``MAX_SCAN_REGIONS``."""
+        ...
+
+    async def read(self, regions: list[int]) -> bytes:
+        """Return the data of up to ``BATCH_REGIONS``. The code of the error for lost data is DAMAGED."""
+        ...
 
 
 class PointDamaged(MediumFailure):
@@ -57,7 +68,7 @@ class BackedVolume(CopyOnWrite):
         map_file: Volume,
         identity: str,
         point_bytes: int,
-        open_point: Callable[[], Image],
+        open_point: Callable[[], BackingPoint],
         space_limit: SideFileStore | None,
     ) -> None:
         super().__init__(_MAGIC + identity.encode(), point_bytes)

@@ -10,6 +10,7 @@ from typing import Self
 from unittest.mock import patch
 
 from scripts.harness.managed_sites import ManagedSite
+from target.backup.vault.setup import init_vault
 from target.management.setup import commands
 from target.management.setup.site_directory import SiteDirectory
 from target.testing.harness.arrays import NamedTarget
@@ -172,7 +173,7 @@ class ProcessShop(Shop):
         for site in (self.berlin, self.paris, self.oslo):
             self.cleanup.push_async_callback(self._end, site)
         oslo = self.oslo
-        oslo.settings = commands.init_vault(oslo.state, oslo.options, free_port(), None)
+        oslo.settings = init_vault(oslo.state, oslo.options, free_port(), None)
         self.token = oslo.settings["vault_token"]
         await oslo.start()
         if self.kind in PAIRED:

@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from scripts.harness.managed_sites import ManagedSite
-from target.backup.source.job import TICK_SECONDS
+from target.management.execution.scheduled_job import TICK_SECONDS
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import WaitTimeout, wait_until
 from tests.matrix.advice import has_option, is_success, recover, run_confirmed

@@ -24,6 +24,7 @@ from msgspec import inspect
 from storage_model.formats import Message, Stored, _Required, encode_json
 from storage_model.protocol.hello_frames import VERSIONS
 from target.api.protocol import API_VERSION
+from target.assembly.command_table import COMMANDS
 from target.backup.model import records
 from target.ceph.record import FORMAT_VERSION
 from target.configuration.schema import Table
@@ -71,7 +72,7 @@ _OPEN_ENUMS = frozenset({"target.api.health_report.Kind"})
 @cache
 def describe_formats() -> dict[str, Fact]:
     """Return the facts of all areas, by line, in order."""
-    lines = describe_api(json.loads(encode_openapi()))
+    lines = describe_api(json.loads(encode_openapi(COMMANDS.values())))
     for module, tree in _load_modules():
         for name, value in _list_declarations(module, tree) if _find_areas(module.__name__) else ():
             areas = _find_areas(f"{module.__name__}.{name}")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.pair.dirty_bitmap import REGION_BYTES
-from target.management.setup import commands
+from target.backup.vault.setup import init_vault
 from target.testing.harness.waiting import wait_until
 from tests.support.backups import RARELY, using
 from tests.support.hand_written_sites import write_cdb
@@ -45,7 +45,7 @@ async def populate_backups(rome: ManagedSite, oslo: ManagedSite) -> None:
         return bool((await rome.manage(command))["schedules"][0]["newest_at"])
 
     rome.init()
-    token = commands.init_vault(oslo.state, oslo.options, WITNESS_PORT, "400s")["vault_token"]
+    token = init_vault(oslo.state, oslo.options, WITNESS_PORT, "400s")["vault_token"]
     for site in (oslo, rome):
         await site.start()
     await rome.manage("volume add", name="db", size=str(len(FIRST)))

@@ -6,6 +6,7 @@ from collections.abc import Callable
 import pytest
 
 from target.api.protocol import JSON_TYPE, JsonObject
+from target.assembly.command_table import COMMANDS
 from target.management.services.api.openapi import encode_openapi
 from tests.upgrade.api_format import describe_api
 from tests.upgrade.formats import find_changes
@@ -50,7 +51,7 @@ INCOMPATIBLE: dict[str, Callable[[JsonObject], object]] = {
 
 @pytest.mark.parametrize("change", COMPATIBLE | INCOMPATIBLE)
 def test_only_a_change_that_can_break_a_client_is_reported(change: str) -> None:
-    document = json.loads(encode_openapi())
+    document = json.loads(encode_openapi(COMMANDS.values()))
     frozen = describe_api(document)
     (COMPATIBLE | INCOMPATIBLE)[change](document)
     assert bool(find_changes(frozen, describe_api(document), "api")) == (change in INCOMPATIBLE)

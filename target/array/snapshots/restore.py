@@ -24,6 +24,7 @@ from storage_model.volume import VolumeError
 from target.api.progress import Progress
 from target.array.snapshots.sources import (
     ListChanges,
+    RemoteSource,
     RestoreProgress,
     RestoreSource,
     RestoreSubject,
@@ -37,7 +38,6 @@ from target.volumes.volume_identity import generate_volume_id
 
 if TYPE_CHECKING:
     from target.array.snapshots.pairs import RestoredPairs
-    from target.backup.restore.point_source import PointSource
     from target.replication.control.control import PairControl
 
 log = logging.getLogger("pairvol.snapshot")
@@ -109,7 +109,7 @@ class Restores:
             self._start_task(Restore(source), partial(self._restore, source, prepare, keeps_wwids))
         return self.running[source.key]
 
-    async def hold(self, source: PointSource, *, may_lapse: Collection[str]) -> None:
+    async def hold(self, source: RemoteSource, *, may_lapse: Collection[str]) -> None:
         """Durably keep hosts from the volumes of ``source``, which may be offline, until its restore has ended.
 
         :meth:`release` can undo this for the replicas ``may_lapse``, which need a takeover. Any others are suspended

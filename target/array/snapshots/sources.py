@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TypeAlias
 
@@ -86,6 +86,14 @@ class RestoreSource(RestoreSubject):
     @abstractmethod
     async def write_back(self, progress: RestoreProgress) -> None:
         """Durably make the volumes equal to the source. Repeating this is harmless."""
+
+
+class RemoteSource(RestoreSource):
+    """A source that does not depend on the volumes' stores, and so can restore volumes that are offline."""
+
+    @abstractmethod
+    async def hold(self, lapsing: Collection[str]) -> None:
+        """Store the restore before any other step. It can still be withdrawn for the volumes ``lapsing``."""
 
 
 class SnapshotSource(RestoreSource):

@@ -5,7 +5,7 @@ from dataclasses import replace
 from functools import partial
 
 from storage_model.errors import UserError
-from target.backup.commands.schedules import check_backup_name, connect, explain_no_backup, require_vault
+from target.backup.lookup import check_backup_name, connect, explain_no_backup, require_vault
 from target.backup.model.protocol import RecoveryPoint, VaultAccess
 from target.backup.model.requests import (
     BACKUP_PROMOTE,

@@ -8,9 +8,9 @@ from contextlib import ExitStack
 from storage_model.errors import UserError
 from target.api.plan import Loss, LossKind, Plan
 from target.api.progress import Progress
-from target.backup.commands.schedules import connect, explain_no_backup, require_vault
 from target.backup.data_path.copier import Copier
 from target.backup.data_path.transfer import verify_points
+from target.backup.lookup import connect, explain_no_backup, require_vault
 from target.backup.model.protocol import LIST, ListRequest, RecoveryPoint, VaultAccess
 from target.backup.model.requests import (
     BACKUP_DELETE,
@@ -21,6 +21,7 @@ from target.backup.model.requests import (
     DeleteResult,
 )
 from target.backup.restore.recovery_points import describe_point, list_named, select_point, select_volumes
+from target.backup.service import get_backups
 from target.backup.vault.vault import Vault
 from target.management.commands.snapshots import report_while
 from target.management.execution.context import Context, handles
@@ -39,7 +40,7 @@ async def verify_backups(context: Context, request: BackupListRequest) -> Backup
         verified: list[RecoveryPoint] = []
         for vault, points in backups:
             verified += await _verify(context, vault, points)
-    jobs = context.scheduler.list_backups()
+    jobs = get_backups(context).list_jobs()
     for job in [jobs[name] for name in {each.name for each in verified} if name in jobs]:
         await job.refresh_damage()
     context.scheduler.update()

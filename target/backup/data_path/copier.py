@@ -13,8 +13,8 @@ from itertools import islice
 
 from storage_model.pair.digests import compute_digests
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
+from storage_model.snapshot import BATCH_REGIONS, MAX_SCAN_REGIONS
 from target.backup.data_path.images import Image, SourceImage
-from target.backup.model.protocol import BATCH_REGIONS, MAX_SCAN_REGIONS
 from target.replication.replica.throttle import RateMeter, Throttle
 from target.runtime.background_tasks import Offload
 from target.runtime.pacer import PacedJob

@@ -9,9 +9,9 @@ from typing import Protocol
 from storage_model.errors import ErrorCode, UserError
 from storage_model.pair.digests import compute_digests
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
+from storage_model.snapshot import BATCH_REGIONS
 from storage_model.volume import Buffer, Extent, MediumFailure
 from target.backup.model.protocol import (
-    BATCH_REGIONS,
     HASH,
     MAX_UNREADABLE_REGIONS,
     READ,

@@ -21,7 +21,7 @@ from functools import partial
 
 from storage_model.errors import ErrorCode, UserError
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
-from storage_model.snapshot import TRANSFER_NAME, SnapshotKind, SnapshotState
+from storage_model.snapshot import MAX_SCAN_REGIONS, TRANSFER_NAME, SnapshotKind, SnapshotState
 from target.api.plan import LossKind, format_accept
 from target.backup.data_path.copier import Copier, select_all
 from target.backup.data_path.images import SalvagedImage, SalvagedSnapshotImage, VaultImage, VolumeImage
@@ -38,7 +38,6 @@ from target.backup.model.protocol import (
     COMMIT,
     LEASE,
     LIST,
-    MAX_SCAN_REGIONS,
     SCAN,
     VERIFY,
     BeginRequest,

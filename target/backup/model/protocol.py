@@ -11,14 +11,11 @@ from msgspec import Meta, field
 
 from storage_model.formats import Message, Unsigned
 from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.snapshot import BATCH_REGIONS, MAX_SCAN_REGIONS
 from target.api.command import CommandSpec, Request, RequestT, ResultT
 from target.api.commands.schedule import NewerPoint, Promotion
 from target.catalog.settings import Mode, Reads
 
-BATCH_REGIONS = 32
-"""The most regions (2 MiB) that one request reads, writes or hashes."""
-MAX_SCAN_REGIONS = 1 << 18
-"""The most regions (16 GiB) that one request searches for holes."""
 MAX_UNREADABLE_REGIONS = 1024
 """The most regions (64 MiB) of a volume that a backup lists as missing."""
 MAX_VOLUME_BYTES = 1 << 46

@@ -29,11 +29,11 @@ from target.api.plan import Loss, LossKind, Plan, SpaceNeed
 from target.api.progress import Progress
 from target.array.array import Array
 from target.array.snapshots.sources import SnapshotSource, UnfinishedPoint, list_unfinished
-from target.backup.commands.schedules import connect
 from target.backup.data_path.copier import Copier, measure_data
 from target.backup.data_path.images import VaultImage, VolumeImage
 from target.backup.data_path.overwrite import measure_point_restore
 from target.backup.data_path.transfer import explain_damage
+from target.backup.lookup import connect
 from target.backup.model.protocol import LIST, ListRequest, RecoveryPoint, VaultAccess, VolumeShape
 from target.backup.model.requests import BackupRestoreRequest, BackupRestoreResult
 from target.backup.restore.damaged_volumes import (
@@ -53,6 +53,7 @@ from target.backup.restore.recovery_points import (
     select_volumes,
     verify_with_progress,
 )
+from target.backup.service import get_backups
 from target.backup.source.newer_backups import plan_beside_promotion
 from target.configuration.site_record import Store
 from target.configuration.volumes import VolumeConfig
@@ -154,7 +155,7 @@ async def _presume_forgotten_hosts(
     array = context.array
     points = (await vault.call(LIST, ListRequest(point.name))).points
     scope = point.name.partition("@")[0]  # without the vault's name for the source
-    if context.scheduler.is_rolled_back(scope, points):
+    if get_backups(context).is_rolled_back(scope, points):
         for name in names:
             if (unit := array.units.get(array.volumes.groups.members[name].lun)) is not None:
                 array.server.presume_attached(unit)

@@ -27,11 +27,11 @@ from target.api.command import Request
 from target.api.commands.volumes import VolumeResult
 from target.api.plan import Loss, LossKind, Plan, SpaceNeed
 from target.array.served_volume import ServedVolume
-from target.backup.commands.schedules import connect, require_vault
 from target.backup.data_path.copier import measure_data
 from target.backup.data_path.images import VaultImage, VolumeImage
 from target.backup.data_path.transfer import name_point
 from target.backup.data_path.transport import VaultClient
+from target.backup.lookup import connect, require_vault
 from target.backup.model.protocol import LEASE, LIST, ListRequest, PointRequest, RecoveryPoint, VaultAccess, VolumeShape
 from target.backup.model.requests import BackupRestoreResult, PromoteRequest
 from target.backup.restore.recovery_points import (

@@ -20,7 +20,7 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.snapshot import PointRestore, SnapshotKind
 from storage_model.volume import MediumFailure, VolumeError
 from target.array.served_volume import ServedVolume
-from target.array.snapshots.sources import ListChanges, RestoreProgress, RestoreSource, UnfinishedPoint
+from target.array.snapshots.sources import ListChanges, RemoteSource, RestoreProgress, UnfinishedPoint
 from target.array.volumes import ServedVolumes
 from target.backup.data_path.copier import Copier
 from target.backup.data_path.overwrite import RestoredImage, RestoreWrites, UnexpectedData
@@ -57,7 +57,7 @@ class PointOrder(Message, frozen=True):
         )
 
 
-class PointSource(UnfinishedPoint, RestoreSource):
+class PointSource(UnfinishedPoint, RemoteSource):
     """The restore of ``point`` from ``vault``. The point has the present damage of the volumes of ``order``."""
 
     def __init__(self, volumes: ServedVolumes, vault: VaultAccess, point: RecoveryPoint, order: PointOrder) -> None:

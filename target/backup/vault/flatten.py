@@ -12,12 +12,12 @@ from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.dirty_bitmap import REGION_BYTES, DirtyBitmap
 from storage_model.pair.states import PairRole
+from storage_model.snapshot import BATCH_REGIONS
 from storage_model.volume import SpaceExhausted, VolumeError
 from target.api.commands.volumes import VOLUME_FLATTEN, VolumeFlattenRequest, VolumeFlattenResult
 from target.api.plan import Loss, LossKind, Plan
 from target.api.progress import Progress
 from target.array.served_volume import ServedVolume
-from target.backup.model.protocol import BATCH_REGIONS, LIST, ListRequest
 from target.catalog.groups import Group
 from target.configuration.volumes import PointUse, SourcePoint
 from target.management.commands.snapshots import report_while
@@ -67,12 +67,11 @@ class _Flattening:
         return Progress(f"copying {self.point.describe()}", self._done_bytes, self.total_bytes)
 
     async def find_damage(self) -> None:
-        point = self.point
         vault = self._context.array.storage.vault
-        points = () if vault is None else (await vault.call(LIST, ListRequest(point.backup))).points
-        if (found := next((each for each in points if each.id == point.id), None)) is None:
+        lost_ranges = None if vault is None else await vault.list_damage(self.point)
+        if lost_ranges is None:
             raise UserError("the vault does not have that point", fix="restore the vault's directory")
-        for offset, length in found.damaged.get(point.volume, ()):
+        for offset, length in lost_ranges:
             self.damaged.set_each(each for each in DirtyBitmap.regions(offset, length) if self._is_missing(each))
 
     def _is_missing(self, region: int) -> bool:

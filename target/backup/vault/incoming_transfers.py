@@ -13,9 +13,9 @@ from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.digests import ZEROS
 from storage_model.pair.dirty_bitmap import REGION_BYTES
+from storage_model.snapshot import BATCH_REGIONS
 from storage_model.volume import SpaceExhausted, VolumeError
 from target.api.command import ResultT
-from target.backup.model import protocol
 from target.backup.model.lineage import check_continues
 from target.backup.model.protocol import (
     BeginRequest,
@@ -133,7 +133,7 @@ class IncomingTransfers:
                     return await work(transfer)
             except SpaceExhausted:  # its data would also stop all other backups
                 until = self._clock() + _SHORTAGE_PAUSE_FACTOR * (self._clock() - transfer.started_at)
-                needed_bytes = transfer.received_bytes + protocol.BATCH_REGIONS * REGION_BYTES
+                needed_bytes = transfer.received_bytes + BATCH_REGIONS * REGION_BYTES
                 backup.shortage = Shortage(transfer.id, needed_bytes, until)
                 await backup.discard_transfer()
                 raise explain_shortage() from None

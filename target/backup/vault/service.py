@@ -4,7 +4,7 @@ import asyncio
 import logging
 import secrets
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -17,13 +17,15 @@ from target.api.commands.schedule import ScheduleKind, ScheduleStatus
 from target.api.site_facts import AbandonedRestore, DamagedBackup, VaultFacts
 from target.array.array import Array
 from target.array.reload import Reloader
+from target.backup.data_path.images import VaultImage
 from target.backup.data_path.transport import VaultServer
-from target.backup.model.protocol import VaultAccess, WriteRequest, is_repairable
+from target.backup.model.protocol import LIST, ListRequest, VaultAccess, WriteRequest, is_repairable
 from target.backup.vault.directory import VaultDirectory
 from target.backup.vault.scrub import Scrubber
 from target.backup.vault.settings import CERTIFICATE_FILE, VaultSettings, save_settings
 from target.backup.vault.source_access import SourceAccess
 from target.backup.vault.vault import Vault
+from target.configuration.volumes import SourcePoint
 from target.network.key_pair import KeyPair
 from target.network.tls import create_context, read_pem
 from target.runtime.background_tasks import BackgroundTasks
@@ -47,7 +49,10 @@ class _PacedAccess:
 
 
 class VaultService:
-    """The ``vault`` with its server. The constructor and the coroutines raise UserError."""
+    """The ``vault`` with its server, and the array's ``LocalVault``.
+
+    The constructor and the coroutines raise UserError.
+    """
 
     def __init__(self, array: Array, reloader: Reloader, settings: VaultSettings) -> None:
         self.settings = settings
@@ -61,7 +66,7 @@ class VaultService:
         new_id = partial(secrets.token_hex, 16)
         list_pins = partial(_list_pins, reloader)
         self.vault = Vault(self._site, self._files, settings.rules, time.time, new_id, list_pins, self._list_promoted)
-        array.storage.vault = self.vault
+        array.storage.vault = self
         self.scrubber = Scrubber(self.vault, time.time)
         path = str(self._store.state_dir / SECRETS_DIRECTORY / CERTIFICATE_FILE)
         try:
@@ -106,6 +111,13 @@ class VaultService:
         await self.vault.stop()
         await asyncio.to_thread(self._files.deleted.save)
         self._files.close()
+
+    def open_point(self, point: SourcePoint) -> VaultImage:
+        return VaultImage(self.vault, point.backup, point.id, point.volume)
+
+    async def list_damage(self, point: SourcePoint) -> Sequence[tuple[int, int]] | None:
+        inventory = await self.vault.call(LIST, ListRequest(point.backup))
+        return next((each.damaged.get(point.volume, ()) for each in inventory.points if each.id == point.id), None)
 
     def gather_facts(self) -> VaultFacts:
         damaged = [DamagedBackup(name, (), error) for name, error in self.vault.unreadable.items()]

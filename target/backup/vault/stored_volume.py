@@ -10,9 +10,9 @@ from functools import partial
 
 from storage_model.errors import ErrorCode, UserError
 from storage_model.pair.dirty_bitmap import DirtyBitmap
+from storage_model.snapshot import BATCH_REGIONS
 from storage_model.volume import Buffer, VolumeError
 from target.backup.model.damage import with_damage
-from target.backup.model.protocol import BATCH_REGIONS
 from target.backup.vault.archive import Archive
 from target.backup.vault.packs import HOLE, LOST, Reference, Slot
 from target.backup.vault.region_tree import FAN_OUT, Visit

@@ -173,8 +173,14 @@ def _run_with_grants(args: argparse.Namespace, *, is_service: bool) -> JsonObjec
     from target.cli.paths.commands import granted_for_setup  # slow to import; other site commands do not need these
     from target.management.setup.command_line import run_command
 
+    run = run_command
+    if getattr(args, "vault", False):
+        from target.backup.vault.setup import run_init_vault
+
+        run = run_init_vault
+
     with granted_for_setup(Path(args.state_dir or default_state_dir()), vars(args), is_new=is_service):
-        return run_command(args)
+        return run(args)
 
 
 def _check_ports_are_free() -> None:

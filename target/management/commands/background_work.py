@@ -4,30 +4,13 @@ Each kind of work has its own task and its own persistent state. The list is der
 """
 
 import time
-from collections.abc import Callable, Hashable, Iterator
-from dataclasses import dataclass
+from collections.abc import Iterator
 
 from target.api.progress import Progress
 from target.management.execution.context import Context
+from target.management.execution.jobs import Work
 from target.management.pair_control.progress import is_copying, is_restoring, is_verifying, measure_progress
 from target.replication.control.control import PairControl
-
-
-@dataclass(frozen=True, slots=True)
-class Work:
-    """One activity, such as ``resync db``. ``started_at`` is in Unix seconds, or None if that is unknown."""
-
-    name: str
-    progress: Progress
-    cancel: Callable[[str], None] | str
-    """The function that ends the work, given a reason. If there is none, the advice to an operator who tries that."""
-    started_at: float | None = None
-    run: Hashable = None
-    """A value that differs for each run, if a job ID must not pass to a later run."""
-
-    @property
-    def key(self) -> Hashable:
-        return self.name, self.run
 
 
 def list_background_work(context: Context) -> Iterator[Work]:
@@ -41,16 +24,7 @@ def list_background_work(context: Context) -> Iterator[Work]:
     for volume in array.volumes.values():
         if volume.flattening is not None:
             yield Work(f"flatten {volume.name}", volume.flattening, "wait for its end; it stops if space gets short")
-    for job in () if array.config.state_dir is None else context.scheduler.list_backups().values():
-        if (status := job.status).total_bytes is not None:
-            progress = Progress(
-                f"backing up {job.name}", status.done_bytes, status.total_bytes, status.bytes_per_second
-            )
-            yield Work(f"backup {job.name}", progress, f"to end its schedule, run pairvol backup remove {job.name}")
-    vault = None if array.config.state_dir is None else context.scheduler.vault_service
-    for name, copier in vault.scrubber.running.items() if vault else ():
-        progress = Progress(f"verifying {name}", copier.done_bytes, copier.total_bytes)
-        yield Work(f"scrub {name}", progress, "wait for its end, because it only reads the recovery points")
+    yield from context.backups.list_work()
 
 
 def _list_work_of_pair(control: PairControl) -> Iterator[Work]:

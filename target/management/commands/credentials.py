@@ -26,7 +26,6 @@ from target.api.commands.credentials import (
     CredentialRotateResult,
 )
 from target.api.plan import Plan
-from target.backup.model.requests import FIRST_SOURCE
 from target.configuration.derivation import WEB_PASSWORD
 from target.iscsi.access import NOBODY
 from target.management.execution.context import Context, PeerUnavailable, handles, step
@@ -60,7 +59,7 @@ async def read_credentials(context: Context, request: Request) -> list[Credentia
     """Return the credentials of this array, without ``sites``."""
     link = await _list_link_certificates(context)
     tokens = await _list_tokens(context)
-    services = *_list_witness_credentials(context), *_list_vault_tokens(context)
+    services = *_list_witness_credentials(context), *context.backups.list_tokens()
     return [*tokens, *link, *_list_api_tokens(context), *_list_accounts(context), *services, *_list_exports(context)]
 
 
@@ -143,22 +142,6 @@ def _list_witness_credentials(context: Context) -> Iterator[Credential]:
     revoke = "pairvol witness remove"
     for detail, expires_at in details or [("no credentials", None)]:
         yield Credential(CredentialKind.WITNESS, witness.urls[0], detail, rotate, revoke, expires_at)
-
-
-def _list_vault_tokens(context: Context) -> Iterator[Credential]:
-    """Yield the token that this array accepts as a vault, and those that its backups present."""
-    if context.array.config.state_dir is None:
-        return
-    if (service := context.scheduler.vault_service) is not None:
-        address = str(service.settings.address)
-        for name in (name for name, source in service.settings.sources.items() if source.secret):
-            command = "pairvol backup vault" + ("" if name == FIRST_SOURCE else f" --source {name}")
-            detail = f"token that adds and reads the recovery points of source {name}"
-            yield Credential(CredentialKind.VAULT, address, detail, f"{command} --rotate", f"{command} --revoke")
-    for name, backup in context.catalog.version.catalog.backups.items():
-        rotate = f"pairvol backup add {name} TOKEN"
-        revoke = f"pairvol backup remove {name}"
-        yield Credential(CredentialKind.BACKUP, name, f"token of vault {backup.vault}", rotate, revoke)
 
 
 def _list_exports(context: Context) -> Iterator[Credential]:

@@ -7,8 +7,9 @@ from storage_model.errors import ErrorCode, UserError
 from target.api.command import Request
 from target.api.commands.job import JOB_CANCEL, JOB_LIST, CancelRequest, CancelResult, JobInfo, JobList
 from target.api.plan import Plan
-from target.management.commands.background_work import Work, list_background_work
+from target.management.commands.background_work import list_background_work
 from target.management.execution.context import Context, Wait, handles
+from target.management.execution.jobs import Work
 
 _CANCEL_WAIT_SECONDS = 3.0
 

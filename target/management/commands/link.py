@@ -250,8 +250,8 @@ async def has_address(context: Context, request: _SiteAddressRequest) -> bool:
     setup = _require_own_setup(context)
     address = _parse(request.address)
     if request.site == context.site:
-        vault = context.scheduler.vault_service
-        return setup.link_address == address and (vault is None or vault.settings.host == address.host)
+        vault = context.backups.vault_address
+        return setup.link_address == address and (vault is None or vault.host == address.host)
     return setup.peer is not None and (setup.peer.address, setup.peer.second_address) == (address, None)
 
 
@@ -281,10 +281,10 @@ async def set_listen(context: Context, request: _AddressRequest) -> str:
     new = replace(old, link_address=split_address(request.address))
     await context.change_record(lambda record: replace(record, setup=new))
 
-    vault = context.scheduler.vault_service
-    if vault is not None and vault.settings.host != new.link_address.host:
-        await vault.move(new.link_address.host)
-        context.note(f"the vault is now at {vault.settings.address}; pairvol backup vault prints its new token")
+    vault = context.backups.vault_address
+    if vault is not None and vault.host != new.link_address.host:
+        await context.backups.move_vault(new.link_address.host)
+        context.note(f"the vault is now at {context.backups.vault_address}; pairvol backup vault prints its new token")
 
     # The join listener follows in the background, and health would report its old address until then.
     await wait_until(lambda: not context.array.sockets.list_unavailable(Purpose.LINK), CONNECT_WAIT_SECONDS)

@@ -35,9 +35,9 @@ from target.api.commands.pair import (
 from target.api.commands.status import HEALTH, STATUS, HealthRequest, Status, StatusRequest
 from target.api.health_report import Health
 from target.api.plan import Plan
-from target.backup.source.newer_backups import present_with_backups
 from target.health import status
 from target.management.commands.array_pairs import ArrayPairs, gather_usage
+from target.management.commands.newer_data import present_with_backups
 from target.management.execution.context import Context, handles
 from target.management.pair_control import commands
 from target.management.pair_control.commands import Operator

@@ -24,9 +24,9 @@ from target.array.served_volume import ServedVolume
 from target.array.snapshots.operations import find_snapshot, find_volumes
 from target.array.snapshots.pairs import SETTLE_SECONDS, RestoredPairs
 from target.array.snapshots.sources import RestoreSource, RestoreSubject, SnapshotSource
-from target.backup.source.newer_backups import list_backup_jobs
 from target.catalog.catalog import Catalog
 from target.catalog.groups import Groups
+from target.management.commands.newer_data import list_backups_of
 from target.management.commands.other_site import advise_running_at
 from target.management.commands.snapshots import (
     check_disks_respond,
@@ -329,7 +329,7 @@ async def run_restore(context: Context, source: RestoreSource, *, keeps_wwids: b
 
 async def _mark_backups(context: Context, volumes: Sequence[str]) -> None:
     """Make the next recovery points of ``volumes``, from either site, show a restore that their WWIDs do not show."""
-    names = {job.name for volume in volumes for job in list_backup_jobs(context, volume)}
+    names = {name for volume in volumes for name in list_backups_of(context, volume)}
     now = int(time.time())
 
     def mark(catalog: Catalog) -> Catalog:

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TYPE_CHECKING, Generic, Protocol, TypeAlias, get_type_hints
+from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeAlias, get_type_hints
 
 from storage_model.errors import ErrorCode, UserError
 from storage_model.formats import Message, from_json_value, to_json_value
@@ -30,6 +30,7 @@ from target.api.protocol import JsonObject
 from target.array.array import Array
 from target.array.reload import RecordChange, Reloader
 from target.configuration.site_record import SiteRecord
+from target.management.execution.backups import Backups
 from target.management.execution.jobs import LOCK_TIMEOUT_SECONDS, Job, Jobs
 from target.management.execution.space import SpaceLedger
 from target.management.reconcile.intents import Intents, RunningIntent, StoredIntent
@@ -39,7 +40,7 @@ from target.replication.link.rpc import RpcConnection
 
 if TYPE_CHECKING:
     from target.array.peer import Peer
-    from target.backup.source.job import Scheduler
+    from target.management.execution.scheduler import Scheduler
 
 QUERY_TIMEOUT_SECONDS = 3.0
 STEP_TIMEOUT_SECONDS = 600.0  # of a step at the peer, while its command holds the locks
@@ -272,8 +273,12 @@ class Context:
 
     @property
     def scheduler(self) -> "Scheduler":
-        """The array's schedules and its vault. Raises UserError if it has no state directory."""
+        """The array's schedules. Raises UserError if it has no state directory."""
         return _require_state_directory(self._scheduler)
+
+    @property
+    def backups(self) -> Backups:
+        return Backups() if self._scheduler is None else self._scheduler.backups
 
     async def change_record(self, change: RecordChange) -> None:
         """Change the site record and reload, or raise UserError and change nothing."""
@@ -536,6 +541,15 @@ class Intent(Generic[RequestT]):
     async def resume(self, context: Context, arguments: JsonObject) -> None:
         """Return when nothing is left to do. Raises UserError if the rest must wait."""
         await self.function(context, _decode(self.name, self.request, arguments))
+
+
+@dataclass(frozen=True, slots=True)
+class Handlers:
+    """All commands, the steps that they may run at the peer, and their intents. Each table is by name."""
+
+    commands: Mapping[str, CommandHandler[Any, Any]]
+    steps: Mapping[str, Step[Any, Any]]
+    intents: Mapping[str, Intent[Any]]
 
 
 def intent(name: str) -> Callable[[Callable[[Context, RequestT], Awaitable[None]]], Intent[RequestT]]:

@@ -3,7 +3,7 @@
 import asyncio
 import itertools
 import time
-from collections.abc import AsyncIterator, Hashable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Hashable, Iterator, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 
@@ -112,3 +112,20 @@ class Jobs:
         finally:
             self._holder = None
             self._lock.release()
+
+
+@dataclass(frozen=True, slots=True)
+class Work:
+    """One activity, such as ``resync db``. ``started_at`` is in Unix seconds, or None if that is unknown."""
+
+    name: str
+    progress: Progress
+    cancel: Callable[[str], None] | str
+    """The function that ends the work, given a reason. If there is none, the advice to an operator who tries that."""
+    started_at: float | None = None
+    run: Hashable = None
+    """A value that differs for each run, if a job ID must not pass to a later run."""
+
+    @property
+    def key(self) -> Hashable:
+        return self.name, self.run

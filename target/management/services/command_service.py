@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -18,7 +18,8 @@ from target.array.array import Array
 from target.array.reload import Reloader
 from target.events.command_log import describe_command
 from target.management.commands.monitoring import keep_peer_events
-from target.management.execution.context import LOCK, UNLOCK, Context, Operation, Step, require_trusted_link
+from target.management.execution.backups import Backups
+from target.management.execution.context import LOCK, UNLOCK, Context, Handlers, Operation, require_trusted_link
 from target.management.execution.jobs import Job, Jobs
 from target.management.execution.space import SpaceLedger
 from target.management.reconcile.intents import Intents, StoredIntent
@@ -27,7 +28,7 @@ from target.replication.link.rpc import MAX_RUNNING_CALLS, RpcConnection
 from target.runtime.background_tasks import RunningTasks
 
 if TYPE_CHECKING:
-    from target.backup.source.job import Scheduler
+    from target.management.execution.scheduler import Scheduler
 
 log = logging.getLogger("pairvol.management")
 
@@ -122,25 +123,35 @@ class _PeerLock:
 
 
 class ManagementService:
-    """The executor of commands and steps. Start the array with ``execute_call``; then call ``start``."""
+    """The executor of commands and steps. Start the array with ``execute_call``; then call ``start``.
 
-    def __init__(self, array: Array, reloader: Reloader) -> None:
+    The handlers and the backups are passed as functions, so that a scratch array imports neither.
+    """
+
+    def __init__(
+        self,
+        array: Array,
+        reloader: Reloader,
+        load_handlers: Callable[[], Handlers],
+        create_backups: Callable[[SharedCatalog, Callable[[str], Context]], Backups],
+    ) -> None:
         self._array = array
         self._reloader = reloader
+        self.load_handlers = load_handlers
         self._jobs = Jobs()
         self._space = SpaceLedger()
         self._catalog: SharedCatalog | None = None
         self._intents: Intents | None = None
         self.scheduler: Scheduler | None = None
-        """The schedules and the vault, which the owner starts."""
+        """The schedules and the backups, which the owner starts."""
         if array.config.state_dir is not None:
-            from target.backup.source import job as scheduler  # see import_deferred_modules
-            from target.backup.source.linked_trackers import LinkedTrackers
+            from target.management.execution import scheduler  # see import_deferred_modules
 
             self._catalog = SharedCatalog(array, reloader.files, lambda: require_trusted_link(array))
             self._intents = Intents(reloader)
-            peer_trackers = LinkedTrackers(array, lambda: self.new_context("a backup"))
-            self.scheduler = scheduler.Scheduler(array, reloader, self._catalog, self._list_snapshots, peer_trackers)
+            backups = create_backups(self._catalog, self.new_context)
+            self.scheduler = scheduler.Scheduler(array, self._catalog, self._list_snapshots, backups)
+
         self._peer_locks: dict[str, _PeerLock] = {}
         self._tasks = RunningTasks()
         self._is_started = asyncio.Event()
@@ -154,23 +165,17 @@ class ManagementService:
             from target.management.reconcile.reconciler import Reconciler  # see import_deferred_modules
 
             _ = self._spawn(Reconciler(self._array, self._reloader, self._catalog).run())
-        if self.scheduler is not None and self.scheduler.vault_service is not None:
-            from target.backup.vault.flatten import flatten_forever  # see import_deferred_modules
-
-            _ = self._spawn(flatten_forever(self.new_context("the array")))
         if self._intents is not None:
             _ = self._spawn(self._intents.resume_forever(self._resume))
 
     async def _resume(self, name: str, stored: StoredIntent) -> None:
         """Make one attempt to end the interrupted command ``name``, as a job. Raises only UserError."""
-        from target.assembly.command_table import INTENTS  # see import_deferred_modules
-
         job = Job(name, "the array, after an interruption")
         context = replace(self.new_context(job.origin, is_local=True), job=job)
 
         async def attempt() -> None:
             with self._jobs.listing(job):
-                await INTENTS[stored.command].resume(context, stored.arguments)
+                await self.load_handlers().intents[stored.command].resume(context, stored.arguments)
 
         try:
             await self._spawn(attempt())
@@ -262,7 +267,7 @@ class ManagementService:
         await self._is_started.wait()
         level = logging.INFO if _may_change(command, arguments) else logging.DEBUG
         label = describe_command(name, arguments)
-        commands, _ = _load_tables()
+        commands = self.load_handlers().commands
         if name not in commands:
             label = f"step {label} of a command"
         try:
@@ -311,8 +316,7 @@ class ManagementService:
             return {}
         name = str(message.get("step"))
         arguments = message.get("arguments")
-        _, steps = _load_tables()
-        step = steps.get(name)
+        step = self.load_handlers().steps.get(name)
         if step is None or not isinstance(arguments, dict):
             raise UserError(f"{site} cannot run step {name[:40]!r}", fix="upgrade both arrays to the same version")
         if not step.is_read_only:
@@ -359,13 +363,6 @@ class ManagementService:
 def _may_change(command: Operation, arguments: JsonObject) -> bool:
     """Return False for a read-only command and for a dry run, which do not belong in the event history."""
     return not command.is_read_only and arguments.get(DRY_RUN) is not True
-
-
-def _load_tables() -> tuple[Mapping[str, Operation], Mapping[str, Step[Any, Any]]]:
-    """Return the commands, and the steps that the peer may run, by name."""
-    from target.assembly.command_table import COMMANDS, PEER_STEPS  # see import_deferred_modules
-
-    return COMMANDS, PEER_STEPS
 
 
 def _describe_bug(error: Exception) -> UserError:

@@ -74,22 +74,27 @@ def _parse_files(texts: list[str]) -> dict[str, str]:
     return files
 
 
+def parse_state_dir(args: argparse.Namespace) -> Path:
+    return default_state_dir() if args.state_dir is None else Path(os.path.abspath(args.state_dir))
+
+
+def parse_init_options(args: argparse.Namespace) -> commands.SiteOptions:
+    """Return the options of ``pairvol init`` that every site has. Raises UserError."""
+    target_name = None if args.target_name is None else check_iqn(args.target_name, "--target-name")
+    return replace(_site_options(args), target_name=target_name)
+
+
 def run_command(args: argparse.Namespace) -> JsonObject:
     """Run the command ``args.verb`` and return its result. Raises UserError or OSError."""
-    state_dir = default_state_dir() if args.state_dir is None else Path(os.path.abspath(args.state_dir))
+    state_dir = parse_state_dir(args)
     if args.verb == "site token":
         return commands.issue_token(state_dir) | {"is_changed": True}
     if args.verb == "init":
-        target_name = None if args.target_name is None else check_iqn(args.target_name, "--target-name")
-        options = replace(_site_options(args), target_name=target_name)
-        if args.vault and args.witness:
-            raise UserError("a vault needs no witness", fix="omit --witness")
-        if not args.vault and (args.keep, args.vault_port) != (None, None):
+        options = parse_init_options(args)
+        if (args.keep, args.vault_port) != (None, None):
             raise UserError("--keep and --vault-port require --vault", fix="add --vault")
-        witness = _read_witness(args)
-        if args.vault:
-            return commands.init_vault(state_dir, options, args.vault_port, args.keep)
-        return commands.init(state_dir, options, witness)
+        return commands.init(state_dir, options, _read_witness(args))
+
     token = JoinToken.decode(sys.stdin.read(4096) if args.token == "-" else args.token)  # noqa: S105 - stdin
     options = _site_options(args)
     files = _parse_files(args.file)

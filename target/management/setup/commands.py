@@ -18,16 +18,13 @@ from target.api.commands.witness import WitnessSettings
 from target.api.plan import Consent, Loss, Plan
 from target.api.prompt import confirm_plan
 from target.api.protocol import JsonObject
-from target.backup.model.requests import FIRST_SOURCE
-from target.backup.vault.settings import load_settings, set_up_vault
-from target.catalog.retention import parse_retention
 from target.configuration.array_identity import generate_serial
 from target.configuration.derivation import WEB_PASSWORD
 from target.configuration.site_record import DefaultStore, Setup
 from target.management.reconcile.stores import list_overwrite_losses, probe_file_data
 from target.management.setup.default_store import check_default_store
 from target.management.setup.exchange import IssuerUnavailable, JoinReply, record_joined, redeem
-from target.management.setup.options import LINK_PORT, VAULT_PORT
+from target.management.setup.options import LINK_PORT
 from target.management.setup.site_directory import (
     JOINS_FILE,
     SiteDirectory,
@@ -57,7 +54,7 @@ class SiteOptions:
     default_store: DefaultStore | None = None
 
 
-class _Site:
+class PlannedSite:
     """The planned settings of the site in ``directory``. The constructor raises UserError if they cannot be applied.
 
     ``serial`` is that of the token, or None for ``init``.
@@ -182,7 +179,7 @@ def _check_joined_site_is_unchanged(old: Setup, new: Setup) -> None:
         raise UserError(problem, fix="to change that, start its array, and run pairvol site set --link-address")
 
 
-def _check_options(state_dir: Path, options: SiteOptions) -> None:
+def check_options(state_dir: Path, options: SiteOptions) -> None:
     """Raise UserError for the mistakes that are evident before the state directory is created."""
     if not state_dir.exists():  # otherwise it may have the local address
         check_can_listen(options.host, "" if options.listen is None else options.listen.host)
@@ -192,10 +189,10 @@ def _check_options(state_dir: Path, options: SiteOptions) -> None:
 
 def init(state_dir: Path, options: SiteOptions, witness: WitnessSettings | None = None) -> JsonObject:
     """Set up the first site, and issue a token unless a second site has joined. Raises UserError."""
-    _check_options(state_dir, options)
+    check_options(state_dir, options)
     directory = SiteDirectory(state_dir)
     with directory.try_lock() as is_stopped:
-        site = _Site(directory, options, None, is_stopped=is_stopped)
+        site = PlannedSite(directory, options, None, is_stopped=is_stopped)
         if witness is not None:
             _set_witness(site, witness)
         if is_stopped:
@@ -205,7 +202,7 @@ def init(state_dir: Path, options: SiteOptions, witness: WitnessSettings | None 
         return site.describe(peer_site=None, **issue_token(state_dir))
 
 
-def _set_witness(site: _Site, witness: WitnessSettings) -> None:
+def _set_witness(site: PlannedSite, witness: WitnessSettings) -> None:
     version = site.directory.load_catalog()
     if version.catalog.witness == witness:
         return
@@ -215,29 +212,6 @@ def _set_witness(site: _Site, witness: WitnessSettings) -> None:
     site.is_changed = True
     catalog = replace(version.catalog, witness=witness)
     site.directory.save_catalog(version.commit(catalog, secrets.token_hex(6), time.time()))
-
-
-def init_vault(state_dir: Path, options: SiteOptions, port: int | None, keep: str | None) -> JsonObject:
-    """Set up a site that receives backups, and return its settings with its token. Raises UserError."""
-    if keep is not None:
-        parse_retention(keep, "--keep")
-    _check_options(state_dir, options)
-    listen_port = None if options.listen is None else options.listen.port  # that of the vault, and not of the link
-    options = replace(options, listen=options.listen and Address(options.listen.host, 0))
-    directory = SiteDirectory(state_dir)
-    with directory.try_lock() as is_stopped:
-        site = _Site(directory, options, None, is_stopped=is_stopped)
-        local_port = listen_port or port or VAULT_PORT
-        if local_port in (site.setup.link_address.port, site.setup.portals[0].port):
-            raise UserError(f"the site already uses port {local_port}", fix="choose another --vault-port")
-        old_settings = load_settings(directory)
-        settings = set_up_vault(directory, site.setup, port, listen_port, keep, is_stopped=is_stopped)
-        site.is_changed |= settings != old_settings
-        if is_stopped:
-            site.save()
-        token = settings.format_token(FIRST_SOURCE)
-        keep = str(settings.rules.keep)
-        return site.describe(peer_site=None, vault=str(settings.address), keep=keep, vault_token=token)
 
 
 def issue_token(state_dir: Path) -> JsonObject:
@@ -262,10 +236,12 @@ async def join(
     """
     if options.name == token.issuer:
         raise UserError(f"{token.issuer} is the site that issued the token", fix="give this site another name")
-    await asyncio.to_thread(_check_options, state_dir, options)
+    await asyncio.to_thread(check_options, state_dir, options)
     directory = SiteDirectory(state_dir)
     with directory.try_lock() as is_stopped:
-        site = _Site(directory, replace(options, target_name=token.target_name), token.serial, is_stopped=is_stopped)
+        site = PlannedSite(
+            directory, replace(options, target_name=token.target_name), token.serial, is_stopped=is_stopped
+        )
         if site.setup.link_address == token.address:
             raise UserError(
                 f"{token.issuer} has its link at {token.address}", fix="choose another --address or --link-port"
@@ -294,7 +270,7 @@ async def join(
         return site.describe(peer_site=token.issuer, status="joined", reason=None, volumes=list(reply.volumes))
 
 
-async def _confirm_overwriting(site: _Site, files: dict[str, str], consent: Consent) -> None:
+async def _confirm_overwriting(site: PlannedSite, files: dict[str, str], consent: Consent) -> None:
     unconfirmed = [path for path in files.values() if path not in site.joins.files.values()]
     losses: tuple[Loss, ...] = ()
     for path in unconfirmed:
@@ -302,7 +278,7 @@ async def _confirm_overwriting(site: _Site, files: dict[str, str], consent: Cons
     confirm_plan(Plan(losses=losses), consent)
 
 
-async def _redeem_with_stored_key(site: _Site, token: JoinToken) -> JoinReply:
+async def _redeem_with_stored_key(site: PlannedSite, token: JoinToken) -> JoinReply:
     """Redeem the token. The key is durable before the issuer learns of it, so that a crash does not spend the token."""
     is_new = site.stored.setup is None
     if is_new:
@@ -315,7 +291,7 @@ async def _redeem_with_stored_key(site: _Site, token: JoinToken) -> JoinReply:
         raise
 
 
-async def _confirm_membership(site: _Site, token: JoinToken) -> None:
+async def _confirm_membership(site: PlannedSite, token: JoinToken) -> None:
     """Raise UserError unless a site that has joined before is still the issuer's peer."""
     if site.joins.joined_with != digest(token.secret):
         try:
@@ -326,7 +302,7 @@ async def _confirm_membership(site: _Site, token: JoinToken) -> None:
         site.save()
 
 
-def _explain_unused_replacement(site: _Site, token: JoinToken, name: str) -> str | None:
+def _explain_unused_replacement(site: PlannedSite, token: JoinToken, name: str) -> str | None:
     """Return what has happened if a replacement token was given to the site that it was meant to replace."""
     if not token.is_replacement or site.joins.joined_with == digest(token.secret):
         return None
@@ -337,7 +313,7 @@ def _explain_unused_replacement(site: _Site, token: JoinToken, name: str) -> str
     )
 
 
-def _pass_join_to_array(site: _Site) -> None:
+def _pass_join_to_array(site: PlannedSite) -> None:
     """Store the token for the array. If that is running, it alone may change the site record."""
     if site.is_stopped:
         site.save()

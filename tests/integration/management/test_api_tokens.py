@@ -15,8 +15,8 @@ from storage_model.errors import ErrorCode, UserError
 from storage_model.options.address import Address, split_address
 from storage_model.options.token import VaultToken, WitnessToken
 from target.api.client import ApiClient
-from target.api.protocol import OPENAPI_PATH, JsonObject
-from target.assembly.command_table import COMMANDS, COMMANDS_BY_PATH
+from target.api.protocol import OPENAPI_PATH, JsonObject, command_path
+from target.assembly.command_table import COMMANDS
 from target.network.dialer import dial
 from target.network.http import HttpClientStream
 from target.testing.harness.processes import free_port
@@ -69,7 +69,7 @@ async def test_request_without_a_valid_token_changes_and_reveals_nothing(site: M
     before = read_secrets(site)
     wrong = "Bearer", f"Bearer {revoked}", f"Bearer {digest}", f"Bearer {valid[:-1]}", f"Basic {valid}", valid
     requests: list[tuple[str, str, dict[str, str]]]
-    requests = [("POST", path, {}) for path in (*COMMANDS_BY_PATH, "/", f"/v1/volume/add?token={valid}")]
+    requests = [("POST", path, {}) for path in (*map(command_path, COMMANDS), "/", f"/v1/volume/add?token={valid}")]
     requests += [(method, OPENAPI_PATH, {}) for method in ("GET", "OPTIONS", "DELETE")]
     requests += [("POST", "/v1/volume/add", {"Authorization": each}) for each in wrong]
     ((status, body),) = {await send(listener, *request) for request in requests}

@@ -12,8 +12,8 @@ import pytest
 
 from scripts.harness.managed_sites import ManagedSites
 from storage_model.process.locations import ADMIN_SOCKET, short_socket_path
-from target.api.protocol import MAX_REQUEST_BYTES, OPENAPI_PATH, STREAM_TYPE
-from target.assembly.command_table import COMMANDS, COMMANDS_BY_PATH
+from target.api.protocol import MAX_REQUEST_BYTES, OPENAPI_PATH, STREAM_TYPE, command_path
+from target.assembly.command_table import COMMANDS
 from target.network.http import HttpClientStream
 from target.testing.harness.arrays import ArrayProgram
 from target.testing.harness.waiting import wait_until
@@ -113,8 +113,8 @@ async def test_dry_run_of_activate_refuses_a_volume_without_a_gateway(state: Pat
 
 async def test_openapi_document_has_every_command(state: Path) -> None:
     status, document = await send(state, f"GET {OPENAPI_PATH}")
-    assert status == 200 and document["paths"].keys() == COMMANDS_BY_PATH.keys()
-    assert len(COMMANDS_BY_PATH) == len(COMMANDS)
+    assert status == 200 and document["paths"].keys() == set(map(command_path, COMMANDS))
+    assert len(document["paths"]) == len(COMMANDS)
     request = document["paths"]["/v1/volume/add"]["post"]["requestBody"]["content"]["application/json"]["schema"]
     assert {"name", "size", "dry_run", "force"} <= request["properties"].keys()
 

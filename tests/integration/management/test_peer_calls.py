@@ -11,6 +11,7 @@ from storage_model.errors import UserError
 from storage_model.protocol.link_frames import Frame
 from target.api.command import Request
 from target.assembly.command_table import COMMANDS, PEER_STEPS
+from target.assembly.running_array import create_management
 from target.management.execution import jobs
 from target.management.execution.context import LOCK, STEP, UNLOCK, Step
 from target.management.execution.jobs import Job
@@ -38,7 +39,7 @@ async def bench() -> AsyncIterator[Bench]:
     array.peer.controls = {}
     array.restores.running = {}
     array.volumes.values = tuple
-    service = ManagementService(array, Mock(wait_for_reload=AsyncMock()))
+    service = create_management(array, Mock(wait_for_reload=AsyncMock()))
     service._is_started.set()
     peer = RpcConnection(lambda frame: call_soon(array.peer.rpc.receive, frame), reject_call)
     array.peer.rpc = RpcConnection(lambda frame: call_soon(peer.receive, frame), service.execute_call)

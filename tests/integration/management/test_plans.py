@@ -17,9 +17,9 @@ from target.api.commands.pair import PAIR_USAGE
 from target.api.plan import Loss, LossKind, Plan, SpaceNeed
 from target.api.protocol import JsonObject
 from target.assembly.command_table import COMMANDS
+from target.assembly.running_array import create_management
 from target.cli.table import load_commands
 from target.management.execution.context import CommandHandler, Context, handles, step
-from target.management.services.command_service import ManagementService
 
 CHANGING = sorted(name for name, command in COMMANDS.items() if not command.is_read_only)
 LOSSY = Plan(("erase db",), (Loss(LossKind.DATA, "db", "the data of db is erased"),))
@@ -47,7 +47,7 @@ class Bench:
         self.reloader = AsyncMock()
         array.config.site_name = "london"
         array.config.state_dir = None
-        self.context = ManagementService(array, self.reloader).new_context("a test")
+        self.context = create_management(array, self.reloader).new_context("a test")
 
     async def run(
         self, plan: Plan | None, meanwhile: Callable[[], Awaitable[object]] = lambda: asyncio.sleep(0), **arguments: Any

@@ -11,10 +11,10 @@ from storage_model.errors import UserError
 from target.api.protocol import JsonObject
 from target.array.reload import Reloader
 from target.assembly.command_table import COMMANDS
+from target.assembly.running_array import create_management
 from target.management.commands import snapshots
 from target.management.execution import space
 from target.management.execution.context import Context
-from target.management.services.command_service import ManagementService
 from target.snapshots.file_store import SideFileDirectory
 from target.snapshots.side_file import SideFile
 from tests.support.snapshot_array import running
@@ -28,7 +28,7 @@ VOLUME = '[[volumes]]\nname = "db"\nlun = 0\nldev = 1\nfile = "db.img"\nsize = "
 async def site(tmp_path: Path) -> AsyncIterator[Context]:
     """An array whose thin volume db has ``DATA``, and the snapshot one of that."""
     async with running(tmp_path, VOLUME) as array:
-        site = ManagementService(array, Reloader(array, lambda *_: array.config)).new_context("a test", is_local=True)
+        site = create_management(array, Reloader(array, lambda *_: array.config)).new_context("a test", is_local=True)
         await array.volumes["db"].filter.write(0, DATA)
         await run(site, "create")
         yield site

@@ -19,13 +19,13 @@ from target.api.protocol import JsonObject
 from target.array.array import Array
 from target.array.reload import Reloader
 from target.assembly.command_table import COMMANDS
+from target.assembly.running_array import create_management
 from target.configuration.config import ArrayConfig, read_document
 from target.configuration.derivation import Sources, derive_config, keep_closed
 from target.configuration.schema import Document
 from target.iscsi.access import NOBODY
 from target.management.commands.volume.facts import open_volume
 from target.management.execution import context, space
-from target.management.services.command_service import ManagementService
 from target.snapshots.file_store import SideFileDirectory
 from target.state.site_files import SiteFiles
 from target.volumes.file_volume import FileVolume
@@ -59,7 +59,7 @@ class Site:
         sources = Sources(self._read_file(), files.load_record(), files.load_catalog().catalog)
         self.array = Array.open(self._build_config(sources))
         reloader = Reloader(self.array, self._build_config, self._read_file)
-        service = ManagementService(self.array, reloader)
+        service = create_management(self.array, reloader)
         self.context = service.new_context("a test", is_local=True)
         await self.array.start()
         self._running.push_async_callback(self.array.stop)

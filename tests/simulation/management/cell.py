@@ -15,8 +15,9 @@ from typing import Any, TypeVar
 
 from scripts.harness.managed_sites import ManagedSite
 from target.assembly.running_array import import_deferred_modules
+from target.backup.vault.setup import init_vault
 from target.cli.table import load_commands
-from target.management.setup.commands import SiteOptions, init_vault
+from target.management.setup.commands import SiteOptions
 from tests.simulation.management.invocations import NODE, SETUP, Invocation
 from tests.simulation.management.observation import State, observe, read_wwids
 from tests.simulation.management.state_disk import read_image

@@ -24,9 +24,10 @@ from target.backup.restore import in_place as backup_in_place
 from target.backup.restore import new_volumes as restored_volumes
 from target.backup.restore import point_source
 from target.backup.restore.damaged_volumes import take_over
-from target.backup.source.job import REFRESH_SECONDS
+from target.backup.vault.setup import init_vault
 from target.management.execution import space
-from target.management.setup.commands import SiteOptions, init_vault
+from target.management.execution.scheduled_job import REFRESH_SECONDS
+from target.management.setup.commands import SiteOptions
 from target.replication.replica import record_changes
 from target.snapshots.rollback import SnapshotRollback
 from target.volumes.file_system import PageCache

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from scripts.documentation.http_reference import render_http_reference
 from scripts.documentation.navigation import Navigation, find_pages
+from target.assembly.command_table import COMMANDS
 from target.management.services.api.openapi import encode_openapi
 from target.testing.harness.processes import ROOT
 
@@ -48,7 +49,7 @@ def test_page_is_missing_unless_it_is_listed_or_a_readme_below_a_listed_one(tmp_
 
 
 def test_http_reference_has_every_request_and_every_type_that_it_links() -> None:
-    document = json.loads(encode_openapi())
+    document = json.loads(encode_openapi(COMMANDS.values()))
     text = render_http_reference(document)
     assert re.findall(r"^### POST (.+)$", text, re.MULTILINE) == list(document["paths"])
     assert set(re.findall(r"\]\(#(.+?)\)", text)) == set(re.findall(r"^\((.+)\)=$", text, re.MULTILINE))

@@ -1,7 +1,7 @@
 """The OpenAPI document of the API, generated from the command table. [IO]"""
 
 import inspect
-from functools import cache
+from collections.abc import Iterable
 from typing import Any
 
 from msgspec.json import schema_components
@@ -11,8 +11,7 @@ from storage_model.formats import encode_json
 from storage_model.process.version import VERSION
 from target.api.command import ACCEPT, ADVICE, DRY_RUN, FORCE, IS_CHANGED
 from target.api.plan import Plan
-from target.api.protocol import HTTP_STATUSES, JSON_TYPE, STREAM_TYPE, Failure, JsonObject, StreamLine
-from target.assembly.command_table import COMMANDS_BY_PATH
+from target.api.protocol import HTTP_STATUSES, JSON_TYPE, STREAM_TYPE, Failure, JsonObject, StreamLine, command_path
 from target.management.execution.context import CommandHandler
 
 _SCHEMAS = "#/components/schemas/"
@@ -34,17 +33,16 @@ _CHANGE_REPORT = {
 }
 
 
-@cache
-def encode_openapi() -> bytes:
+def encode_openapi(commands: Iterable[CommandHandler[Any, Any]]) -> bytes:
     """Return the document in OpenAPI 3.1 format, as JSON."""
-    specs = [command.spec for command in COMMANDS_BY_PATH.values()]
+    by_path = {command_path(command.name): command for command in commands}
+    specs = [command.spec for command in by_path.values()]
     kinds = list(dict.fromkeys([Failure, Plan, StreamLine, *(kind for s in specs for kind in (s.request, s.result))]))
     references, components = schema_components(kinds, ref_template=_SCHEMAS + "{name}")
     components["Loss"]["required"].append("text")  # msgspec takes formats.required for a default
     schemas = dict(zip(kinds, references, strict=True))
     paths = {
-        path: {"post": _describe_command(command, schemas, components)}
-        for path, command in sorted(COMMANDS_BY_PATH.items())
+        path: {"post": _describe_command(command, schemas, components)} for path, command in sorted(by_path.items())
     }
     document = {
         "openapi": "3.1.0",

@@ -7,7 +7,7 @@ nothing. The management service then starts the command in a task of its own, an
 import asyncio
 import logging
 from collections.abc import Awaitable, Mapping
-from functools import partial
+from functools import cache, partial
 from http import HTTPStatus
 from pathlib import Path
 
@@ -25,8 +25,8 @@ from target.api.protocol import (
     Failure,
     JsonObject,
     StreamLine,
+    command_path,
 )
-from target.assembly.command_table import COMMANDS_BY_PATH
 from target.catalog.catalog import ApiToken
 from target.configuration.api_listener import ApiListener
 from target.configuration.config import ArrayConfig
@@ -53,6 +53,9 @@ class ApiServer:
         context = service.new_context("the API")
         self._array = context.array
         self._catalog = context.catalog
+        commands = service.load_handlers().commands.values()
+        self._commands_by_path = {command_path(command.name): command for command in commands}
+        self._encode_openapi = cache(partial(encode_openapi, commands))
         self._service = service
         self._local = Listener("admin socket", self._serve, lambda: None)
         self._socket_path: Path | None = None
@@ -108,9 +111,9 @@ class ApiServer:
         self._check_session(head)
         if head.path == OPENAPI_PATH:
             _require_method(head, "GET")
-            await _respond(http, HTTPStatus.OK, encode_openapi())
+            await _respond(http, HTTPStatus.OK, self._encode_openapi())
             return
-        if (command := COMMANDS_BY_PATH.get(head.path)) is None:
+        if (command := self._commands_by_path.get(head.path)) is None:
             fix = f"use the pairvol of the array's version, or see {OPENAPI_PATH}"
             raise UserError(f"the array has no command {head.path[:60]!r}", fix=fix, code=ErrorCode.NOT_FOUND)
         _require_method(head, "POST")

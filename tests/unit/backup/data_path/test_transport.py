@@ -15,9 +15,10 @@ from storage_model.options.address import Address
 from storage_model.options.token import VaultToken, certificate_fingerprint
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.process.tcp import HTTP_CONNECTION_LIMITS
+from storage_model.snapshot import BATCH_REGIONS
 from target.backup.data_path import transport
 from target.backup.data_path.transport import PROTOCOL_VERSION, VaultClient, VaultServer
-from target.backup.model.protocol import BATCH_REGIONS, COMMIT, LIST, READ, ListRequest, PointRequest, RegionsRequest
+from target.backup.model.protocol import COMMIT, LIST, READ, ListRequest, PointRequest, RegionsRequest
 from target.emulator.faults.proxy import LinkProxy
 from target.network import listener as shared_listener
 from target.network.certificates import generate_service_certificate

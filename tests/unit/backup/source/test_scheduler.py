@@ -9,10 +9,13 @@ from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
-from target.backup.source import job as scheduler
-from target.backup.source.job import MAX_RETRY_SECONDS, REFRESH_SECONDS, Scheduler
+from target.backup import service
+from target.backup.source import job
 from target.catalog.catalog import BackupSchedule, SnapshotSchedule
 from target.catalog.retention import Retention
+from target.management.execution import scheduled_job, scheduler
+from target.management.execution.scheduled_job import MAX_RETRY_SECONDS, REFRESH_SECONDS
+from target.management.execution.scheduler import Scheduler
 from target.runtime.host_load import HostLoad
 from target.runtime.pacer import Pacer
 from tests.support.snapshot_storage import Bench
@@ -69,7 +72,8 @@ class Site:
         await self.bench.source.start(self.time)
         array = make_array(self.bench.source)
         array.remote = MagicMock(catalog=self._catalog.version.catalog, conflicts=())
-        self.scheduler = Scheduler(array, MagicMock(files=self._files), self._catalog, AsyncMock(), AsyncMock())
+        self.backups = service.BackupService(array, MagicMock(files=self._files), self._catalog, MagicMock())
+        self.scheduler = Scheduler(array, self._catalog, AsyncMock(), self.backups)
         await self.scheduler.start()
 
     async def count_runs(self, seconds: float) -> int:
@@ -92,10 +96,11 @@ async def site(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
     bench.clock = site.monotonic  # so the two clocks differ by decades
     client = MagicMock(call=bench.vault.call)
     client.__enter__.return_value = client
-    monkeypatch.setattr(scheduler, "VaultClient", lambda *_: client)
-    monkeypatch.setattr(scheduler, "VaultToken", MagicMock())
-    monkeypatch.setattr(scheduler, "load_settings", lambda _: None)
-    monkeypatch.setattr(scheduler, "time", site)
+    monkeypatch.setattr(job, "VaultClient", lambda *_: client)
+    monkeypatch.setattr(job, "VaultToken", MagicMock())
+    monkeypatch.setattr(service, "load_settings", lambda _: None)
+    for module in (job, scheduled_job, scheduler):
+        monkeypatch.setattr(module, "time", site)
     monkeypatch.setattr(asyncio, "to_thread", AsyncMock(side_effect=lambda work, *arguments: work(*arguments)))
     await site.start()
     assert await site.count_runs(5) == 1
@@ -109,7 +114,7 @@ async def test_schedule_runs_at_the_start_of_each_period(site: Site) -> None:
 
 async def test_backup_that_the_peer_has_just_added_is_listed_before_the_next_tick(site: Site) -> None:
     site.catalog.backups["new"] = BackupSchedule("2", EVERY, "oslo", "")
-    assert "new" in site.scheduler.list_backups()
+    assert "new" in site.backups.list_jobs()
 
 
 async def test_schedule_with_a_time_of_day_runs_at_that_time(site: Site) -> None:
@@ -195,10 +200,10 @@ async def test_due_schedules_take_turns_and_hung_ones_do_not_stop_the_others(
 
     work = AsyncMock(side_effect=hang)
     monkeypatch.setattr(scheduler._SnapshotJob, "_expire", work)
-    monkeypatch.setattr(scheduler.BackupJob, "_compare", work)
+    monkeypatch.setattr(job.BackupJob, "_compare", work)
     schedules = site.catalog.backups or site.catalog.schedules
-    schedules |= {str(number): schedules["v"] for number in range(3 * scheduler.MAX_TURNS)}
+    schedules |= {str(number): schedules["v"] for number in range(3 * scheduled_job.MAX_TURNS)}
 
     for turn in (1, 2, 3):
-        await asyncio.sleep(scheduler.TURN_SECONDS - 1)
-        assert work.call_count == turn * scheduler.MAX_TURNS
+        await asyncio.sleep(scheduled_job.TURN_SECONDS - 1)
+        assert work.call_count == turn * scheduled_job.MAX_TURNS

@@ -1,0 +1,156 @@
+"""The scheduler, which takes the snapshots that the catalog lists, and drives the backups. [IO]"""
+
+import asyncio
+import heapq
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import TypeAlias
+
+from storage_model.errors import UserError
+from storage_model.snapshot import SnapshotKind, SnapshotState
+from target.api.commands.schedule import ScheduleKind, ScheduleStatus
+from target.api.commands.snapshot import SnapshotInfo
+from target.array.array import Array
+from target.array.served_volume import ServedVolume
+from target.array.snapshots.operations import take_snapshot
+from target.catalog.catalog import SCHEDULE, SnapshotSchedule, name_entry
+from target.catalog.rules import list_held
+from target.management.execution.backups import Backups
+from target.management.execution.scheduled_job import (
+    MAX_TURNS,
+    TICK_SECONDS,
+    ScheduledJob,
+    list_members,
+    take_turn,
+    update_jobs,
+)
+from target.management.reconcile.shared_catalog import SharedCatalog
+from target.runtime.background_tasks import RunningTasks
+
+EVICTION_REPORT_SECONDS = 86400.0
+"""How long health reports that a snapshot was deleted for space, unless the schedule changes."""
+SCHEDULED_PREFIX = "auto-"
+ListSnapshots: TypeAlias = Callable[[str], Awaitable[Sequence[SnapshotInfo]]]
+"""A function that returns the snapshots of a volume or group at both sites, as far as they are reachable."""
+
+
+class _SnapshotJob(ScheduledJob[SnapshotSchedule]):
+    kind = ScheduleKind.SNAPSHOT
+
+    def __init__(
+        self,
+        array: Array,
+        tasks: RunningTasks,
+        name: str,
+        schedule: SnapshotSchedule,
+        turns: asyncio.Semaphore,
+        list_snapshots: ListSnapshots,
+    ) -> None:
+        super().__init__(array, tasks, name, schedule)
+        self._status = replace(self._status, keep=schedule.keep.argument)
+        self._turns = turns
+        self._list_snapshots = list_snapshots
+        self._evicted_at = 0.0  # monotonic
+
+    def tick(self, members: Sequence[ServedVolume]) -> None:
+        if evicted := self._array.volumes.snapshot_services.eviction.evicted.pop(self.name, None):
+            self._status = replace(self._status, evicted=evicted.name)
+            self._evicted_at = time.monotonic()
+        elif time.monotonic() > self._evicted_at + EVICTION_REPORT_SECONDS:
+            self._status = replace(self._status, evicted="")
+        super().tick(members)
+
+    async def _work(self) -> None:
+        async with take_turn(self._turns):
+            await self._rotate()
+
+    async def _rotate(self) -> None:
+        array = self._array
+        peer_times = await self._list_peer_times()
+        await self._expire(peer_times)  # first, because the new snapshot may need the space
+        if self._is_due():
+            members = list_members(array, self.name)
+            for volume in members:
+                await volume.check_responds()
+            label = array.snapshots.table.name_after_time(SCHEDULED_PREFIX, time.time(), self.name)
+            await take_snapshot(array, [each.name for each in members], self.name, label, SnapshotKind.SCHEDULED)
+            await self._expire(peer_times)
+
+    @property
+    def _may_delete(self) -> bool:
+        remote = self._array.remote
+        is_current = remote.catalog.schedules.get(self.name) == self.schedule
+        return is_current and name_entry(SCHEDULE, self.name) not in list_held(remote.conflicts)
+
+    async def _list_peer_times(self) -> list[float]:
+        """Return the times of the active peer's snapshots, which replace those that this site took before."""
+        listed: Sequence[SnapshotInfo] = ()
+        with suppress(UserError):  # the volume is local to the peer
+            listed = () if self._status.is_active else await self._list_snapshots(self.name)
+        wanted = self._array.config.peer_site_name, self.name, SnapshotKind.SCHEDULED.value, SnapshotState.VALID.value
+        return [each.created_at for each in listed if (each.site, each.name, each.kind, each.state) == wanted]
+
+    async def _expire(self, peer_times: Sequence[float]) -> None:
+        """Delete the snapshots that the retention does not keep, and invalid ones that have a valid successor.
+
+        A snapshot in use is held. So are all while a conflict concerns the schedule, or after the schedule has changed.
+        """
+        snapshots = self._array.snapshots
+        listed = snapshots.table.list_snapshots(SnapshotKind.SCHEDULED).get(self.name, [])
+        own = [(each[0].created_at, each[0].number) for each in listed if all(part.is_usable for part in each)]
+
+        # A snapshot from the future would otherwise outlast all that the peer takes.
+        now = max([time.time(), *peer_times])
+        at_peer = [(each, 0) for each in sorted(peer_times)]
+        valid = list(heapq.merge(own, at_peer, key=lambda each: each[0] if each[0] <= now else 0))
+        selected = self.schedule.keep.select([each for each, _ in valid], self.schedule.every_seconds)
+        kept = {valid[index][1] for index in selected}
+        newest_at = valid[-1][0] if valid else None
+        self._status = replace(self._status, count=len(kept - {0}), newest_at=newest_at)
+
+        for records in listed:
+            number = records[0].number
+            is_older_than_peers = bool(peer_times) and not max(peer_times) <= records[0].created_at <= now
+            has_successor = is_older_than_peers or any(other > number for _, other in own)
+            is_in_use = number in self._array.restores.running or any(each.restore or each.export for each in records)
+            if number not in kept and has_successor and not is_in_use and self._may_delete:
+                await snapshots.delete(number)
+
+
+class Scheduler:
+    """The schedules of an array. It starts and stops ``backups``."""
+
+    def __init__(self, array: Array, catalog: SharedCatalog, list_snapshots: ListSnapshots, backups: Backups) -> None:
+        self._array = array
+        self._catalog = catalog
+        self._list_snapshots = list_snapshots
+        self.backups = backups
+        self._tasks = RunningTasks()
+        self._jobs: dict[str, _SnapshotJob] = {}
+        self._turns = asyncio.Semaphore(MAX_TURNS)
+
+    async def start(self) -> None:
+        """Follow the schedules from now on. Raises UserError."""
+        await self.backups.start()
+        self._tasks.add(asyncio.create_task(self._run()))
+
+    async def stop(self) -> None:
+        await self._tasks.stop()
+        await self.backups.stop()
+
+    async def _run(self) -> None:
+        while True:
+            self.update()
+            await asyncio.sleep(TICK_SECONDS - time.time() % TICK_SECONDS)
+
+    def update(self) -> tuple[ScheduleStatus, ...]:
+        """Make the jobs match the catalog, start those that are due, and publish and return their states."""
+        array = self._array
+        statuses = update_jobs(array, self._jobs, self._catalog.version.catalog.schedules, self._make_job)
+        array.remote.schedules = (*statuses, *self.backups.update())
+        return array.remote.schedules
+
+    def _make_job(self, name: str, schedule: SnapshotSchedule) -> _SnapshotJob:
+        return _SnapshotJob(self._array, self._tasks, name, schedule, self._turns, self._list_snapshots)
