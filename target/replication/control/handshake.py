@@ -301,7 +301,8 @@ class Handshake:
             (replica.identity.serial, status.receiver_lost_writes and not replica.disk_health.is_repaired),
         )
         lost = [serial for serial, is_lost in replicas if is_lost]
-        if lost:
+        # The end of a copy clears these flags, and may have overtaken this status. A new loss is repeated in PSUE.
+        if lost and status.state is not PairState.COPY:
             await record_changes.save_lost_writes(replica, lost)
         if status.state is PairState.PSUE:
             if lost:

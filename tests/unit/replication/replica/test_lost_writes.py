@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
+from unittest.mock import patch
 
 import pytest
 
@@ -242,6 +243,31 @@ async def test_data_copied_from_failed_replica_is_rewritten_to_its_disk(pair: Lo
     await pair.until(PairState.PAIR)
     volume.power_cut()
     assert pair.a.stored(7) == pair.b.stored(7) == "in the page cache"
+
+
+@pytest.mark.parametrize("source", ["a", "b"])
+@pytest.mark.parametrize("sender", ["a", "b"])
+async def test_status_from_before_the_end_of_a_copy_does_not_fail_the_disk_again(
+    pair: LosingPair, source: str, sender: str
+) -> None:
+    """A status waits for the locks of the whole group, so the end of one pair's copy can overtake it."""
+    await pair.mirror()
+    assert await pair.a.write(7, "acknowledged")
+    pair.volumes[source].bad = True
+    assert await outcome(pair.site(source).volume.flush()) is MediumFailure
+    pair.volumes[source].bad = False
+    await pair.quiet()
+
+    await pair.a.do(PairVerb.RECOVER, good_side=Side.P_VOL if source == "a" else Side.S_VOL, force=True)
+    replica = pair.site(sender).replica
+    assert replica.state is PairState.COPY and replica.record.disk_failed
+    with patch.object(replica.link, "send") as send:
+        replica.group.send_status()
+    await pair.until(PairState.PAIR)
+
+    replica.link.send(*send.call_args.args)
+    await pair.quiet()
+    assert not pair.a.replica.record.disk_failed and not pair.b.replica.record.disk_failed
 
 
 async def test_fetched_data_lost_by_new_p_vol_is_not_read_locally(pair: LosingPair) -> None:
