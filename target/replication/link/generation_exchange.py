@@ -118,18 +118,29 @@ class GenerationExchange:
             await self._advance(request_peer_advance=False)
 
     async def _advance(self, *, request_peer_advance: bool) -> bool:
-        """Increment, persist and announce the local generation number. Return False if saving failed."""
+        """Increment, persist and announce the local generation number. Return False if that must be retried."""
         self._is_advance_queued = True
         async with self._save_lock:
             self._is_advance_queued = False
             peer = self._peer_at_connect
             if peer is None:
                 return True
+            if self._would_hide_rollback(peer):
+                return False
+
             generation = Generation(self.generation.own, max(self.generation.peer, self._peer_latest)).advance(peer)
             saved = await self._save(generation)
             if saved:  # announce only after saving, because an announced number must survive a crash
                 self._link.send(Frame(FrameType.GENERATION, epoch=generation.own, flags=int(request_peer_advance)))
             return saved
+
+    def _would_hide_rollback(self, peer: Generation) -> bool:
+        """Return True if only this array was rolled back, and the peer may not have recorded that yet.
+
+        The connection may be up at this end only. The peer announces a new number once it has saved the rollback.
+        """
+        is_rolled_back, is_peer_rolled_back = self.generation.detect_rollback(peer)
+        return is_rolled_back and not is_peer_rolled_back and self._peer_latest == peer.own
 
     async def _save(self, generation: Generation) -> bool:
         try:

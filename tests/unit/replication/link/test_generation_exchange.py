@@ -125,6 +125,25 @@ async def test_rollback_to_the_middle_of_a_connection_is_detected() -> None:
         a.counts, b.counts = present
 
 
+async def test_rollback_is_detected_again_if_only_the_restored_array_had_connected() -> None:
+    a = Store()
+    b = Store()
+    for _ in range(2):
+        async with linked(a, b):
+            pass
+    b.counts = Generation()
+
+    restored = Side((B, A), b)
+    restored.other = Side((A, B), a)
+    restored.exchange.on_link_up(restored.other.hello())
+    await quiet()
+    await work(restored)
+    await restored.exchange.stop()
+
+    async with linked(a, b) as (_, _, found):
+        assert found == {B}
+
+
 async def test_restored_array_jumps_past_the_generation_known_to_its_peer() -> None:
     a = Store()
     b = Store()
