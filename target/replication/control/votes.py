@@ -27,6 +27,7 @@ from storage_model.pair.record import (
     is_renewal,
     with_quarantined,
 )
+from storage_model.pair.resync_image import is_resync_target
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.protocol.link_frames import Answer, Frame, FrameType
 from storage_model.protocol.proposal_frames import Proposal, decode_dirty_bitmaps, encode_dirty_bitmaps
@@ -53,6 +54,14 @@ def _is_outside_tiebreak(replica: Replica) -> bool:
     """Return True for a P-VOL in PAIR that has no automatic failover, or is leaving its consistency group."""
     is_mirroring = replica.state is PairState.PAIR and replica.role is PairRole.P_VOL
     return is_mirroring and (replica.is_leaving_group or not replica.has_auto_failover)
+
+
+def _spreads_rollback(replica: Replica, value: PairEpoch) -> bool:
+    """Return True if ``value`` copies from the local replica, and was prepared without knowledge of its rollback."""
+    serial = replica.identity.serial
+    is_source = value.state is PairState.COPY and not is_resync_target(value, serial)
+    is_only_rollback = replica.role is not PairRole.SMPL and replica.record.quarantined == (serial,)
+    return is_source and is_only_rollback and not value.is_forced
 
 
 class Votes:
@@ -179,12 +188,15 @@ class Votes:
         if not epochs:
             return
 
+        # A prepared resync cannot be aborted. If its source was rolled back since, it commits but copies nothing.
+        bad_sources = [name for name, value in epochs.items() if _spreads_rollback(self._replicas[name], value)]
+
         def committed(records: RecordsByPair) -> RecordsByPair:
             dropped = {name: replace(records[name], prepared=None) for name in aborted}
             applied = {name: commit_epoch(records[name], value) for name, value in epochs.items()}
             if forced_at:
                 applied = {name: replace(record, forced_at=forced_at) for name, record in applied.items()}
-            for name in applied.keys() & still_quarantined:
+            for name in applied.keys() & {*still_quarantined, *bad_sources}:
                 if applied[name].state is not PairState.SMPL:
                     applied[name] = with_quarantined(applied[name], self._replicas[name].identity.serial)
             return dropped | applied
@@ -204,6 +216,11 @@ class Votes:
                 else:
                     await self._replicas.images.commit(epochs, committed, [*epochs, *aborted])
                 await self._finish_apply(epochs)
+        for name in bad_sources:
+            if name not in still_quarantined:  # the handshake suspends and reports those
+                await self._replicas.suspend(self._replicas[name], "the resync source was rolled back")
+                self._replicas.send_status()
+
         if group := next(iter(epochs.values())).group:
             log.info("group %s: committed atomically: %s", group, ", ".join(epochs))
         for name, pair in pairs.items():

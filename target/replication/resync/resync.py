@@ -61,7 +61,9 @@ class Resync:
         """Return True if ``value`` starts a resync to the local replica, and the dirty bits do not suffice for that."""
         replica = self._replica
         is_source = (value.p_serial == replica.identity.serial) is (value.source is Side.P_VOL)
-        return value.state is PairState.COPY and not is_source and replica.hooks.is_doubted()
+        # The peer may not have learned of a rollback yet, and the commit clears the flag.
+        is_doubted = replica.is_quarantined or replica.hooks.is_doubted()
+        return value.state is PairState.COPY and not is_source and is_doubted
 
     def _list_doubted(self, size_bytes: int) -> DirtyBitmap:
         """Return all regions but the mismatches, for which only an operator can choose the source."""

@@ -1,21 +1,30 @@
 """A replica that was restored to an earlier state serves no hosts until an operator resyncs it."""
 
+from collections.abc import Awaitable, Callable
 from copy import deepcopy
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
 from storage_model.errors import CheckCondition
 from storage_model.pair.states import PairState, PairVerb, Refusal, Side
+from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_status import StatusFlag
 from storage_model.standards.scsi_sense import AscAscq
 from target.replication.replica import record_changes
 from tests.support.two_sites.array import Site
+from tests.support.two_sites.link import is_type
 from tests.support.two_sites.pairs import Pair, refusal
 
 
-async def restored(site: Site, pair: Pair, *, detected_by: str) -> None:
-    """Restore ``site`` from an earlier snapshot and reconnect. Only the array ``detected_by`` records the rollback."""
+async def restored(
+    site: Site, pair: Pair, *, detected_by: str, in_doubt: Callable[[], Awaitable[int]] | None = None
+) -> None:
+    """Restore ``site`` from an earlier snapshot and reconnect. Only the array ``detected_by`` records the rollback.
+
+    ``in_doubt`` makes a request for the suspended pair, whose proposal is lost just before the restore.
+    """
     volume = bytes(await site.disk.volume.read(0, site.disk.volume.size_bytes))
     record = site.disk.record
     pages = deepcopy(site.disk.pages)
@@ -25,6 +34,11 @@ async def restored(site: Site, pair: Pair, *, detected_by: str) -> None:
     await pair.until(PairState.PSUS)
     await pair.p_vol.do(PairVerb.RESYNC)
     await pair.until(PairState.PAIR)
+    if in_doubt is not None:
+        await pair.disconnect()
+        await pair.connect()
+        pair.wire.cut_at(is_type(FrameType.PROPOSE), delivered=False)
+        assert await refusal(in_doubt()) is Refusal.NO_VOTE
     await site.crash()
     site.disk.record = record
     site.disk.pages = pages
@@ -63,6 +77,40 @@ async def test_quarantined_p_vol_rejects_io_until_resynced_from_s_vol(detected_b
         await pair.a.do(PairVerb.RECOVER, good_side=Side.S_VOL)
         await pair.until(PairState.PAIR)
         assert await pair.a.read(1) == "new" == pair.b.stored(1)
+
+
+@pytest.mark.parametrize("detected_by", ["a", "b"])
+@pytest.mark.parametrize(("requester", "verb"), [("a", PairVerb.RECOVER), ("b", PairVerb.SWAP_RECOVER)])
+async def test_resync_in_doubt_copies_all_regions_to_a_target_that_was_rolled_back_since(
+    detected_by: str, requester: str, verb: PairVerb
+) -> None:
+    async with Pair(quorum=False) as pair:
+        await pair.mirror()
+        resync = partial(pair.site(requester).do, verb, good_side=Side.P_VOL)
+        await restored(pair.b, pair, detected_by=detected_by, in_doubt=resync)
+        await pair.until(PairState.PAIR)
+        assert pair.a.stored(1) == "new" == pair.b.stored(1)
+
+
+@pytest.mark.parametrize("detected_by", ["a", "b"])
+@pytest.mark.parametrize(("requester", "verb"), [("a", PairVerb.RECOVER), ("b", PairVerb.SWAP_RECOVER)])
+async def test_resync_in_doubt_copies_nothing_from_a_source_that_was_rolled_back_since(
+    detected_by: str, requester: str, verb: PairVerb
+) -> None:
+    async with Pair(quorum=False) as pair:
+        await pair.mirror()
+        resync = partial(pair.site(requester).do, verb, good_side=Side.S_VOL)
+        await restored(pair.b, pair, detected_by=detected_by, in_doubt=resync)
+        await pair.quiet()
+        assert pair.a.stored(1) == "new"
+        for site in (pair.a, pair.b):
+            assert site.replica.state is PairState.PSUE
+            assert site.replica.record.quarantined == (pair.b.serial,)
+
+        intact = Side.P_VOL if pair.p_vol is pair.a else Side.S_VOL
+        await pair.a.do(PairVerb.RECOVER, good_side=intact, force=True)
+        await pair.until(PairState.PAIR)
+        assert pair.a.stored(1) == "new" == pair.b.stored(1)
 
 
 async def test_forced_resync_from_quarantined_replica_is_accepted() -> None:
