@@ -217,10 +217,10 @@ class Catalog(Stored, frozen=True):
             kept[name] = (removal.alone_at,)
         return replace(self, volumes=self.volumes | {name: entry}, kept=kept)
 
-    def with_pair_settings(self, settings: Mapping[str, VolumeSettings]) -> "Catalog":
-        """Apply :meth:`VolumeSettings.with_pair_settings` to the volumes that ``settings`` has by name."""
+    def with_live_settings(self, settings: Mapping[str, VolumeSettings]) -> "Catalog":
+        """Apply :meth:`VolumeSettings.with_live_settings` to the volumes that ``settings`` has by name."""
         changed = {
-            name: replace(entry, settings=entry.settings.with_pair_settings(settings[name]))
+            name: replace(entry, settings=entry.settings.with_live_settings(settings[name]))
             for name, entry in self.volumes.items()
             if name in settings
         }

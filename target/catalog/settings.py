@@ -2,23 +2,10 @@
 
 from dataclasses import replace
 from enum import StrEnum
-from typing import Final, Literal, TypeAlias
 
 from storage_model.formats import Stored, Unsigned
-
-Reads: TypeAlias = Literal["confirmed", "lease"]
-"""The read mode of a volume with automatic failover."""
-AUTO_FAILOVER: Final = "auto"
-"""The value of ``fence`` for an active/passive volume that has automatic failover instead of a fence level."""
-
-
-def describe_fence(fence: str) -> str:
-    return "automatic failover" if fence == AUTO_FAILOVER else f"fence level {fence}"
-
-
-def format_fence_option(fence: str) -> str:
-    """Return the option of ``volume add`` and ``volume set`` that selects ``fence``."""
-    return "--auto-failover" if fence == AUTO_FAILOVER else f"--fence {fence}"
+from storage_model.pair.record import PairSettings
+from storage_model.pair.states import FenceLevel
 
 
 class Mode(StrEnum):
@@ -34,6 +21,38 @@ class Mode(StrEnum):
         return f"--{self.replace('/', '-')}"
 
 
+class Fence(StrEnum):
+    """The fence level of an active/passive group, or "auto" for automatic failover."""
+
+    NEVER = "never"
+    DATA = "data"
+    STATUS = "status"
+    AUTO = "auto"
+
+    @classmethod
+    def of(cls, pair: PairSettings) -> "Fence":
+        return cls.AUTO if pair.has_auto_failover else cls[pair.fence.name]
+
+    @property
+    def level(self) -> FenceLevel:
+        return FenceLevel.NEVER if self is Fence.AUTO else FenceLevel[self.name]
+
+    @property
+    def option(self) -> str:
+        """The option of ``volume add`` and ``volume set`` that selects this value."""
+        return "--auto-failover" if self is Fence.AUTO else f"--fence {self}"
+
+    def describe(self) -> str:
+        return "automatic failover" if self is Fence.AUTO else f"fence level {self}"
+
+
+class ReadMode(StrEnum):
+    """The read mode of a volume with automatic failover."""
+
+    CONFIRMED = "confirmed"
+    LEASE = "lease"
+
+
 class VolumeSettings(Stored, frozen=True):
     """The settings that both replicas of a volume have. Sizes are in bytes. A local volume may have no group."""
 
@@ -45,21 +64,30 @@ class VolumeSettings(Stored, frozen=True):
     is_quorum: bool = False
     mode: Mode = Mode.LOCAL
     group: str = ""
-    fence: str = "never"
-    """A fence level, or AUTO_FAILOVER. Only an active/passive volume has a value other than "never"."""
-    reads: Reads = "confirmed"
+    fence: Fence = Fence.NEVER
+    """Only an active/passive volume has a value other than NEVER."""
+    reads: ReadMode = ReadMode.CONFIRMED
 
     @property
     def needs_arbiter(self) -> bool:
         """True if the volume has automatic failover, in either mode."""
-        return self.mode is Mode.ACTIVE_ACTIVE or self.fence == AUTO_FAILOVER
+        return self.mode is Mode.ACTIVE_ACTIVE or self.fence is Fence.AUTO
 
-    def with_pair_settings(self, other: "VolumeSettings") -> "VolumeSettings":
-        """Return a copy with those settings of ``other`` that a pair can change while it is mirroring."""
+    def with_live_settings(self, other: "VolumeSettings") -> "VolumeSettings":
+        """Return a copy with those settings of ``other`` that can change without a new store or a new pair."""
         return replace(self, group=other.group, fence=other.fence, reads=other.reads)
+
+    def with_pair(self, pair: PairSettings) -> "VolumeSettings":
+        """Return a copy with the settings that a pair has in its configuration or in an epoch."""
+        reads = ReadMode.LEASE if pair.uses_leases else ReadMode.CONFIRMED
+        return replace(self, group=pair.group, fence=Fence.of(pair), reads=reads)
+
+    def without_pair(self, group: str) -> "VolumeSettings":
+        """Return the settings of the local volume in ``group`` that remains when the pair is deleted."""
+        return replace(self, mode=Mode.LOCAL, group=group, fence=Fence.NEVER, reads=ReadMode.CONFIRMED)
 
     def format_set_command(self, name: str) -> str:
         """Return the command line that replicates the local volume ``name`` with these settings."""
-        fence = f" {format_fence_option(self.fence)}" if self.mode is Mode.ACTIVE_PASSIVE else ""
-        reads = " --reads lease" if self.reads == "lease" and self.needs_arbiter else ""
+        fence = f" {self.fence.option}" if self.mode is Mode.ACTIVE_PASSIVE else ""
+        reads = " --reads lease" if self.reads is ReadMode.LEASE and self.needs_arbiter else ""
         return f"pairvol volume set {name} {self.mode.option} --group {self.group}{fence}{reads}"

@@ -11,16 +11,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_network
 from pathlib import PurePath
-from typing import get_args
 
 from storage_model.errors import UserError
 from storage_model.options.address import is_loopback
 from storage_model.options.secret import Secret
-from storage_model.pair.states import FenceLevel
-from target.api.commands.volumes import Fence
 from target.api.commands.witness import WitnessSettings
 from target.catalog.catalog import Account, Catalog
-from target.catalog.settings import AUTO_FAILOVER, Mode, VolumeSettings
+from target.catalog.settings import Fence, Mode, ReadMode, VolumeSettings
 from target.configuration.access import AccessConfig
 from target.configuration.config import ArrayConfig
 from target.configuration.pairs import PairConfig
@@ -158,7 +155,7 @@ def _check_volume(name: str, settings: VolumeSettings) -> None:
     """Raise UserError for values that no command accepts. They come from the peer, and a name is part of a path."""
     check_name(name, "volume name")
     check_name(settings.group or name, f"volume {name}: group")
-    if settings.lun > MAX_LUN or settings.block not in (512, 4096) or settings.fence not in get_args(Fence):
+    if settings.lun > MAX_LUN or settings.block not in (512, 4096):
         raise UserError(f"volume {name} has invalid settings", fix=_SAME_VERSION)
 
 
@@ -192,16 +189,15 @@ def derive_volume(name: str, volume: VolumeRecord) -> VolumeConfig:
 
 def _derive_pair(name: str, volume: VolumeRecord) -> PairConfig:
     settings = volume.settings
-    has_auto_failover = settings.fence == AUTO_FAILOVER
     return PairConfig(
         origin=Origin(f"volume {name}", option_names={}),
         name=name,
         volume=name,
         group=settings.group,
-        fence=FenceLevel.NEVER if has_auto_failover else FenceLevel[settings.fence.upper()],
-        has_auto_failover=has_auto_failover,
+        fence=settings.fence.level,
+        has_auto_failover=settings.fence is Fence.AUTO,
         is_active_active=settings.mode is Mode.ACTIVE_ACTIVE,
-        uses_read_lease=settings.reads == "lease",
+        uses_read_lease=settings.reads is ReadMode.LEASE,
     )
 
 

@@ -11,7 +11,7 @@ from storage_model.pair.agreement import MAX_GROUP_PAIRS
 from storage_model.pair.record import PairSettings
 from storage_model.pair.states import FenceLevel
 from target.catalog.groups import Member
-from target.catalog.settings import AUTO_FAILOVER, Mode
+from target.catalog.settings import Mode, VolumeSettings
 from target.configuration.schema import (
     ALWAYS_SHOWN,
     COPY_RATE,
@@ -85,23 +85,32 @@ class PairConfig(Table, frozen=True, kw_only=True):
             raise UserError(f"{self.origin.label(key)} = true is not possible with fence = {fence!r}", fix="omit fence")
 
 
-def name_fence(settings: PairSettings) -> str:
-    """Return the value of ``VolumeSettings.fence`` for a pair."""
-    return AUTO_FAILOVER if settings.has_auto_failover else settings.fence.name.lower()
+def _get_mode(pair: PairConfig | None) -> Mode:
+    if pair is None:
+        return Mode.LOCAL
+    return Mode.ACTIVE_ACTIVE if pair.is_active_active else Mode.ACTIVE_PASSIVE
+
+
+def describe_settings(volume: VolumeConfig, pair: PairConfig | None, size_bytes: int) -> VolumeSettings:
+    """Return the settings of a configured volume, which may be hand-written. ``derivation.py`` has the inverse."""
+    settings = VolumeSettings(
+        lun=volume.lun,
+        size_bytes=size_bytes,
+        block=volume.block_length,
+        physical=volume.physical_block_length,
+        is_thin=volume.is_thin,
+        is_quorum=volume.quorum,
+        mode=_get_mode(pair),
+        group=volume.group or "",
+    )
+    return settings if pair is None else settings.with_pair(pair.settings)
 
 
 def describe_member(volume: VolumeConfig, pair: PairConfig | None) -> Member:
     """Return the mode and the group of a volume, which has ``pair``."""
-    if pair is None:
-        return Member(
-            volume.name,
-            volume.lun,
-            group=volume.group or "",
-            is_quorum=volume.quorum,
-            size_bytes=volume.size_bytes or 0,
-        )
-    mode = Mode.ACTIVE_ACTIVE if pair.is_active_active else Mode.ACTIVE_PASSIVE
-    return Member(volume.name, volume.lun, mode, pair.group, pair.name, volume.quorum, volume.size_bytes or 0)
+    group = (volume.group or "") if pair is None else pair.group
+    pair_name = "" if pair is None else pair.name
+    return Member(volume.name, volume.lun, _get_mode(pair), group, pair_name, volume.quorum, volume.size_bytes or 0)
 
 
 def check_pairs(pairs: Sequence[PairConfig], volumes: Sequence[VolumeConfig]) -> None:

@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import partial
 from ipaddress import ip_network
 from pathlib import Path
-from typing import TypeVar
+from typing import Literal, TypeVar
 
 from storage_model.errors import UserError
 from storage_model.options.address import Address
@@ -19,10 +19,10 @@ from storage_model.options.token import JoinToken
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag
-from target.api.commands.volumes import VOLUME_ADD, Fence, VolumeAddRequest
+from target.api.commands.volumes import VOLUME_ADD, VolumeAddRequest
 from target.api.commands.witness import WitnessSettings
 from target.assembly.config_source import ConfigSource
-from target.catalog.settings import Mode
+from target.catalog.settings import Fence, Mode
 from target.configuration.access import AccessConfig
 from target.configuration.config import ArrayConfig
 from target.management.setup.commands import SiteOptions, init, join
@@ -231,13 +231,13 @@ class ArrayPair(TwoSites):
         directory: Path,
         *,
         witness: bool = False,
-        fence: Fence | None = None,
+        fence: Literal["never", "data", "status", "auto"] | None = None,
         size: str | None = None,
         access: Sequence[AccessConfig] = (),
         configure: Callable[[str, ArrayConfig], ArrayConfig] = lambda site, config: config,
     ) -> None:
         self._has_witness = witness
-        self._fence = fence
+        self._fence = None if fence is None else Fence(fence)
         super().__init__(directory, size=size, access=access, configure=configure)
 
     @property

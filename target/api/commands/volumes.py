@@ -1,14 +1,11 @@
 """The declarations of ``volume add``, ``set``, ``list`` and their like. Sizes are text, such as "4GiB"."""
 
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from storage_model.formats import Message
 from target.api.command import CommandSpec, Request
 from target.api.commands.hosts import WwidChanges
-from target.catalog.settings import Mode, Reads
-
-Fence: TypeAlias = Literal["never", "data", "status", "auto"]
-"""The fence level of an active/passive group, or "auto" for automatic failover."""
+from target.catalog.settings import Fence, Mode, ReadMode
 
 
 class VolumeAddRequest(Request, frozen=True):
@@ -20,7 +17,7 @@ class VolumeAddRequest(Request, frozen=True):
     mode: Mode = Mode.LOCAL
     group: str | None = None
     fence: Fence | None = None
-    reads: Reads | None = None
+    reads: ReadMode | None = None
     lun: int | None = None
     block: int | str | None = None
     """By default 512, or the block size of the partition table in ``image``."""
@@ -52,7 +49,7 @@ class VolumeSetRequest(Request, frozen=True):
     mode: Mode | None = None
     group: str | None = None
     fence: Fence | None = None
-    reads: Reads | None = None
+    reads: ReadMode | None = None
     new_wwid: bool = False
     """True to give a local volume another WWID. It excludes the other settings."""
 
@@ -69,7 +66,7 @@ class VolumeSummary(Message, frozen=True, kw_only=True):
     mode: Mode
     group: str | None
     fence: str | None
-    reads: Reads | None = None
+    reads: ReadMode | None = None
     """The read mode of a volume with automatic failover; otherwise None."""
     lun: int
     wwid: str

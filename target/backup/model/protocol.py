@@ -14,7 +14,7 @@ from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.snapshot import BATCH_REGIONS, MAX_SCAN_REGIONS
 from target.api.command import CommandSpec, Request, RequestT, ResultT
 from target.api.commands.schedule import NewerPoint, Promotion
-from target.catalog.settings import Mode, Reads
+from target.catalog.settings import Fence, Mode, ReadMode, VolumeSettings
 
 MAX_UNREADABLE_REGIONS = 1024
 """The most regions (64 MiB) of a volume that a backup lists as missing."""
@@ -44,9 +44,43 @@ class VolumeShape(Message, frozen=True):
     group: _Name | None = None
     mode: Mode = Mode.LOCAL
     fence: Annotated[str, Meta(pattern=r"\A(never|status|data)\Z")] = "never"
-    reads: Reads = "confirmed"
+    reads: ReadMode = ReadMode.CONFIRMED
     has_auto_failover: bool = False
     """True if an active/passive volume has that setting. A vault of version 0.2.0 keeps only ``fence``."""
+
+    @classmethod
+    def of(cls, name: str, settings: VolumeSettings) -> "VolumeShape":
+        has_auto_failover = settings.fence is Fence.AUTO
+        return cls(
+            name=name,
+            size_bytes=settings.size_bytes,
+            block=settings.block,
+            physical=settings.physical,
+            is_thin=settings.is_thin,
+            is_quorum=settings.is_quorum,
+            group=settings.group or None,
+            mode=settings.mode,
+            # An older vault falls back to the level at which a takeover loses no write either.
+            fence=Fence.DATA if has_auto_failover else settings.fence,
+            reads=settings.reads,
+            has_auto_failover=has_auto_failover,
+        )
+
+    @property
+    def settings(self) -> VolumeSettings:
+        """The settings at the source, with 0 for the LUN, which a backup does not keep."""
+        return VolumeSettings(
+            lun=0,
+            size_bytes=self.size_bytes,
+            block=self.block,
+            physical=self.physical,
+            is_thin=self.is_thin,
+            is_quorum=self.is_quorum,
+            mode=self.mode,
+            group=self.group or "",
+            fence=Fence.AUTO if self.has_auto_failover else Fence(self.fence),
+            reads=self.reads,
+        )
 
 
 class Sender(Message, frozen=True):
@@ -272,7 +306,7 @@ WRITE = CommandSpec("write", WriteRequest, Done)
 COMMIT = CommandSpec("commit", PointRequest, RecoveryPoint)
 VERIFY = CommandSpec("verify", VerifyRequest, int)
 """Records the damage that it finds, and returns the first region that it has not verified."""
-LEASE = CommandSpec("lease", PointRequest, RecoveryPoint)
+LEASE = CommandSpec(ReadMode.LEASE, PointRequest, RecoveryPoint)
 """Keeps a point from expiring for five minutes, as each read does, and returns its current state."""
 HOLD = CommandSpec("hold", HoldRequest, RecoveryPoint)
 """Like LEASE, but durable. It lasts until RELEASE, or until the vault's administrator releases the point."""

@@ -45,7 +45,7 @@ from target.backup.restore.recovery_points import (
 from target.backup.source.newer_backups import plan_beside_promotion
 from target.backup.vault.copied_vault import CopiedVault
 from target.catalog.groups import Member
-from target.catalog.settings import AUTO_FAILOVER, Mode, VolumeSettings
+from target.catalog.settings import Mode, VolumeSettings
 from target.configuration.derivation import check_volume
 from target.configuration.site_record import Store, VolumeRecord
 from target.configuration.volumes import Pending, PointUse, SourcePoint, check_name
@@ -140,9 +140,7 @@ async def plan_new_volumes(
             notes.append(f"volume {name} is in no group, because {group} already has a quorum disk")
             group = ""
         _check_name_is_free(context, name, group)
-        settings = VolumeSettings(
-            0, shape.size_bytes, shape.block, shape.physical, is_quorum=shape.is_quorum, group=group
-        )
+        settings = replace(shape.settings.without_pair(group), is_thin=True)  # until _try_provision finds the space
         store = await _choose_store(context, name, settings, request.directory)
         source = SourcePoint(point.name, point.id, point.point, shape.name, shape.size_bytes, use, restore_id)
         records[name] = VolumeRecord(
@@ -506,8 +504,6 @@ async def _describe(
 def _format_replicate_command(volume: VolumeResult, shape: VolumeShape, point: RecoveryPoint) -> str:
     """Return the command that replicates ``volume`` as its source was, or active/active if that was local."""
     mode = Mode.ACTIVE_ACTIVE if shape.mode is Mode.LOCAL else shape.mode
-    fence = find_group_fence(
-        AUTO_FAILOVER if each.has_auto_failover else each.fence for each in point.volumes if each.mode is shape.mode
-    )
-    settings = VolumeSettings(0, 0, mode=mode, group=volume.group or volume.name, fence=fence, reads=shape.reads)
+    fence = find_group_fence(each.settings.fence for each in point.volumes if each.mode is shape.mode)
+    settings = replace(shape.settings, mode=mode, group=volume.group or volume.name, fence=fence)
     return settings.format_set_command(volume.name)

@@ -13,7 +13,6 @@ from functools import partial
 from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes
 from storage_model.options.token import VaultToken
-from storage_model.pair.record import PairSettings
 from storage_model.pair.replica_state import DataState
 from target.api.commands.schedule import NewerPoint, ScheduleKind, ScheduleStatus
 from target.array.array import Array
@@ -43,7 +42,7 @@ from target.backup.source.provenance import (
 )
 from target.catalog.catalog import BACKUP, BackupSchedule, name_entry
 from target.catalog.rules import list_held
-from target.configuration.pairs import describe_member
+from target.configuration.pairs import describe_settings
 from target.management.execution.scheduled_job import (
     REFRESH_SECONDS,
     ScheduledJob,
@@ -69,24 +68,10 @@ def describe_source(volume: ServedVolume) -> VolumeShape:
             f"volume {volume.name} cannot be sent to a vault, because {reason}",
             fix="copy it from a host, with pairvol snapshot export",
         )
-    config = volume.config
+
     pair = None if volume.pair is None else volume.pair.config
-    member = describe_member(config, pair)
-    settings = PairSettings("") if pair is None else pair.settings
-    return VolumeShape(
-        name=member.shared_name,
-        size_bytes=volume.unit.volume.size_bytes,
-        block=config.block_length,
-        physical=config.physical_block_length,
-        is_thin=config.is_thin,
-        is_quorum=config.quorum,
-        group=member.group or None,
-        mode=member.mode,
-        # An older vault falls back to the level at which a takeover loses no write either.
-        fence="data" if settings.has_auto_failover else settings.fence.name.lower(),
-        reads="lease" if settings.uses_leases else "confirmed",
-        has_auto_failover=settings.has_auto_failover,
-    )
+    settings = describe_settings(volume.config, pair, volume.unit.volume.size_bytes)
+    return VolumeShape.of(volume.name if pair is None else pair.name, settings)
 
 
 class BackupJob(ScheduledJob[BackupSchedule]):

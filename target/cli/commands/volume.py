@@ -3,6 +3,7 @@
 import argparse
 import os
 from functools import partial
+from typing import Any
 
 from storage_model.errors import UserError
 from storage_model.options.sizes import format_bytes
@@ -33,7 +34,7 @@ from target.api.commands.volumes import (
     VolumeResult,
     VolumeSetRequest,
 )
-from target.catalog.settings import AUTO_FAILOVER, Mode, describe_fence
+from target.catalog.settings import Fence, Mode, ReadMode
 from target.cli.client import Call, array_command, choosing_command
 from target.cli.command import SURPLUS_WORD
 from target.cli.commands.pair import VERIFY
@@ -111,19 +112,31 @@ def _add_replication_arguments(parser: argparse.ArgumentParser, group_default: s
         modes.add_argument(mode.option, dest="mode", action="store_const", const=mode, help=text)
     failover = parser.add_mutually_exclusive_group()
     text = "let an active/passive group fail over without an operator"
-    failover.add_argument("--auto-failover", dest="fence", action="store_const", const=AUTO_FAILOVER, help=text)
+    failover.add_argument("--auto-failover", dest="fence", action="store_const", const=Fence.AUTO, help=text)
     text = "fence level of an active/passive group that only an operator fails over"
-    failover.add_argument("--fence", choices=("never", "data", "status"), help=text)
+    failover.add_argument("--fence", choices=[fence.value for fence in Fence if fence is not Fence.AUTO], help=text)
     text = "read mode with automatic failover; lease is unsafe on a machine that can pause (default: confirmed)"
-    parser.add_argument("--reads", choices=("confirmed", "lease"), help=text)
+    parser.add_argument("--reads", choices=[mode.value for mode in ReadMode], help=text)
     parser.add_argument("--group", metavar="GROUP", help=f"consistency group (default: {group_default})")
 
 
+def _read_settings(args: argparse.Namespace) -> dict[str, Any]:
+    """Return the given options that ``volume add`` and ``volume set`` share, as fields of their requests."""
+    settings = {
+        "mode": args.mode,
+        "group": args.group,
+        "fence": args.fence and Fence(args.fence),
+        "reads": args.reads and ReadMode(args.reads),
+    }
+    return {name: value for name, value in settings.items() if value is not None}
+
+
 def _build_set_request(args: argparse.Namespace) -> VolumeSetRequest:
-    if (args.mode, args.group, args.fence, args.reads) == (None, None, None, None) and not args.new_wwid:
+    settings = _read_settings(args)
+    if not settings and not args.new_wwid:
         fix = "add --active-active, --active-passive, --local, --group, --auto-failover, --fence or --reads"
         raise UserError(f"volume set {args.name}: no setting is given", fix=fix)
-    return VolumeSetRequest(args.name, args.mode, args.group, args.fence, args.reads, args.new_wwid)
+    return VolumeSetRequest(args.name, new_wwid=args.new_wwid, **settings)
 
 
 def _add_set_arguments(parser: argparse.ArgumentParser) -> None:
@@ -161,14 +174,14 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
 def _build_add_request(args: argparse.Namespace) -> VolumeAddRequest:
     if args.size and args.size[0].isalpha() and args.name[:1].isdigit():
         raise UserError(f"{args.size!r} is not a size", fix=f"put the name {args.size} before the size {args.name}")
-    given = {name: value for name, value in vars(args).items() if value is not None}
+    given = {name: value for name, value in vars(args).items() if value is not None} | _read_settings(args)
     given |= {name: find_stable_path(given[name]) for name in ("file", "ceph_conf") if given.get(name)}
     if args.identity is not None:
         from target.cli.migration import read_identity_options  # slow to import
 
         captured = read_identity_options(given.pop("identity"), None if args.size else args.file)
         given = captured | given
-    if args.quorum or args.fence == AUTO_FAILOVER:
+    if args.quorum or args.fence is Fence.AUTO:
         given.setdefault("mode", Mode.ACTIVE_PASSIVE)
     fields = {name: given.pop(name) for name in VolumeAddRequest.__struct_fields__ if name in given}
     return VolumeAddRequest(**fields)
@@ -183,8 +196,8 @@ def _describe_replication(result: VolumeResult) -> str:
     if result.group and not result.group_volumes:
         text += f", group {result.group}"
     if result.mode is Mode.ACTIVE_PASSIVE and result.fence is not None:
-        text += f", {describe_fence(result.fence)}"
-    if result.reads == "lease":
+        text += f", {Fence(result.fence).describe()}"
+    if result.reads is ReadMode.LEASE:
         text += ", reads by lease"
     return text
 

@@ -224,7 +224,7 @@ class Reconciler:
         if (control := volume.control) is None:
             return True  # offline, which health reports
         await volume.grow(entry.settings.size_bytes)
-        await volume.configure_pair(entry.settings)
+        await volume.configure(entry.settings)
         if control.replica.role is PairRole.SMPL:
             return await self._create_pair(volume, control, entry.creation)
         # A new store stays hidden until the handshake has shown whether it has the data.

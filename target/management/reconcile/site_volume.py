@@ -21,7 +21,7 @@ from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.backends import BackingStore
 from target.array.reload import Preparation, Reloader, Undoing
-from target.catalog.settings import Mode, VolumeSettings
+from target.catalog.settings import VolumeSettings
 from target.catalog.versions import Change
 from target.ceph.rbd_volume import RbdVolume
 from target.configuration.config import ArrayConfig
@@ -200,15 +200,10 @@ class SiteVolume:
         if self.require().pending is not pending:
             await self._write(replace(self._require_record(), pending=pending))
 
-    async def set_group(self, group: str) -> None:
-        """Put the local volume into ``group``."""
+    async def configure(self, settings: VolumeSettings) -> None:
+        """Record the live settings of ``settings``. Those of a pair's epoch apply once both sites have them."""
         record = self._require_record()
-        await self._write(replace(record, settings=replace(record.settings, group=group)))
-
-    async def configure_pair(self, settings: VolumeSettings) -> None:
-        """Record the group, fence level and read mode of ``settings``. They apply once both sites have them."""
-        record = self._require_record()
-        if (own := record.settings.with_pair_settings(settings)) != record.settings:
+        if (own := record.settings.with_live_settings(settings)) != record.settings:
             await self._write(replace(record, settings=own))
 
     async def clear_needs_backup(self) -> None:
@@ -284,7 +279,7 @@ class SiteVolume:
     async def detach_pair(self, pending: Pending | None, group: str) -> None:
         """Make the volume a local one in ``group``, with the mark ``pending``. Its pair must be SMPL."""
         record = self._require_record()
-        settings = replace(record.settings, mode=Mode.LOCAL, group=group, fence="never", reads="confirmed")
+        settings = record.settings.without_pair(group)
         await self._write(replace(record, settings=settings, origin=None, pending=pending))
         await delete_file(self._bitmap_path)
 

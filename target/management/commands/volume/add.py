@@ -22,8 +22,9 @@ from target.api.site_facts import name_volume
 from target.array.backends import measure_backend
 from target.array.snapshots.exports import HIGHEST_EXPORT_LUN
 from target.catalog.catalog import Creation, Removal, VolumeEntry
-from target.catalog.settings import Mode, VolumeSettings
+from target.catalog.settings import Mode, ReadMode, VolumeSettings
 from target.configuration.lun_history import first_free
+from target.configuration.pairs import describe_settings
 from target.configuration.schema import Document, Origin, read_table
 from target.configuration.site_record import Store
 from target.configuration.volumes import (
@@ -169,10 +170,12 @@ def parse_volume(context: Context, request: VolumeAddRequest) -> VolumeConfig:
     return read_table(VolumeConfig, values, Origin(option_names=_OPTION_NAMES))
 
 
-def list_read_losses(name: str, settings: VolumeSettings, before: str = "confirmed") -> tuple[Loss, ...]:
+def list_read_losses(name: str, settings: VolumeSettings, before: ReadMode = ReadMode.CONFIRMED) -> tuple[Loss, ...]:
     """Return the loss by a change from the read mode ``before`` to that of ``settings``."""
     text = f"hosts can read stale data from {name} after a site's machine was paused, as a VM can be"
-    return (Loss(LossKind.DATA, name, text),) if settings.reads == "lease" and before != "lease" else ()
+    return (
+        (Loss(LossKind.DATA, name, text),) if settings.reads is ReadMode.LEASE and before is not ReadMode.LEASE else ()
+    )
 
 
 def parse_settings(context: Context, request: VolumeAddRequest, wanted: VolumeConfig) -> VolumeSettings:
@@ -203,8 +206,8 @@ def parse_settings(context: Context, request: VolumeAddRequest, wanted: VolumeCo
             raise UserError(problem, fix="in place of --write-protected, give its hosts pairvol host add --read-only")
         raise UserError(problem, fix="replicate a volume without that setting, or keep this one with --local")
     group = _choose_group(context, request)
-    geometry = lun or 0, wanted.size_bytes or 0, wanted.block_length, wanted.physical_block_length
-    settings = VolumeSettings(*geometry, wanted.is_thin, wanted.quorum, mode, group)
+    settings = describe_settings(wanted, None, wanted.size_bytes or 0)
+    settings = replace(settings, lun=lun or 0, mode=mode, group=group)
     settings = replace(settings, fence=choose_fence(context, request.name, settings, request.fence))
     return replace(settings, reads=choose_reads(settings, request.reads))
 

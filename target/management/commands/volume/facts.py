@@ -1,7 +1,7 @@
 """The state of a volume at each site, from which the volume commands compute their plans, and ``volume list``. [IO]"""
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from msgspec.structs import asdict
 
@@ -17,8 +17,8 @@ from target.api.plan import Loss, LossKind
 from target.array.peer_release import check_supports_wwid
 from target.array.portals import list_portals
 from target.catalog.rules import SiteInventory
-from target.catalog.settings import Mode, Reads, VolumeSettings
-from target.configuration.pairs import describe_member, name_fence
+from target.catalog.settings import Mode, VolumeSettings
+from target.configuration.pairs import describe_settings
 from target.configuration.volumes import Pending, check_name
 from target.management.execution.context import Context, Site, handles, step
 from target.management.execution.space import measure_allocation
@@ -108,17 +108,14 @@ def describe_volume(context: Context, volume: SiteVolume) -> VolumeSurvey:
     config = context.reloader.config
     own = volume.require()
     unit = array.units[own.lun]
-    pair = config.find_pair(own)
     control = volume.control
-    member = describe_member(own, pair)
-    geometry = own.lun, unit.volume.size_bytes, own.block_length, own.physical_block_length, own.is_thin, own.quorum
+
+    settings = describe_settings(own, config.find_pair(own), unit.volume.size_bytes)
+    if settings.mode is not Mode.LOCAL and control is not None:
+        settings = settings.with_pair(control.replica.settings)  # the configured ones may not be in force yet
+
     records = array.snapshots.table.list_records(volume=own.name)
     snapshots = [each for each in records if each.is_usable and not each.kind.is_temporary]
-    settings = VolumeSettings(*geometry, member.mode, member.group)
-    if pair is not None:
-        in_force = pair.settings if control is None else control.replica.settings
-        reads: Reads = "lease" if in_force.uses_leases else "confirmed"
-        settings = replace(settings, group=in_force.group, fence=name_fence(in_force), reads=reads)
     return VolumeSurvey(
         settings,
         location=str(volume.path or own.remote_url or "memory"),

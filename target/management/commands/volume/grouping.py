@@ -11,8 +11,7 @@ from target.array.peer_release import check_supports_auto_failover
 from target.catalog.catalog import Creation, VolumeEntry
 from target.catalog.groups import Groups, Member
 from target.catalog.rules import check_change
-from target.catalog.settings import AUTO_FAILOVER, Mode, Reads, VolumeSettings, describe_fence, format_fence_option
-from target.configuration.pairs import name_fence
+from target.catalog.settings import Fence, Mode, ReadMode, VolumeSettings
 from target.management.commands.volume.facts import InspectedSite, list_replicas
 from target.management.execution.context import Context
 
@@ -40,7 +39,7 @@ def plan_new_group(sites: Sequence[InspectedSite], name: str, group: str) -> Pla
 
 def _check_rules(context: Context, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings) -> None:
     """Raise UserError unless the volume ``name`` can have ``settings``, including their LUN, at all ``sites``."""
-    if settings.fence == AUTO_FAILOVER and (peer := context.array.peer) is not None:
+    if settings.fence is Fence.AUTO and (peer := context.array.peer) is not None:
         alternative = "use --fence data until then"
         check_supports_auto_failover(peer.sites.peer, peer.release.latest, f"group {settings.group}", alternative)
 
@@ -75,51 +74,53 @@ def _check_can_join(groups: Groups, member: Member) -> None:
         raise UserError(f"group {group.name} consists of {mode} volumes", fix=f"use {mode.option}, or another --group")
 
 
-def choose_fence(context: Context, name: str, settings: VolumeSettings, requested: str | None, kept: str = "") -> str:
-    """Return the fence level, or AUTO_FAILOVER, of the volume ``name`` in the mode and the group of ``settings``.
+def choose_fence(
+    context: Context, name: str, settings: VolumeSettings, requested: Fence | None, kept: Fence | None = None
+) -> Fence:
+    """Return the failover setting of the volume ``name`` in the mode and the group of ``settings``.
 
     The volume inherits the setting of an existing group. In a new group, it has the ``requested`` one, or else the one
     that it has ``kept`` from its previous group, or else the default. Raises UserError.
     """
     check_fence(requested, settings.mode)
     if settings.mode is not Mode.ACTIVE_PASSIVE:
-        return "never"
+        return Fence.NEVER
 
     group = settings.group
     pairs = (each for each in context.reloader.config.pairs if each.group == group and not each.is_active_active)
-    fences = {each.volume: name_fence(each.settings) for each in pairs}
+    fences = {each.volume: Fence.of(each.settings) for each in pairs}
     if name in fences:
         return requested or fences[name]
     if not fences:
-        return requested or kept or (AUTO_FAILOVER if settings.is_quorum else "never")
+        return requested or kept or (Fence.AUTO if settings.is_quorum else Fence.NEVER)
 
     inherited = find_group_fence(fences.values())
     if requested is not None and requested not in fences.values():
-        option = format_fence_option(requested)
+        option = requested.option
         raise UserError(
-            f"{option} contradicts group {group}, which has {describe_fence(inherited)}",
+            f"{option} contradicts group {group}, which has {inherited.describe()}",
             fix=f"omit the option, or first change the whole group with pairvol volume set {group} {option}",
         )
     return requested or inherited
 
 
-def find_group_fence(fences: Iterable[str]) -> str:
+def find_group_fence(fences: Iterable[Fence]) -> Fence:
     """Return the setting of a group whose volumes have ``fences``.
 
     They can differ in a group that is hand-written or from version 0.2.0. The strictest level then counts.
     """
-    return min(fences, key=("data", "status", "never", AUTO_FAILOVER).index)
+    return min(fences, key=(Fence.DATA, Fence.STATUS, Fence.NEVER, Fence.AUTO).index)
 
 
-def check_fence(fence: str | None, mode: Mode) -> None:
+def check_fence(fence: Fence | None, mode: Mode) -> None:
     """Raise UserError if --fence or --auto-failover contradicts ``mode``."""
-    is_implied = fence == AUTO_FAILOVER and mode is Mode.ACTIVE_ACTIVE
+    is_implied = fence is Fence.AUTO and mode is Mode.ACTIVE_ACTIVE
     if fence is not None and mode is not Mode.ACTIVE_PASSIVE and not is_implied:
-        problem = f"{format_fence_option(fence)} does not apply to {mode} volumes"
+        problem = f"{fence.option} does not apply to {mode} volumes"
         raise UserError(problem, fix="give --active-passive as the only mode, or omit the option")
 
 
-def choose_reads(settings: VolumeSettings, requested: Reads | None) -> Reads:
+def choose_reads(settings: VolumeSettings, requested: ReadMode | None) -> ReadMode:
     """Return the read mode of a volume with ``settings``. Raises UserError if it cannot have the ``requested`` one."""
     if settings.needs_arbiter:
         return requested or settings.reads
@@ -128,12 +129,12 @@ def choose_reads(settings: VolumeSettings, requested: Reads | None) -> Reads:
             f"--reads {requested} does not apply to {settings.mode} volumes without automatic failover",
             fix="give --active-active or --auto-failover, or omit --reads",
         )
-    return "confirmed"
+    return ReadMode.CONFIRMED
 
 
-def warn_of_manual_failover(result: VolumeResult, requested_fence: str | None) -> VolumeResult:
+def warn_of_manual_failover(result: VolumeResult, requested_fence: Fence | None) -> VolumeResult:
     """Add a warning if the command has left a quorum disk with a fence level that the operator did not name."""
-    is_manual = result.quorum and result.mode is Mode.ACTIVE_PASSIVE and result.fence != AUTO_FAILOVER
+    is_manual = result.quorum and result.mode is Mode.ACTIVE_PASSIVE and result.fence != Fence.AUTO
     if not (is_manual and result.is_changed and requested_fence is None):
         return result
     warning = (
@@ -179,10 +180,10 @@ def _list_failover_losses(name: str, old: VolumeSettings, new: VolumeSettings) -
     subject = new.group if (old.group, old.mode) == (new.group, new.mode) else name
     if old.needs_arbiter and not new.needs_arbiter:
         yield Loss(LossKind.REDUNDANCY, subject, f"{subject} no longer fails over automatically")
-    elif old.fence == "data" and new.fence != "data":
+    elif old.fence is Fence.DATA and new.fence is not Fence.DATA:
         text = f"{subject} gives up fence level data, and can acknowledge writes that only one site has"
         yield Loss(LossKind.REDUNDANCY, subject, text)
-    elif old.fence == "status" and new.fence == "never" and not new.needs_arbiter:
+    elif old.fence is Fence.STATUS and new.fence is Fence.NEVER and not new.needs_arbiter:
         text = f"{subject} gives up fence level status, so its secondary can be stale without a record of that"
         yield Loss(LossKind.REDUNDANCY, subject, text)
 

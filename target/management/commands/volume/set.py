@@ -16,7 +16,7 @@ from target.api.plan import Loss, LossKind, Plan
 from target.api.site_facts import name_volume
 from target.catalog.catalog import Reconfiguration, Removal
 from target.catalog.groups import Group
-from target.catalog.settings import Mode, VolumeSettings, describe_fence
+from target.catalog.settings import Mode, VolumeSettings
 from target.configuration.volumes import check_name
 from target.management.commands.catalog_change import CatalogChange, Unfinished, changing_catalog
 from target.management.commands.snapshots import list_space_needs
@@ -205,7 +205,7 @@ async def _set_group(context: Context, request: VolumeSetRequest) -> VolumeResul
 def _find_ordered(change: CatalogChange, name: str, in_force: VolumeSettings) -> VolumeSettings:
     """Return the settings that the volume will have once the pair has committed those of earlier commands."""
     entry = None if in_force.mode is Mode.LOCAL else change.catalog.volumes.get(name)
-    return in_force if entry is None else in_force.with_pair_settings(entry.settings)
+    return in_force if entry is None else in_force.with_live_settings(entry.settings)
 
 
 def _merge_settings(context: Context, settings: VolumeSettings, request: VolumeSetRequest) -> VolumeSettings:
@@ -218,7 +218,7 @@ def _merge_settings(context: Context, settings: VolumeSettings, request: VolumeS
         group = settings.group or request.name
 
     merged = replace(settings, mode=mode, group=group)
-    kept = settings.fence if mode is settings.mode else ""
+    kept = settings.fence if mode is settings.mode else None
     merged = replace(merged, fence=choose_fence(context, request.name, merged, request.fence, kept))
     return replace(merged, reads=choose_reads(merged, request.reads))
 
@@ -250,7 +250,7 @@ async def _regroup_local(
     plan = plan_membership(context, [site], name, settings)
     await context.present(plan + Plan((f"put volume {name} into group {settings.group}",)))
     with context.job.protected():
-        await open_volume(context, name).set_group(settings.group)
+        await open_volume(context, name).configure(settings)
 
 
 def _find_reconfiguration(change: CatalogChange, name: str) -> Reconfiguration | None:
@@ -367,7 +367,7 @@ async def _plan_settings(
             fix="repeat the command when all volumes of the group are in sync; see pairvol health",
         )
     await check_disks(replicas, name)
-    action = f"give volume {name} group {settings.group}, {describe_fence(settings.fence)} and {settings.reads} reads"
+    action = f"give volume {name} group {settings.group}, {settings.fence.describe()} and {settings.reads} reads"
     losses = add.list_read_losses(name, settings, in_force.reads)
     return _plan_group(change, sites, name, settings) + Plan((action,), losses)
 
@@ -377,12 +377,12 @@ async def _commit_settings(change: CatalogChange, settings: Mapping[str, VolumeS
     before = {name: change.catalog.volumes[name].settings for name in settings}
     subjects = [name_volume(name) for name in settings]
     try:
-        await change.commit(lambda catalog: catalog.with_pair_settings(settings), *subjects)
+        await change.commit(lambda catalog: catalog.with_live_settings(settings), *subjects)
     except Unfinished:
         raise
     except UserError:  # a site has refused the settings, so they have not come into force
         with suppress(UserError):
-            await change.commit(lambda catalog: catalog.with_pair_settings(before), *subjects)
+            await change.commit(lambda catalog: catalog.with_live_settings(before), *subjects)
         raise
 
 
