@@ -62,6 +62,11 @@ def parse_copy_rate(text: str, where: str) -> int:
     return rate
 
 
+def format_copy_rate(bytes_per_second: int) -> str:
+    """Return a rate as :func:`parse_copy_rate` accepts it."""
+    return format_exact_size(bytes_per_second) if bytes_per_second else "unlimited"
+
+
 def format_bytes(number: float) -> str:
     """Format a byte count with a binary unit, such as 1536 as ``1.5 KiB``."""
     for unit in _READABLE_UNITS[:-1]:

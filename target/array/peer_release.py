@@ -6,6 +6,7 @@ from storage_model.disk_identity import MIGRATED_PREFIX
 from storage_model.errors import UserError
 from storage_model.protocol.hello_frames import AUTO_FAILOVER_VERSION, DISK_IDENTITY_VERSION
 from storage_model.release import Release
+from target.catalog.tuning import DEFAULT, Tuning
 from target.configuration.pairs import PairConfig
 
 
@@ -24,6 +25,15 @@ def check_supports_wwid(peer: str, protocol: int, volume: str, wwid: str) -> Non
         raise UserError(
             f"volume {volume} has the identity of a migrated disk, which the version at {peer} does not support",
             fix=f"upgrade {peer} first",
+        )
+
+
+def check_supports_tuning(peer: str, protocol: int, volume: str, tuning: Tuning) -> None:
+    """Raise UserError if the site ``peer``, with its newest link ``protocol``, lacks a setting of ``tuning``."""
+    if option := tuning.find_unsupported(protocol):
+        raise UserError(
+            f"the version at {peer} does not support the {option} of volume {volume}",
+            fix=f"upgrade {peer} first, or give the volume {option} {DEFAULT}",
         )
 
 

@@ -151,7 +151,9 @@ class VerifySchedule:
         if seen.verify is not replica.copy.verify_progress or time.monotonic() < seen.paused_until:
             return False
 
-        every_seconds = self._volumes.config.verify_every
+        every_seconds = self._volumes[replica.identity.volume_name].config.tuning.verify_every
+        if every_seconds is None:
+            every_seconds = self._volumes.config.verify_every
         if own.last.outcome is Outcome.COPIED:
             # Pairs are often created together, so their first verifies are spread over the interval's second half.
             every_seconds -= int(every_seconds * position / 2)

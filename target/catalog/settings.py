@@ -1,11 +1,18 @@
-"""The settings of a volume."""
+"""The settings of a volume, as commands, the catalog and the site record pass them.
+
+The geometry is fixed at creation. The mode, the group, the fence and the read mode depend on each other, and the two
+replicas change them together. Every other setting belongs in ``Tuning``.
+"""
 
 from dataclasses import replace
 from enum import StrEnum
 
+from msgspec.structs import force_setattr
+
 from storage_model.formats import Stored, Unsigned
 from storage_model.pair.record import PairSettings
 from storage_model.pair.states import FenceLevel
+from target.catalog.tuning import NO_TUNING, Tuning
 
 
 class Mode(StrEnum):
@@ -67,6 +74,12 @@ class VolumeSettings(Stored, frozen=True):
     fence: Fence = Fence.NEVER
     """Only an active/passive volume has a value other than NEVER."""
     reads: ReadMode = ReadMode.CONFIRMED
+    tuning: Tuning = NO_TUNING
+
+    def __post_init__(self) -> None:
+        # msgspec omits a default only if it is the same object, and version 0.2.0 rejects the key.
+        if self.tuning == NO_TUNING:
+            force_setattr(self, "tuning", NO_TUNING)
 
     @property
     def needs_arbiter(self) -> bool:
@@ -75,7 +88,7 @@ class VolumeSettings(Stored, frozen=True):
 
     def with_live_settings(self, other: "VolumeSettings") -> "VolumeSettings":
         """Return a copy with those settings of ``other`` that can change without a new store or a new pair."""
-        return replace(self, group=other.group, fence=other.fence, reads=other.reads)
+        return replace(self, group=other.group, fence=other.fence, reads=other.reads, tuning=other.tuning)
 
     def with_pair(self, pair: PairSettings) -> "VolumeSettings":
         """Return a copy with the settings that a pair has in its configuration or in an epoch."""

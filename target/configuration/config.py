@@ -16,14 +16,15 @@ from msgspec.structs import asdict
 from storage_model.errors import UserError
 from storage_model.options.address import Address, split_address
 from storage_model.options.broker import Broker
+from storage_model.options.copy_priority import CopyPriority, parse_copy_priority
 from storage_model.options.sizes import format_exact_size, parse_size
 from storage_model.options.toml_errors import explain_toml_error
 from storage_model.reservations.replicated import SECOND_ARRAY_PORT_OFFSET
 from storage_model.site_names import SiteNames
 from target.api.verification import DEFAULT_INTERVAL_SECONDS
 from target.catalog.groups import Member
-from target.catalog.periods import format_interval, parse_interval
 from target.catalog.rules import MAX_ACCESS_RULES, MAX_VOLUMES
+from target.catalog.tuning import format_verify_interval, parse_verify_interval
 from target.configuration.access import NO_AUTH, AccessConfig, ChapConfig, check_luns
 from target.configuration.api_listener import ApiListener
 from target.configuration.login import LoginConfig, LoginSection
@@ -50,7 +51,6 @@ from target.configuration.schema import (
 from target.configuration.site_record import Setup
 from target.configuration.volumes import NAME, VolumeConfig
 from target.configuration.witness import WitnessConfig
-from target.runtime.pacer import CopyPriority
 
 _PREFIX = re.compile(r"\$(CREDENTIALS_DIRECTORY|\{CREDENTIALS_DIRECTORY\})/")
 
@@ -78,20 +78,8 @@ def _parse_background_rate(text: str, where: str) -> int:
     return rate
 
 
-def _parse_verify_interval(text: str, where: str) -> int:
-    """Parse an interval into seconds, or "never" into 0. Raises UserError."""
-    return 0 if text == "never" else parse_interval(text, where)
-
-
-def _parse_copy_priority(text: str, where: str) -> CopyPriority:
-    try:
-        return CopyPriority(text)
-    except ValueError:
-        raise UserError(f"{where}: {text!r} is not a priority", fix='use "low", "normal" or "high"') from None
-
-
-_COPY_PRIORITY = Converted(_parse_copy_priority, lambda priority: priority.value)
-_VERIFY_INTERVAL = Converted(_parse_verify_interval, lambda seconds: format_interval(seconds) if seconds else "never")
+_COPY_PRIORITY = Converted(parse_copy_priority)
+_VERIFY_INTERVAL = Converted(parse_verify_interval, format_verify_interval)
 
 
 class ArraySection(Table, frozen=True, kw_only=True):

@@ -184,6 +184,7 @@ def derive_volume(name: str, volume: VolumeRecord) -> VolumeConfig:
         pending=volume.pending,
         needs_backup=volume.needs_backup,
         source_point=volume.source_point,
+        tuning=settings.tuning,
     )
 
 
@@ -198,6 +199,7 @@ def _derive_pair(name: str, volume: VolumeRecord) -> PairConfig:
         has_auto_failover=settings.fence is Fence.AUTO,
         is_active_active=settings.mode is Mode.ACTIVE_ACTIVE,
         uses_read_lease=settings.reads is ReadMode.LEASE,
+        copy_rate=settings.tuning.copy_rate,
     )
 
 

@@ -102,6 +102,7 @@ def describe_settings(volume: VolumeConfig, pair: PairConfig | None, size_bytes:
         is_quorum=volume.quorum,
         mode=_get_mode(pair),
         group=volume.group or "",
+        tuning=volume.tuning,
     )
     return settings if pair is None else settings.with_pair(pair.settings)
 

@@ -27,7 +27,7 @@ from storage_model.errors import UserError, suggest_name
 from storage_model.formats import FrozenStruct
 from storage_model.options.address import Address, find_address_mistake, split_address
 from storage_model.options.secret import SecretSource, is_env_var_name
-from storage_model.options.sizes import format_exact_size, parse_copy_rate
+from storage_model.options.sizes import format_copy_rate, parse_copy_rate
 
 Document: TypeAlias = dict[str, Any]
 """A parsed TOML file, or one of its tables."""
@@ -351,6 +351,6 @@ def _check_variable_name(text: str, where: str) -> str:
 
 ADDRESS = Converted(parse_address)
 ADDRESSES = list_of(parse_address)
-COPY_RATE = Converted(parse_copy_rate, lambda rate: format_exact_size(rate) if rate else "unlimited")
+COPY_RATE = Converted(parse_copy_rate, format_copy_rate)
 OptionalPath = Annotated[str | None, RELATIVE_PATH]
 OptionalVariable = Annotated[str | None, Converted(_check_variable_name)]

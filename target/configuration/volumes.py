@@ -10,6 +10,7 @@ from storage_model.errors import UserError
 from storage_model.formats import Stored, Unsigned
 from storage_model.options.sizes import check_whole_blocks, format_exact_size, parse_size
 from target.api.site_facts import VolumeVerb
+from target.catalog.tuning import NO_TUNING, Tuning
 from target.configuration.schema import (
     FILE_ONLY,
     NOT_A_KEY,
@@ -188,6 +189,7 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
     pending: Annotated[Pending | None, NOT_A_KEY] = None
     needs_backup: Annotated[bool, NOT_A_KEY] = False
     source_point: Annotated[SourcePoint | None, NOT_A_KEY] = None
+    tuning: Annotated[Tuning, NOT_A_KEY] = NO_TUNING
     vendor: Annotated[str | None, _inquiry_text(8), Metavar("TEXT")] = None
     """The vendor in the INQUIRY data: 1 to 8 printable ASCII characters. Default: PAIRVOL."""
     product: Annotated[str | None, _inquiry_text(16), Metavar("TEXT")] = None

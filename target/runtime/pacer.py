@@ -14,18 +14,9 @@ stalled on a disk or a vault therefore holds nothing that another one needs.
 from asyncio import Lock
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from enum import Enum
 
+from storage_model.options.copy_priority import CopyPriority
 from target.runtime.host_load import HostLoad
-
-
-class CopyPriority(Enum):
-    """The values of the setting ``copy_priority``. With HIGH, copies do not yield to hosts."""
-
-    LOW = "low"
-    NORMAL = "normal"
-    HIGH = "high"
-
 
 SHARES = {CopyPriority.LOW: 0.2, CopyPriority.NORMAL: 0.8}
 """The average number of steps in flight while hosts are busy."""
@@ -60,20 +51,21 @@ class Pacer:
         self.clock = clock
         self.sleep = sleep
         self.priority = priority
-        """It may be changed at any time."""
+        """The priority of the jobs that have none of their own. It may be changed at any time."""
         self.waiting_jobs = 0
         """The number of jobs that divide the budget now. Only ``PacedJob`` changes it."""
 
-    def has_busy_hosts(self) -> bool:
-        """Return True if the hosts of this array are busy, and its priority lets copies yield to them."""
-        return self.priority is not CopyPriority.HIGH and self.hosts.is_busy(self.clock())
+    def has_busy_hosts(self, priority: CopyPriority | None = None) -> bool:
+        """Return True if the hosts of this array are busy, and a copy with its own ``priority`` yields to them."""
+        return (priority or self.priority) is not CopyPriority.HIGH and self.hosts.is_busy(self.clock())
 
 
 class PacedJob:
     """The schedule of one copy. ``weight`` multiplies its share.
 
     ``get_round_trip`` returns the least round trip of its link, in seconds. The job also yields while
-    ``has_busy_peer`` returns True, and never while ``is_urgent`` does.
+    ``has_busy_peer`` returns True, and never while ``is_urgent`` does. ``get_priority`` returns the present priority
+    of its volume, or None for that of the pacer.
     """
 
     def __init__(
@@ -84,12 +76,14 @@ class PacedJob:
         get_round_trip: Callable[[], float] = lambda: 0.0,
         has_busy_peer: Callable[[], bool] = lambda: False,
         is_urgent: Callable[[], bool] = lambda: False,
+        get_priority: Callable[[], CopyPriority | None] = lambda: None,
     ) -> None:
         self._pacer = pacer
         self._weight = weight
         self._get_round_trip = get_round_trip
         self._has_busy_peer = has_busy_peer
         self._is_urgent = is_urgent
+        self._get_priority = get_priority
         self._queue = Lock()  # bounded by the job's own limit on concurrent steps
         self._cost_seconds = INITIAL_COST_SECONDS
         self._last_start = 0.0
@@ -114,11 +108,15 @@ class PacedJob:
         cost = max(0.0, min(seconds, MAX_COST_SECONDS))
         self._cost_seconds += LATEST_COST_WEIGHT * (cost - self._cost_seconds)
 
+    @property
+    def _priority(self) -> CopyPriority:
+        return self._get_priority() or self._pacer.priority
+
     def _must_yield(self) -> bool:
-        pacer = self._pacer
-        if pacer.priority is CopyPriority.HIGH or self._is_urgent():
+        priority = self._priority
+        if priority is CopyPriority.HIGH or self._is_urgent():
             return False
-        return pacer.has_busy_hosts() or self._has_busy_peer()
+        return self._pacer.has_busy_hosts(priority) or self._has_busy_peer()
 
     async def _wait_for_turn(self) -> None:
         pacer = self._pacer
@@ -137,7 +135,7 @@ class PacedJob:
     def _compute_interval(self) -> float:
         """Return the seconds between the start of the last step and that of the next."""
         pacer = self._pacer
-        share = SHARES[pacer.priority] * self._weight
+        share = SHARES[self._priority] * self._weight
         return pacer.waiting_jobs * min(self._cost_seconds / share, self._last_bytes / MIN_BYTES_PER_SECOND)
 
 

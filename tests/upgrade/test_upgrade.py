@@ -257,9 +257,13 @@ async def test_existing_cluster_gets_automatic_failover_only_by_command_after_bo
         refused = await first.cli(*line.split())
         assert refused.status == 2 and f"upgrade {second.site} first, or use --fence data" in refused.error
     await sites.run(first, "volume add new 1M --quorum --fence data")
-    await sites.run(first, "volume add log 1M --active-passive --group shop")
+    await sites.run(first, "volume add log 1M --active-passive --group shop --copy-rate default")
+    for line in ("volume set log --copy-rate 1G", "volume add tuned 1M --active-passive --verify-every 1d"):
+        refused = await first.cli(*line.split())
+        assert refused.status == 2 and f"upgrade {second.site} first" in refused.error
 
     await upgrade(second)
+    await sites.run(first, "volume set log --copy-rate 1G")
     assert await list_fences() == ["never", "data", "data", "data"]
     assert "protected:" in (await sites.run(first, "volume set shop --auto-failover --accept redundancy:shop")).output
     assert await list_fences() == ["auto"] * 4

@@ -2,10 +2,13 @@
 
 from typing import Literal
 
+from msgspec import field
+
 from storage_model.formats import Message
 from target.api.command import CommandSpec, Request
 from target.api.commands.hosts import WwidChanges
 from target.catalog.settings import Fence, Mode, ReadMode
+from target.catalog.tuning import NO_TUNING, Tuning
 
 
 class VolumeAddRequest(Request, frozen=True):
@@ -37,12 +40,14 @@ class VolumeAddRequest(Request, frozen=True):
     """In place of ``wwid``, the disk's whole identity, as the CLI encodes it from the file of ``--identity``."""
     image: str | None = None
     """A raw, qcow2 or VMDK file, whose data is copied to the new volume."""
+    tuning: dict[str, str] = field(default_factory=dict)
+    """The text of each option that is a field of ``Tuning``, such as {"copy_rate": "20M"}."""
 
 
 class VolumeSetRequest(Request, frozen=True):
-    """New replication settings of a volume. A setting that is None keeps its value.
+    """New settings of a volume. A setting that is None keeps its value.
 
-    ``fence`` applies to the whole group. For ``fence`` and ``reads``, ``name`` may also be that of a group.
+    ``fence`` applies to the whole group. For ``fence``, ``reads`` and ``tuning``, ``name`` may also be that of a group.
     """
 
     name: str
@@ -52,6 +57,8 @@ class VolumeSetRequest(Request, frozen=True):
     reads: ReadMode | None = None
     new_wwid: bool = False
     """True to give a local volume another WWID. It excludes the other settings."""
+    tuning: dict[str, str] = field(default_factory=dict)
+    """The text of each option that is a field of ``Tuning``, such as {"copy_rate": "20M"}."""
 
 
 class VolumeSummary(Message, frozen=True, kw_only=True):
@@ -71,6 +78,7 @@ class VolumeSummary(Message, frozen=True, kw_only=True):
     lun: int
     wwid: str
     size_bytes: int = 0
+    tuning: Tuning = NO_TUNING
 
 
 class VolumeAtSite(Message, frozen=True):

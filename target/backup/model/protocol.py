@@ -15,6 +15,7 @@ from storage_model.snapshot import BATCH_REGIONS, MAX_SCAN_REGIONS
 from target.api.command import CommandSpec, Request, RequestT, ResultT
 from target.api.commands.schedule import NewerPoint, Promotion
 from target.catalog.settings import Fence, Mode, ReadMode, VolumeSettings
+from target.catalog.tuning import NO_TUNING, Tuning
 
 MAX_UNREADABLE_REGIONS = 1024
 """The most regions (64 MiB) of a volume that a backup lists as missing."""
@@ -47,6 +48,7 @@ class VolumeShape(Message, frozen=True):
     reads: ReadMode = ReadMode.CONFIRMED
     has_auto_failover: bool = False
     """True if an active/passive volume has that setting. A vault of version 0.2.0 keeps only ``fence``."""
+    tuning: Tuning = NO_TUNING
 
     @classmethod
     def of(cls, name: str, settings: VolumeSettings) -> "VolumeShape":
@@ -64,6 +66,7 @@ class VolumeShape(Message, frozen=True):
             fence=Fence.DATA if has_auto_failover else settings.fence,
             reads=settings.reads,
             has_auto_failover=has_auto_failover,
+            tuning=settings.tuning,
         )
 
     @property
@@ -80,6 +83,7 @@ class VolumeShape(Message, frozen=True):
             group=self.group or "",
             fence=Fence.AUTO if self.has_auto_failover else Fence(self.fence),
             reads=self.reads,
+            tuning=self.tuning,
         )
 
 

@@ -5,12 +5,13 @@ import logging
 import math
 import secrets
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
 from storage_model.errors import UserError
+from storage_model.options.copy_priority import CopyPriority
 from storage_model.options.sizes import format_bytes
 from storage_model.options.token import VaultToken
 from storage_model.pair.replica_state import DataState
@@ -58,6 +59,12 @@ log = logging.getLogger("pairvol.backup")
 COMPARISON_DELAY_SECONDS = 300.0
 """The longest pause between the first transfer of a new primary site and its full comparison. Hosts recover in it."""
 MAX_TRANSFERS_PER_VAULT = 4
+
+
+def _find_priority(array: Array, volumes: Iterable[ServedVolume]) -> CopyPriority:
+    """Return the highest copy priority of ``volumes``, because none has a recovery point until all have been sent."""
+    priorities = {each.config.tuning.copy_priority or array.volumes.pacer.priority for each in volumes}
+    return max(priorities, key=list(CopyPriority).index)
 
 
 def describe_source(volume: ServedVolume) -> VolumeShape:
@@ -273,7 +280,8 @@ class BackupJob(ScheduledJob[BackupSchedule]):
         self._list_volumes(provenance)
         self._marks.set(self.name, replace(self._marks.get(self.name), line=provenance.line, number=provenance.number))
         await self._marks.flush()
-        pacing = PacedJob(array.volumes.pacer, get_round_trip=vault.get_round_trip)
+        get_priority = partial(_find_priority, array, list_members(array, self.name))
+        pacing = PacedJob(array.volumes.pacer, get_round_trip=vault.get_round_trip, get_priority=get_priority)
         self._copier = copier = Copier(make_throttle(schedule.bytes_per_second), pacing)
         site = array.config.site_name
         list_volumes = partial(self._list_volumes, provenance)

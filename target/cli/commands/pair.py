@@ -57,7 +57,7 @@ hosts of this site race for it, unless you name the winner with --owner.
 example:
   pairvol pair takeover cluster"""
 _THROTTLE_EPILOG = """\
-Each volume of a group gets this limit, in place of the copy_rate of the configuration. The lowest limit is 64K.
+Each volume of a group gets this limit, in place of its --copy-rate or that of the site. The lowest limit is 64K.
 
 The limit applies to both sites if they are connected. At each, it lasts until the array exits, or reloads a different
 copy_rate for the pair from its configuration."""

@@ -35,6 +35,7 @@ from target.api.commands.volumes import (
     VolumeSetRequest,
 )
 from target.catalog.settings import Fence, Mode, ReadMode
+from target.catalog.tuning import DEFAULT, NO_TUNING, list_options, spell_option
 from target.cli.client import Call, array_command, choosing_command
 from target.cli.command import SURPLUS_WORD
 from target.cli.commands.pair import VERIFY
@@ -43,7 +44,7 @@ from target.cli.portal_command import run_with_cdbs
 from target.health.cli.view import style_state
 from target.management.pair_control.commands import activate
 from target.management.pair_control.exit_codes import NOT_REACHED, OK
-from target.runtime.output.blocks import Output, Table
+from target.runtime.output.blocks import Output, Paragraph, Table
 from target.volumes.block_device import find_stable_path
 
 _MODES = "--active-active, --active-passive or --local"
@@ -82,6 +83,7 @@ replica keeps serving hosts. The other options copy nothing, and keep all reserv
 examples:
   pairvol volume set db --group shop
   pairvol volume set shop --auto-failover
+  pairvol volume set db --copy-rate 20M --verify-every 7d
   pairvol volume set db --active-active"""
 
 _GROW_EPILOG = """\
@@ -102,7 +104,7 @@ example:
   pairvol volume move db --site paris"""
 
 
-def _add_replication_arguments(parser: argparse.ArgumentParser, group_default: str) -> None:
+def _add_setting_arguments(parser: argparse.ArgumentParser, group_default: str) -> None:
     modes = parser.add_mutually_exclusive_group()
     for mode, text in (
         (Mode.ACTIVE_ACTIVE, "at both sites, which both serve hosts"),
@@ -119,14 +121,19 @@ def _add_replication_arguments(parser: argparse.ArgumentParser, group_default: s
     parser.add_argument("--reads", choices=[mode.value for mode in ReadMode], help=text)
     parser.add_argument("--group", metavar="GROUP", help=f"consistency group (default: {group_default})")
 
+    for name, option in list_options().items():
+        parser.add_argument(spell_option(name), metavar=option.metavar, help=f"{option.help}; {DEFAULT} resets it")
+
 
 def _read_settings(args: argparse.Namespace) -> dict[str, Any]:
     """Return the given options that ``volume add`` and ``volume set`` share, as fields of their requests."""
+    tuning = {name: text for name in list_options() if (text := getattr(args, name)) is not None}
     settings = {
         "mode": args.mode,
         "group": args.group,
         "fence": args.fence and Fence(args.fence),
         "reads": args.reads and ReadMode(args.reads),
+        "tuning": tuning or None,
     }
     return {name: value for name, value in settings.items() if value is not None}
 
@@ -134,14 +141,14 @@ def _read_settings(args: argparse.Namespace) -> dict[str, Any]:
 def _build_set_request(args: argparse.Namespace) -> VolumeSetRequest:
     settings = _read_settings(args)
     if not settings and not args.new_wwid:
-        fix = "add --active-active, --active-passive, --local, --group, --auto-failover, --fence or --reads"
+        fix = "add --active-active, --active-passive, --local, --group or another option of pairvol volume set --help"
         raise UserError(f"volume set {args.name}: no setting is given", fix=fix)
     return VolumeSetRequest(args.name, new_wwid=args.new_wwid, **settings)
 
 
 def _add_set_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("name", metavar="NAME", help="name of the volume or group")
-    _add_replication_arguments(parser, "the current one, or NAME")
+    _add_setting_arguments(parser, "the current one, or NAME")
     parser.add_argument("--new-wwid", action="store_true", help="give a local volume another WWID, and keep its data")
 
 
@@ -150,7 +157,7 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "size", metavar="SIZE", nargs="?", help="size, such as 100G (default: that of the image or existing store)"
     )
-    _add_replication_arguments(parser, "NAME")
+    _add_setting_arguments(parser, "NAME")
     parser.add_argument(
         "--from", dest="image", type=os.path.abspath, metavar="IMAGE", help="copy a raw, qcow2 or VMDK image"
     )
@@ -199,6 +206,8 @@ def _describe_replication(result: VolumeResult) -> str:
         text += f", {Fence(result.fence).describe()}"
     if result.reads is ReadMode.LEASE:
         text += ", reads by lease"
+    if tuning := result.tuning.describe():
+        text += f", {tuning}"
     return text
 
 
@@ -285,7 +294,9 @@ def _format_list(result: VolumeListResult) -> Output:
         )
         for each in result.volumes
     ]
-    return [Table(("NAME", "LUN", "SIZE", "USED", "MODE", "GROUP", "WWID", "STATE"), rows, details=("LUN", "WWID"))]
+    table = Table(("NAME", "LUN", "SIZE", "USED", "MODE", "GROUP", "WWID", "STATE"), rows, details=("LUN", "WWID"))
+    tuned = [each for each in result.volumes if each.tuning != NO_TUNING]
+    return [table, *(Paragraph(f"{each.name}: ", each.tuning.describe()) for each in tuned)]
 
 
 def _add_grow_arguments(parser: argparse.ArgumentParser) -> None:
@@ -376,7 +387,7 @@ COMMANDS = [
     array_command(VOLUME_LIST, "list the volumes of this site", _format_list, sites=SiteRule.ANY),
     array_command(
         VOLUME_SET,
-        "start or stop replicating a volume, or change its mode, group, failover or read mode",
+        "start or stop replicating a volume, or change its mode, group, failover or tuning",
         lambda result: _format_volume(result, "changed", "is unchanged"),
         _add_set_arguments,
         _build_set_request,

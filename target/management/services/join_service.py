@@ -18,7 +18,7 @@ from storage_model.options.token import JoinToken, renewal_hint
 from storage_model.protocol.hello_frames import AUTO_FAILOVER_VERSION
 from storage_model.volume import VolumeError
 from target.api.protocol import JsonObject
-from target.array.peer_release import check_supports_wwid
+from target.array.peer_release import check_supports_tuning, check_supports_wwid
 from target.configuration.schema import parse_address
 from target.configuration.site_record import PeerRecord, Setup, Store
 from target.configuration.volumes import check_name
@@ -236,6 +236,8 @@ def _check_version(context: Context, request: JoinRequest) -> None:
     for pair in context.reloader.config.pairs:
         wwid = context.array.metadata.load_pair(pair.name).committed.wwid
         check_supports_wwid(request.site, request.link_protocol, pair.volume, wwid)
+    for name, entry in context.catalog.version.catalog.volumes.items():
+        check_supports_tuning(request.site, request.link_protocol, name, entry.settings.tuning)
 
     groups = [pair.group for pair in context.reloader.config.pairs if pair.settings.has_auto_failover]
     if groups and request.link_protocol < AUTO_FAILOVER_VERSION:

@@ -8,6 +8,7 @@ from asyncio import Event, Lock, Semaphore
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
+from storage_model.options.copy_priority import CopyPriority
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from target.replication.replica.unreadable import UnreadableBlocks
 from target.runtime.pacer import Pacer
@@ -242,6 +243,8 @@ class CopyControl:
     def __init__(self, throttle: Throttle, pacer: Pacer, unreadable: UnreadableBlocks) -> None:
         self.throttle = throttle
         self.pacer = pacer
+        self.priority: CopyPriority | None = None
+        """The volume's own priority, or None for that of the pacer."""
         self.unreadable = unreadable
         self.progress: CopyProgress | None = None
         self.verify_progress: VerifyProgress | None = None

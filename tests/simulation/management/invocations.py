@@ -92,6 +92,7 @@ INVOCATIONS = (
     Invocation("set-group", "volume set db --group other"),
     Invocation("join-group", "volume set db --group new", prepare=(_ADD_NEW, "pair swap new --to paris")),
     Invocation("set-passive-group", "volume set log --group other", site="paris"),
+    Invocation("set-tuning", "volume set db --copy-rate 1G --copy-priority high"),
     Invocation("set-reads", "volume set db --reads lease --force"),
     Invocation("set-fence", "volume set log --fence data", prepare=("pair swap log --to paris",)),
     Invocation("set-auto-failover", "volume set log --auto-failover", prepare=(_ADD_QUORUM,)),

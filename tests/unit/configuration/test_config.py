@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from storage_model.errors import UserError
 from storage_model.options.address import Address
+from storage_model.options.copy_priority import CopyPriority
 from storage_model.options.sizes import parse_size
 from storage_model.pair.states import FenceLevel
 from target.cli.table import load_commands
@@ -19,7 +20,6 @@ from target.configuration.pairs import PairConfig
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.schema import parse_address
 from target.configuration.volumes import VolumeConfig
-from target.runtime.pacer import CopyPriority
 from target.testing.harness.processes import ROOT
 
 GOOD = """

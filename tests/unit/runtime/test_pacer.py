@@ -9,8 +9,9 @@ from typing import Any
 
 import pytest
 
+from storage_model.options.copy_priority import CopyPriority
 from target.runtime.host_load import HostLoad
-from target.runtime.pacer import MIN_BYTES_PER_SECOND, RESYNC_WEIGHT, SHARES, CopyPriority, PacedJob, Pacer
+from target.runtime.pacer import MIN_BYTES_PER_SECOND, RESYNC_WEIGHT, SHARES, PacedJob, Pacer
 
 MIB = 1 << 20
 WORKERS = 16
@@ -107,6 +108,14 @@ async def test_light_load_does_not_slow_a_copy(
     copy = bench.add_copy()
     await bench.run()
     assert copy.steps == pytest.approx(UNPACED_STEPS, rel=0.01)
+
+
+async def test_priority_of_a_job_replaces_that_of_the_pacer(bench: Bench) -> None:
+    bench.pacer.priority = CopyPriority.HIGH
+    bench.add_hosts()
+    copy = bench.add_copy(get_priority=lambda: CopyPriority.LOW)
+    await bench.run()
+    assert copy.steps == about(SHARES[CopyPriority.LOW] * SECONDS / STEP_SECONDS)
 
 
 @pytest.mark.parametrize("priority", SHARES)

@@ -23,6 +23,7 @@ from target.array.backends import measure_backend
 from target.array.snapshots.exports import HIGHEST_EXPORT_LUN
 from target.catalog.catalog import Creation, Removal, VolumeEntry
 from target.catalog.settings import Mode, ReadMode, VolumeSettings
+from target.catalog.tuning import DEFAULT, NO_TUNING, Tuning
 from target.configuration.lun_history import first_free
 from target.configuration.pairs import describe_settings
 from target.configuration.schema import Document, Origin, read_table
@@ -75,6 +76,8 @@ _EXAMPLE_SIZE = "100G"
 _STORE_KEYS = ("file", "nbd", "rbd", "ceph_conf", "ceph_user")
 _VOLUME_KEYS = (*_STORE_KEYS, "block", "physical", "write_protected", "quorum")
 """The fields of the request that are also keys of ``[[volumes]]``, whose parser validates them."""
+_SETTABLE_KEYS = ("mode", "group", "fence", "reads", "tuning")
+"""The fields of a volume's summary that ``volume set`` can change."""
 _OPTION_NAMES = {key: f"--{key.replace('_', '-')}" for key in _VOLUME_KEYS}
 
 
@@ -207,7 +210,7 @@ def parse_settings(context: Context, request: VolumeAddRequest, wanted: VolumeCo
         raise UserError(problem, fix="replicate a volume without that setting, or keep this one with --local")
     group = _choose_group(context, request)
     settings = describe_settings(wanted, None, wanted.size_bytes or 0)
-    settings = replace(settings, lun=lun or 0, mode=mode, group=group)
+    settings = replace(settings, lun=lun or 0, mode=mode, group=group, tuning=_choose_tuning(context, request))
     settings = replace(settings, fence=choose_fence(context, request.name, settings, request.fence))
     return replace(settings, reads=choose_reads(settings, request.reads))
 
@@ -237,6 +240,13 @@ def _choose_group(context: Context, request: VolumeAddRequest) -> str:
     if existing is not None and existing.mode is Mode.LOCAL and existing.group:
         return existing.group
     return "" if request.mode is Mode.LOCAL else request.name
+
+
+def _choose_tuning(context: Context, request: VolumeAddRequest) -> Tuning:
+    """Return the requested tuning, on top of that of an existing volume. Raises UserError."""
+    existing = open_volume(context, request.name).config
+    tuning = NO_TUNING if existing is None else existing.tuning
+    return tuning.with_options(request.tuning, is_local=request.mode is Mode.LOCAL)
 
 
 async def _find_size(
@@ -289,15 +299,17 @@ def _check_existing(site: InspectedSite, request: VolumeAddRequest, settings: Vo
     identity = _parse_identity(request) if volume.has_pair or (file and volume.pending is None) else None
     wanted["wwid"] = identity and identity.linux_wwid
     wanted["reads"] = request.reads
+    found["tuning"] = f"({volume.settings.tuning.describe() or DEFAULT})"
+    wanted["tuning"] = f"({settings.tuning.describe() or DEFAULT})" if request.tuning else None
     wanted["lun"] = request.lun if volume.has_pair or settings.mode is Mode.LOCAL else None
     is_replicated_now = not volume.has_pair and settings.mode is not Mode.LOCAL
     for key, value in found.items():
-        if wanted[key] in (None, value) or (key in ("mode", "group", "fence", "reads") and is_replicated_now):
+        if wanted[key] in (None, value) or (key in _SETTABLE_KEYS and is_replicated_now):
             continue
         fix = "repeat the original options"
         if key == "size" and settings.size_bytes > volume.settings.size_bytes:
             fix = f"run pairvol volume grow {name} {format_exact_size(settings.size_bytes)}"
-        elif key in ("mode", "group", "fence", "reads"):
+        elif key in _SETTABLE_KEYS:
             fix = "change that with pairvol volume set"
         raise UserError(
             f"{where} with {key} {value or 'none'}, not {wanted[key]}", fix=f"{fix}, or choose another name"

@@ -155,6 +155,7 @@ def summarize_volume(name: str, facts: VolumeSurvey) -> VolumeSummary:
         reads=settings.reads if settings.needs_arbiter else None,
         lun=settings.lun,
         wwid=facts.wwid,
+        tuning=settings.tuning,
     )
 
 

@@ -7,7 +7,7 @@ from storage_model.errors import UserError
 from target.api.commands.volumes import VolumeResult
 from target.api.health_report import list_names
 from target.api.plan import Loss, LossKind, Plan
-from target.array.peer_release import check_supports_auto_failover
+from target.array.peer_release import check_supports_auto_failover, check_supports_tuning
 from target.catalog.catalog import Creation, VolumeEntry
 from target.catalog.groups import Groups, Member
 from target.catalog.rules import check_change
@@ -37,11 +37,20 @@ def plan_new_group(sites: Sequence[InspectedSite], name: str, group: str) -> Pla
     return Plan((f"create the new group {group}",) if is_new_group(sites, name, group) else ())
 
 
+def check_peer_has_settings(context: Context, name: str, settings: VolumeSettings) -> None:
+    """Raise UserError if the peer last ran a version that could not read a catalog with ``settings``."""
+    peer = context.array.peer
+    if settings.mode is Mode.LOCAL or peer is None or (release := peer.release.latest) is None:
+        return
+
+    if settings.fence is Fence.AUTO:
+        check_supports_auto_failover(peer.sites.peer, release, f"group {settings.group}", "use --fence data until then")
+    check_supports_tuning(peer.sites.peer, release.newest_protocol, name, settings.tuning)
+
+
 def _check_rules(context: Context, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings) -> None:
     """Raise UserError unless the volume ``name`` can have ``settings``, including their LUN, at all ``sites``."""
-    if settings.fence is Fence.AUTO and (peer := context.array.peer) is not None:
-        alternative = "use --fence data until then"
-        check_supports_auto_failover(peer.sites.peer, peer.release.latest, f"group {settings.group}", alternative)
+    check_peer_has_settings(context, name, settings)
 
     before = context.catalog.version.catalog
     volumes = {key: entry for key, entry in before.volumes.items() if key != name}

@@ -2,6 +2,7 @@
 
 For another mode, it orders a new pair on the same stores. For another group, failover setting or read mode, it keeps
 the pair too. The failover setting belongs to the group, so one version of the catalog changes all its volumes.
+The tuning is not part of an epoch, so it can also change while the pair is copying or suspended.
 """
 
 from collections.abc import Mapping, Sequence
@@ -33,6 +34,7 @@ from target.management.commands.volume.facts import (
     open_volume,
 )
 from target.management.commands.volume.grouping import (
+    check_peer_has_settings,
     choose_fence,
     choose_local_group,
     choose_reads,
@@ -54,7 +56,7 @@ from target.volumes.volume_identity import generate_volume_id
 
 @handles(VOLUME_SET)
 async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResult:
-    """Start or stop replicating a volume, or change its mode, group, failover setting or read mode."""
+    """Start or stop replicating a volume, or change its mode, group, failover setting, read mode or tuning."""
     name = check_name(request.name, "volume name")
     if request.new_wwid:
         return await _renew_wwid(context, request)
@@ -80,12 +82,15 @@ async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResul
         volume = replicas[0][1]
         ordered = _find_ordered(change, name, volume.settings)
         settings = _merge_settings(context, ordered, request)
+        if request.tuning and settings.mode is Mode.LOCAL and name in change.catalog.volumes:
+            raise UserError(f"volume {name} cannot become local and change its tuning at once", fix="run two commands")
+
         if settings.mode is Mode.LOCAL and not volume.is_paired and _find_reconfiguration(change, name):
             await _abandon_reconfiguration(change, name)
         elif settings.mode is Mode.LOCAL and volume.has_pair:
             await _stop_replicating(change, before, name, settings)
         elif settings.mode is Mode.LOCAL and settings != volume.settings:
-            await _regroup_local(change, replicas[0], name, settings)
+            await _configure_local(change, replicas[0], name, settings)
         elif volume.has_pair and settings.mode is not volume.settings.mode:
             await _replicate_again(change, before, name, settings)
         elif volume.has_pair and not settings == ordered == volume.settings:
@@ -98,9 +103,14 @@ async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResul
             await context.present(Plan())
         sites = change.sites[:1] if settings.mode is Mode.LOCAL else change.sites
         result = add.describe_result(name, before[: len(sites)], await inspect_sites(sites, name))
-    if settings.mode is Mode.LOCAL:
+    if settings.mode is Mode.LOCAL or _is_only_tuning(request):
         return result
     return await add.wait_until_protected(context, warn_of_manual_failover(result, request.fence))
+
+
+def _is_only_tuning(request: VolumeSetRequest) -> bool:
+    """Return True if the command must not wait for a running copy, because its purpose may be to slow that down."""
+    return bool(request.tuning) and request == VolumeSetRequest(request.name, tuning=request.tuning)
 
 
 async def _renew_wwid(context: Context, request: VolumeSetRequest) -> VolumeResult:
@@ -173,7 +183,7 @@ def _select_group(context: Context, request: VolumeSetRequest) -> list[str]:
 
 
 async def _set_group(context: Context, request: VolumeSetRequest) -> VolumeResult:
-    """Change the failover setting or the read mode of a whole group. Return the named volume, or else the first."""
+    """Change the live settings of a whole group. Return the named volume, or else the first."""
     async with changing_catalog(context, needs_peer=True) as change:
         if not (names := _select_group(context, request)):
             raise UserError(f"another command has just changed {request.name}", fix="repeat the command")
@@ -184,8 +194,10 @@ async def _set_group(context: Context, request: VolumeSetRequest) -> VolumeResul
             sites = await inspect_sites(change.sites, name)
             in_force = _list_paired(sites, name)[0][1].settings
             ordered = _find_ordered(change, name, in_force)
-            reads = request.reads if request.name == name or request.name not in names else None
-            settings = _merge_settings(context, ordered, replace(request, name=name, reads=reads))
+            own_request = replace(request, name=name)
+            if request.name in names and request.name != name:  # only the fence spreads from a volume to its group
+                own_request = replace(own_request, reads=None, tuning={})
+            settings = _merge_settings(context, ordered, own_request)
             if not settings == ordered == in_force:
                 plan += await _plan_settings(change, sites, name, settings)
                 changed[name] = settings
@@ -197,9 +209,8 @@ async def _set_group(context: Context, request: VolumeSetRequest) -> VolumeResul
         shown = request.name if request.name in names else names[0]
         result = add.describe_result(shown, [], await inspect_sites(change.sites, shown))
     group_volumes = () if names == [request.name] else tuple(names)
-    return await add.wait_until_protected(
-        context, replace(result, is_changed=bool(changed), group_volumes=group_volumes)
-    )
+    result = replace(result, is_changed=bool(changed), group_volumes=group_volumes)
+    return result if _is_only_tuning(request) else await add.wait_until_protected(context, result)
 
 
 def _find_ordered(change: CatalogChange, name: str, in_force: VolumeSettings) -> VolumeSettings:
@@ -217,7 +228,8 @@ def _merge_settings(context: Context, settings: VolumeSettings, request: VolumeS
     else:
         group = settings.group or request.name
 
-    merged = replace(settings, mode=mode, group=group)
+    tuning = settings.tuning.with_options(request.tuning, is_local=mode is Mode.LOCAL)
+    merged = replace(settings, mode=mode, group=group, tuning=tuning)
     kept = settings.fence if mode is settings.mode else None
     merged = replace(merged, fence=choose_fence(context, request.name, merged, request.fence, kept))
     return replace(merged, reads=choose_reads(merged, request.reads))
@@ -240,17 +252,31 @@ def _check_source(site: InspectedSite, volume: VolumeSurvey, name: str) -> None:
         )
 
 
-async def _regroup_local(
+async def _configure_local(
     change: CatalogChange, replica: tuple[InspectedSite, VolumeSurvey], name: str, settings: VolumeSettings
 ) -> None:
-    """Move a local volume to another group, in one write of the site record. Its hosts notice nothing."""
+    """Give a local volume another group or tuning, in one write of the site record. Its hosts notice nothing."""
     context = change.context
     site, volume = replica
-    check_is_managed(site, volume, name, "set its key group there, and run pairvol config reload")
-    plan = plan_membership(context, [site], name, settings)
-    await context.present(plan + Plan((f"put volume {name} into group {settings.group}",)))
+    plan = Plan()
+    if settings.group != volume.settings.group:
+        check_is_managed(site, volume, name, "set its key group there, and run pairvol config reload")
+        plan = plan_membership(context, [site], name, settings)
+        plan += Plan((f"put volume {name} into group {settings.group}",))
+    if settings.tuning != volume.settings.tuning:
+        plan += _plan_tuning(context, [site], name, settings)
+    await context.present(plan)
+
     with context.job.protected():
         await open_volume(context, name).configure(settings)
+
+
+def _plan_tuning(context: Context, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings) -> Plan:
+    """Plan to give a volume the tuning of ``settings``. Raises UserError."""
+    for site, volume in list_replicas(sites):
+        check_is_managed(site, volume, name, "set the key in [array] there, and run pairvol config reload")
+    check_peer_has_settings(context, name, settings)
+    return Plan((f"give volume {name} {settings.tuning.describe() or 'the default tuning'}",))
 
 
 def _find_reconfiguration(change: CatalogChange, name: str) -> Reconfiguration | None:
@@ -349,14 +375,23 @@ def _plan_group(change: CatalogChange, sites: Sequence[InspectedSite], name: str
 async def _plan_settings(
     change: CatalogChange, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings
 ) -> Plan:
-    """Plan to give the pair another group, failover setting or read mode. Raises UserError."""
+    """Plan to give the pair another group, failover setting, read mode or tuning. Raises UserError."""
     context = change.context
+    own = list_replicas(sites)[0][1].settings
+    plan = Plan()
+    if not settings.tuning == _find_ordered(change, name, own).tuning == own.tuning:
+        plan = _plan_tuning(context, sites, name, settings)
+
     replicas = _list_paired(sites, name)
     in_force = replicas[0][1].settings
     control = open_volume(context, name).control
     if (before := change.catalog.volumes.get(name)) is None or before.removal is not None or control is None:
         raise UserError(f"an earlier command is removing the pair of {name}", fix="see pairvol health")
-    if control.replica.state is not PairState.PAIR and settings != in_force:
+    needs_epoch = replace(settings, tuning=in_force.tuning) != in_force
+    if plan.actions and not needs_epoch:
+        return plan
+
+    if needs_epoch and control.replica.state is not PairState.PAIR:
         raise UserError(
             f"volume {name} is {control.replica.state.label}, and its settings can change only while it is in sync",
             fix="repeat the command when it is; see pairvol health",
@@ -369,7 +404,7 @@ async def _plan_settings(
     await check_disks(replicas, name)
     action = f"give volume {name} group {settings.group}, {settings.fence.describe()} and {settings.reads} reads"
     losses = add.list_read_losses(name, settings, in_force.reads)
-    return _plan_group(change, sites, name, settings) + Plan((action,), losses)
+    return _plan_group(change, sites, name, settings) + Plan((action,), losses) + plan
 
 
 async def _commit_settings(change: CatalogChange, settings: Mapping[str, VolumeSettings]) -> None:

@@ -13,6 +13,7 @@ from target.backup import service
 from target.backup.source import job
 from target.catalog.catalog import BackupSchedule, SnapshotSchedule
 from target.catalog.retention import Retention
+from target.catalog.tuning import NO_TUNING
 from target.management.execution import scheduled_job, scheduler
 from target.management.execution.scheduled_job import MAX_RETRY_SECONDS, REFRESH_SECONDS
 from target.management.execution.scheduler import Scheduler
@@ -28,7 +29,7 @@ _START = 1_800_000_000 + EVERY // 2
 
 def make_array(source: Bench) -> MagicMock:
     """Return a stand-in for an array without a peer, which serves the volume of ``source``."""
-    config = MagicMock(pending=None, encrypted=False, rbd=None, block_length=512)
+    config = MagicMock(pending=None, encrypted=False, rbd=None, block_length=512, tuning=NO_TUNING)
     config.configure_mock(name="v", group="", physical_block_length=None, is_thin=True, quorum=False)
     volume = MagicMock(config=config, pair=None, control=None, filter=source.volume, check_responds=AsyncMock())
     volume.configure_mock(name="v", shared_name="v", wwid="w", has_foreign_writes=False, content=None)
