@@ -7,11 +7,12 @@ Reject or a Login Response.
 
 import difflib
 import errno
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from enum import StrEnum, auto
 
 from storage_model.standards.scsi_sense_codes import format_sense
 
+MAX_LISTED_NAMES = 4
 _MAX_SUGGESTED_NAMES = 8
 
 
@@ -172,3 +173,10 @@ def suggest_name(word: str, known: Iterable[str]) -> str:
     return did_you_mean(word, names) or (
         f"; choose one of these: {listed}" if names else "; there are none yet, so add one first"
     )
+
+
+def list_names(names: Sequence[str]) -> str:
+    """Join the first few names with commas, and count the others."""
+    if len(names) <= MAX_LISTED_NAMES:
+        return ", ".join(names)
+    return f"{', '.join(names[: MAX_LISTED_NAMES - 1])} and {len(names) - MAX_LISTED_NAMES + 1} more"

@@ -1,7 +1,8 @@
 """The catalogue of requests that faults match and the request history names: SCSI commands and iSCSI requests."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from enum import Enum, IntEnum
 from functools import cache
 from typing import NamedTuple
@@ -221,3 +222,24 @@ def select_requests(text: str) -> frozenset[RequestType]:
         f"on={text} is not a known command{guess} Use read, write, flush, any, an operation code such as 0x28, or one"
         f" of {others}"
     )
+
+
+@dataclass(frozen=True, slots=True)
+class ReceivedRequest:
+    """One received request, as faults and the history see it.
+
+    ``ranges`` has the (LBA, block count) of a block command.
+    """
+
+    type: RequestType
+    initiator_name: str
+    port: int
+    lun: int | None = None
+    ranges: Iterable[tuple[int, int]] = ()
+    page: tuple[int, int] | None = None
+    """The page code and subpage code of a command that reads a VPD, mode or log page."""
+
+
+def shorten_host(initiator_name: str) -> str:
+    """Return the part of an iSCSI name after its last colon, which usually names the host."""
+    return initiator_name.rpartition(":")[2]

@@ -3,7 +3,6 @@
 The JSON form has the field names of these classes. All times are in Unix seconds, and None if they are unknown.
 """
 
-from collections.abc import Sequence
 from enum import StrEnum
 from typing import Any
 
@@ -12,7 +11,7 @@ from target.api.commands.schedule import ScheduleStatus
 from target.api.site_facts import CertificateFacts, FileSystemFacts, Service, SnapshotFacts, WitnessFacts
 from target.api.verification import VerifyResult
 
-MAX_LISTED_NAMES = 4
+DELETED_FILE_FIX = 'do not stop the array, and see "A volume file was deleted" in the recovery guide'
 QUORUM_DISK = "quorum disk"
 """The ``kind`` in the summary of a quorum disk, in either mode."""
 
@@ -262,10 +261,3 @@ class Health(Message, frozen=True):
     def as_json(self) -> dict[str, Any]:
         """Return the object that ``pairvol health --json`` prints: the fields, and ``headline``."""
         return {"headline": self.format_headline(), **super().as_json()}
-
-
-def list_names(names: Sequence[str]) -> str:
-    """Join the first few names with commas, and count the others."""
-    if len(names) <= MAX_LISTED_NAMES:
-        return ", ".join(names)
-    return f"{', '.join(names[: MAX_LISTED_NAMES - 1])} and {len(names) - MAX_LISTED_NAMES + 1} more"

@@ -3,6 +3,7 @@
 from typing import Any, TypeVar
 
 from target.backup.commands.table import BACKUP_MODULES
+from target.health import commands as health
 from target.management.commands import (
     api_access,
     array_pairs,
@@ -38,6 +39,7 @@ _MODULES = (
     facts,
     credentials,
     grow,
+    health,
     hosts,
     jobs,
     link,

@@ -11,12 +11,11 @@ from dataclasses import dataclass, replace
 
 from msgspec import field
 
-from storage_model.errors import UserError
+from storage_model.errors import UserError, list_names
 from storage_model.formats import Message, Unsigned
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.agreement import MAX_GROUP_PAIRS
 from storage_model.pair.record import MAX_PAIRED_BYTES
-from target.api.health_report import list_names
 from target.api.plan import LossKind, format_accept
 from target.api.site_facts import Conflict, InstallationRule, SiteFacts
 from target.catalog.catalog import BACKUP, SCHEDULE, Catalog, Schedule, name_entry

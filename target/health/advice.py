@@ -16,9 +16,10 @@ from target.api.advice_binding import Binder, list_commands, rewrite_commands
 from target.api.commands.pair import ResyncRequest, TakeoverRequest
 from target.api.health_report import Health
 from target.api.plan import Consent, DryRunEnded, Plan
+from target.health.selection import select_health
 from target.management.pair_control.access import PairAccess
 from target.management.pair_control.commands import Operator, resync, takeover
-from target.management.pair_control.selection import Selection, find_selected, select_health
+from target.management.pair_control.selection import Selection, find_selected
 
 MAX_PLANNED_ADVICE = 16
 PLAN_TIMEOUT_SECONDS = 2.0

@@ -3,13 +3,14 @@
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
+from storage_model.errors import list_names
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.states import PairRole
 from storage_model.protocol.pair_json import seconds_left
 from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, WorkBytes, mark_shared_names
 from storage_model.release import Release
 from target.api.advice_binding import Binder, rewrite_commands
-from target.api.health_report import QUORUM_DISK, Finding, Health, Kind, Level, SiteSummary, VolumeHealth, list_names
+from target.api.health_report import QUORUM_DISK, Finding, Health, Kind, Level, SiteSummary, VolumeHealth
 from target.api.progress import format_time_left
 from target.api.site_facts import Service, SiteFacts
 from target.health.findings.clusters import assess_clusters

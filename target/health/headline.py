@@ -1,9 +1,10 @@
-"""The headline of a health report, for all volumes or for some."""
+"""The headline of a health report."""
 
 from collections.abc import Iterable
 from dataclasses import replace
 
-from target.api.health_report import Finding, Health, Kind, Level, VolumeHealth, list_names
+from storage_model.errors import list_names
+from target.api.health_report import Finding, Health, Kind, Level
 
 _VOLUME_CAUSES = (Kind.SPLIT_BRAIN, Kind.DISK_FAILED, Kind.DISK_STALLED, Kind.ROLLED_BACK)
 _SITE_CAUSES = (
@@ -66,28 +67,3 @@ def _describe_healthy(health: Health) -> str:
 def find_start(findings: Iterable[Finding]) -> float | None:
     """Return the time of the earliest finding, if any is known."""
     return min((finding.since for finding in findings if finding.since), default=None)
-
-
-def select_volumes(health: Health, selection: Iterable[str]) -> Health:
-    """Return ``health`` for only the volumes named in ``selection``, and for the sites as a whole."""
-    wanted = set(selection)
-    volumes = tuple(volume for volume in health.volumes if volume.name in wanted)
-    names = {volume.name for volume in volumes}
-    findings = []
-    hidden = _command_names(health.volumes) - _command_names(volumes)
-    for finding in health.findings:
-        if selected := tuple(name for name in finding.volumes if name in names):
-            fixes = tuple(fix for fix in finding.fixes if hidden.isdisjoint(fix.command.split()[3:5]))
-            findings.append(replace(finding, subject=list_names(selected), volumes=selected, fixes=fixes))
-        elif not finding.volumes:
-            findings.append(finding)
-    schedules = tuple(each for each in health.schedules if each.status.name not in hidden)
-    groups = {volume.group for volume in volumes}
-    clusters = tuple(each for each in health.clusters if each.group in groups)
-    return add_headline(
-        Health(findings=tuple(findings), sites=health.sites, volumes=volumes, schedules=schedules, clusters=clusters)
-    )
-
-
-def _command_names(volumes: Iterable[VolumeHealth]) -> set[str]:
-    return {name for volume in volumes for name in (volume.name, volume.pair, volume.group)}

@@ -1,13 +1,14 @@
-"""The record of the requests that an array has received, for assertions in tests."""
+"""The record of the requests that an array has received, for ``--trace cdb`` and for assertions in tests."""
 
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import IntEnum
 
-from storage_model.requests import RequestKind
+from storage_model import requests
+from storage_model.requests import ReceivedRequest, RequestKind, shorten_host
 from storage_model.standards.scsi_sense import Sense
-from target.emulator.faults.fault import ReceivedRequest, shorten_host
+from target.scsi.unit.task import ScsiTask
 
 MAX_RECORDS = 100_000
 
@@ -86,3 +87,13 @@ class RequestHistory:
         record.sense = Sense(sense) if sense else None
         record.status = status
         record.duration = self._clock() - record.time
+
+
+def describe_command(task: ScsiTask) -> ReceivedRequest:
+    cdb = task.cdb.ljust(16, b"\0")
+    ranges = requests.list_block_ranges(cdb, task.data_out)
+    nexus = task.nexus
+    page = requests.decode_page(cdb)
+    return ReceivedRequest(
+        requests.identify_command(cdb), nexus.initiator_name, nexus.target_port, task.lun, ranges, page
+    )

@@ -19,9 +19,8 @@ from storage_model.volume import FileRange
 from target.emulator.checks.observer import ConnectionObserver
 from target.emulator.checks.results import CheckResults
 from target.emulator.checks.scsi import FindDisk
-from target.emulator.faults.scsi_effects import describe_command
 from target.iscsi.connection import Connection
-from target.iscsi.request_history import RequestHistory, RequestRecord
+from target.iscsi.request_history import RequestHistory, RequestRecord, describe_command
 from target.iscsi.transport import PortalConnection, PortalConnectionOwner
 from target.runtime.sendable import Sendable
 from target.runtime.socket_writing import FileRangeUnreadable, read_ranges

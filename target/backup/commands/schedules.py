@@ -7,25 +7,15 @@ from dataclasses import replace
 
 from msgspec.structs import asdict
 
-from storage_model.errors import UserError
+from storage_model.errors import UserError, list_names
 from storage_model.options.sizes import parse_copy_rate
 from storage_model.options.token import VaultToken
-from target.api.commands.schedule import (
-    ScheduleKind,
-    ScheduleResult,
-)
-from target.api.health_report import list_names
+from target.api.commands.schedule import ScheduleKind, ScheduleResult
 from target.api.plan import Loss, LossKind, Plan
 from target.api.progress import Progress
 from target.array.snapshots.operations import check_consistent
 from target.backup.data_path.transport import VaultClient
-from target.backup.lookup import (
-    check_backup_name,
-    connect,
-    explain_no_backup,
-    is_own_vault,
-    require_vault,
-)
+from target.backup.lookup import check_backup_name, connect, explain_no_backup, is_own_vault, require_vault
 from target.backup.model.protocol import LIST, ListRequest, RecoveryPoint, VaultAccess
 from target.backup.model.requests import (
     BACKUP_ADD,
@@ -44,10 +34,7 @@ from target.backup.restore.recovery_points import list_named
 from target.backup.service import get_backups
 from target.backup.source.job import BackupJob, describe_source
 from target.catalog.catalog import BACKUP, BackupSchedule, name_entry
-from target.catalog.periods import (
-    format_timing,
-    parse_interval,
-)
+from target.catalog.periods import format_timing, parse_interval
 from target.catalog.rules import list_held
 from target.configuration.volumes import check_name
 from target.management.commands.catalog_change import changing_catalog

@@ -3,9 +3,8 @@
 import asyncio
 from contextlib import suppress
 
-from storage_model.errors import UserError
+from storage_model.errors import UserError, list_names
 from target.api.commands.schedule import NewerPoint
-from target.api.health_report import list_names
 from target.api.plan import Plan
 from target.backup.model.protocol import LIST, Inventory, ListRequest, RecoveryPoint, VaultAccess
 from target.backup.source.job import BackupJob

@@ -6,7 +6,7 @@ from enum import Enum
 from hashlib import sha256
 
 from storage_model.nexus import normalise_name
-from storage_model.requests import WITHOUT_LUN, RequestKind, RequestType
+from storage_model.requests import WITHOUT_LUN, ReceivedRequest, RequestKind, RequestType
 from storage_model.standards.scsi_sense import SenseKey
 from storage_model.standards.scsi_task import ScsiStatus
 
@@ -51,27 +51,9 @@ class Effect(Enum):
         return self in (Effect.DELAY, Effect.HANG)
 
 
-def shorten_host(initiator_name: str) -> str:
-    """Return the part of an iSCSI name after its last colon, which usually names the host."""
-    return initiator_name.rpartition(":")[2]
-
-
 def matches_host(host: str, initiator_name: str) -> bool:
     """Return True if ``host`` is this normalised iSCSI name, or the end of it after a colon."""
     return f":{initiator_name}".endswith(f":{normalise_name(host)}")
-
-
-@dataclass(frozen=True, slots=True)
-class ReceivedRequest:
-    """One received request, as faults see it. ``ranges`` has the (LBA, block count) of a block command."""
-
-    type: RequestType
-    initiator_name: str
-    port: int
-    lun: int | None = None
-    ranges: Iterable[tuple[int, int]] = ()
-    page: tuple[int, int] | None = None
-    """The page code and subpage code of a command that reads a VPD, mode or log page."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,8 +16,9 @@ from typing import Protocol
 from storage_model.errors import UserError
 from storage_model.nexus import ITNexus
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
+from storage_model.requests import ReceivedRequest
 from storage_model.standards.scsi_pages import VpdPage
-from target.emulator.faults.fault import MAX_FAULTS, Effect, Fault, ReceivedRequest
+from target.emulator.faults.fault import MAX_FAULTS, Effect, Fault
 from target.iscsi.request_history import RequestHistory
 
 log = logging.getLogger("pairvol.faults")

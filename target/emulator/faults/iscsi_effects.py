@@ -8,11 +8,12 @@ from typing import Any, Protocol
 from storage_model import requests
 from storage_model.errors import RemoteProtocolError
 from storage_model.nexus import is_valid_name_length, normalise_name
+from storage_model.requests import ReceivedRequest
 from storage_model.standards.iscsi_pdu import RESERVED_TAG, LoginStatus, Opcode, RejectReason, lun_from_bytes
 from storage_model.standards.iscsi_stream import RawPdu
 from storage_model.standards.iscsi_text import parse_text
 from storage_model.standards.scsi_task import TaskFunctionResponse
-from target.emulator.faults.fault import Effect, Fault, ReceivedRequest
+from target.emulator.faults.fault import Effect, Fault
 from target.emulator.faults.injector import FaultInjector, SetFault
 from target.iscsi.connection import Connection, Phase
 from target.iscsi.request_history import RequestRecord

@@ -11,12 +11,14 @@ from dataclasses import replace
 from storage_model import requests
 from storage_model.errors import CheckCondition
 from storage_model.protocol.pair_cdb import PairOut
+from storage_model.requests import ReceivedRequest
 from storage_model.standards.scsi_cdb import OperationCode, cdb_length
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer, MediumFailure, OutcomeUnknown, VolumeError
-from target.emulator.faults.fault import Effect, Fault, ReceivedRequest
+from target.emulator.faults.fault import Effect, Fault
 from target.emulator.faults.injector import FaultInjector, SetFault
+from target.iscsi.request_history import describe_command
 from target.scsi.check_condition import build_check_condition, map_volume_error
 from target.scsi.unit.command_context import CommandContext
 from target.scsi.unit.command_row import CommandRow, DataDirection, MediumAccess, ReservationRule
@@ -28,16 +30,6 @@ Execute = Callable[[], Awaitable[TaskOutcome] | TaskOutcome]
 _SET_FAULTS = requests.COMMANDS[OperationCode.PAIR_CONTROL_OUT, PairOut.SET_FAULTS]
 _KEYS_WITH_LBA = (SenseKey.RECOVERED_ERROR, SenseKey.MEDIUM_ERROR, SenseKey.HARDWARE_ERROR)
 """The sense keys whose INFORMATION field is the LBA of the error (SBC-3 4.18.1)."""
-
-
-def describe_command(task: ScsiTask) -> ReceivedRequest:
-    cdb = task.cdb.ljust(16, b"\0")
-    ranges = requests.list_block_ranges(cdb, task.data_out)
-    nexus = task.nexus
-    page = requests.decode_page(cdb)
-    return ReceivedRequest(
-        requests.identify_command(cdb), nexus.initiator_name, nexus.target_port, task.lun, ranges, page
-    )
 
 
 def make_row_for_reply(faults: FaultInjector, task: ScsiTask, rejection: CheckCondition) -> CommandRow:

@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Sequence
 from datetime import date, datetime
 
+from storage_model.errors import list_names
 from storage_model.nexus import shorten_name
 from storage_model.options.sizes import format_bytes
 from target.api.health_report import (
@@ -17,7 +18,6 @@ from target.api.health_report import (
     ScheduleSummary,
     SiteSummary,
     VolumeHealth,
-    list_names,
 )
 from target.api.site_facts import Service
 from target.api.verification import Outcome

@@ -9,11 +9,12 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain
 
+from storage_model.errors import list_names
 from storage_model.nexus import shorten_name
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
-from target.api.health_report import ClusterHealth, Finding, Fix, Kind, Level, NodeHealth, list_names
+from target.api.health_report import ClusterHealth, Finding, Fix, Kind, Level, NodeHealth
 from target.api.site_facts import DiskState, QuorumHost, Service
 from target.health.findings.service import suggest_takeover
 from target.health.findings.volume_view import VolumeView

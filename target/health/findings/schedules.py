@@ -7,8 +7,9 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
+from storage_model.errors import list_names
 from target.api.commands.schedule import ScheduleKind, ScheduleStatus
-from target.api.health_report import Finding, Fix, Kind, ScheduleSummary, list_names
+from target.api.health_report import Finding, Fix, Kind, ScheduleSummary
 from target.api.plan import LossKind, format_accept
 from target.api.site_facts import AbandonedRestore, DamagedBackup, SiteFacts
 from target.catalog.periods import format_age, format_interval

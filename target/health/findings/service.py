@@ -3,19 +3,19 @@
 import shlex
 from collections.abc import Iterator
 
+from storage_model.errors import MAX_LISTED_NAMES, list_names
 from storage_model.nexus import shorten_name
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_json import sides_needing_force
 from storage_model.protocol.pair_status import HostService, ImageState, PairStatus, StatusFlag
 from target.api.commands.hosts import format_reattach
 from target.api.commands.schedule import ScheduleKind
-from target.api.health_report import MAX_LISTED_NAMES, Finding, Fix, Kind, Level, list_names
+from target.api.health_report import DELETED_FILE_FIX, Finding, Fix, Kind, Level
 from target.api.plan import Consent, Loss, LossKind, Plan, format_accept
 from target.api.site_facts import CauseKind, DiskState, Service, VolumeFacts
 from target.health.findings.volume_view import VolumeView
 from target.management.pair_control.group_advice import find_resync_tear
 
-DELETED_FILE_FIX = 'do not stop the array, and see "A volume file was deleted" in the recovery guide'
 _REFUSALS = {
     Service.READ_ONLY: "hosts can only read",
     Service.HELD: "hosts are waiting",

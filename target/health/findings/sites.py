@@ -2,10 +2,11 @@
 
 from collections.abc import Iterator, Sequence
 
+from storage_model.errors import list_names
 from storage_model.options.sizes import format_bytes
 from storage_model.release import Release
 from storage_model.snapshot import compute_reserve_bytes
-from target.api.health_report import Finding, Fix, Kind, Level, list_names
+from target.api.health_report import Finding, Fix, Kind, Level
 from target.api.site_facts import (
     CertificateFacts,
     EndpointFacts,

@@ -1,12 +1,11 @@
-"""The handlers of the commands on pairs, ``health`` and ``status``. Their logic is in ``pair_control``. [IO]"""
+"""The handlers of the commands on pairs. Their logic is in ``pair_control``. [IO]"""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 
 from storage_model.errors import UserError
-from target.api.array_report import ArrayReport
 from target.api.commands.pair import (
     PAIR_RESYNC,
     PAIR_SPLIT,
@@ -32,10 +31,7 @@ from target.api.commands.pair import (
     VerifyRequest,
     WaitRequest,
 )
-from target.api.commands.status import HEALTH, STATUS, HealthRequest, Status, StatusRequest
-from target.api.health_report import Health
 from target.api.plan import Plan
-from target.health import status
 from target.management.commands.array_pairs import ArrayPairs, gather_usage
 from target.management.commands.newer_data import present_with_backups
 from target.management.execution.context import Context, handles
@@ -97,26 +93,6 @@ async def verify(context: Context, request: VerifyRequest) -> PairVerifyResult:
 @handles(VOLUME_ACTIVATE)
 async def activate(context: Context, request: ActivateRequest) -> ActivateResult:
     return await commands.activate(ArrayPairs(context), _make_operator(context, "activate"), request)
-
-
-class _PairsWithOneReport(ArrayPairs):
-    """Pairs whose array is evaluated once, because each dry run of health's advice would otherwise repeat that."""
-
-    _report: ArrayReport | None = None
-
-    async def report_array(self, luns: Collection[int] | None = None) -> ArrayReport:
-        self._report = self._report or await super().report_array()
-        return self._report
-
-
-@handles(HEALTH)
-async def report_health(context: Context, request: HealthRequest) -> Health:
-    return await status.report_health(_PairsWithOneReport(context), request)
-
-
-@handles(STATUS)
-async def report_status(context: Context, request: StatusRequest) -> Status:
-    return await status.report_status(_PairsWithOneReport(context), request)
 
 
 @handles(PAIR_USAGE)

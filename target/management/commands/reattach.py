@@ -6,7 +6,7 @@ a site that is not, because the host may attach to the old disk there again.
 
 from contextlib import AsyncExitStack, suppress
 
-from storage_model.errors import ErrorCode, UserError
+from storage_model.errors import ErrorCode, UserError, list_names
 from storage_model.nexus import is_full_name, normalise_name
 from target.api.command import Request
 from target.api.commands.hosts import (
@@ -16,7 +16,6 @@ from target.api.commands.hosts import (
     ReattachedDisk,
     expand_short_name,
 )
-from target.api.health_report import list_names
 from target.api.plan import Loss, LossKind, Plan
 from target.management.execution.context import Context, PeerUnavailable, Site, handles, is_link_trusted, step
 

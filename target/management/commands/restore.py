@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mappi
 from contextlib import asynccontextmanager, suppress
 from dataclasses import asdict, replace
 
-from storage_model.errors import UserError
+from storage_model.errors import UserError, list_names
 from storage_model.formats import Message
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.record import PairRefused
@@ -17,7 +17,6 @@ from storage_model.snapshot import RestoreSize, describe_lost_regions, describe_
 from target.api.command import Request
 from target.api.commands.hosts import list_replacement_steps
 from target.api.commands.snapshot import SNAPSHOT_RESTORE, RestoreRequest, RestoreResult, SnapshotInfo
-from target.api.health_report import list_names
 from target.api.plan import Loss, LossKind, Plan, SpaceNeed
 from target.array.array import Array
 from target.array.served_volume import ServedVolume

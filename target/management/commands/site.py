@@ -6,7 +6,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import PurePath
 
-from storage_model.errors import UserError
+from storage_model.errors import UserError, list_names
 from storage_model.pair.record import PairRefused
 from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.pair.tiebreak import is_failover_ready
@@ -22,7 +22,6 @@ from target.api.commands.site import (
     SiteReplaceResult,
     SiteRequest,
 )
-from target.api.health_report import list_names
 from target.api.plan import Loss, LossKind, Plan
 from target.array.peer import Peer
 from target.array.portals import list_portals

@@ -6,13 +6,12 @@ The table has the layout of CCI's ``pairdisplay``.
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from storage_model.errors import UserError, did_you_mean
+from storage_model.errors import UserError, did_you_mean, list_names
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, PairRole, PairState
 from storage_model.protocol.pair_cdb import PairControlOut, PairOut
 from storage_model.protocol.pair_json import pair_as_json
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
-from target.api.health_report import list_names
 
 _HEADER = "(Port#,TID, LU),Seq#,LDEV#.P/S,Status,Fence, %,P-LDEV# M"
 STATES = {state.name: state for state in PairState} | {"SSUS": PairState.PSUS}

@@ -10,11 +10,11 @@ of a command that tears a group lists that as a loss.
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from storage_model.errors import list_names
 from storage_model.pair.record import MIRRORED_STATES
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_json import advise_resync, format_resync_command
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
-from target.api.health_report import list_names
 from target.api.plan import Loss, LossKind
 
 _DAMAGE = StatusFlag.DISK_FAILED | StatusFlag.PEER_DISK_FAILED | StatusFlag.QUARANTINED | StatusFlag.PEER_QUARANTINED

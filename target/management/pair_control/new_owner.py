@@ -7,12 +7,11 @@ from collections.abc import Sequence
 from dataclasses import replace
 from fnmatch import fnmatchcase
 
-from storage_model.errors import UserError
+from storage_model.errors import MAX_LISTED_NAMES, UserError
 from storage_model.nexus import ITNexus, is_full_name
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from target.api.commands.hosts import expand_short_name
 from target.api.commands.pair import PairUsage, ReplicaUsage
-from target.api.health_report import MAX_LISTED_NAMES
 from target.api.site_facts import QuorumHost, list_candidates
 
 _UNKNOWN_USAGE = ReplicaUsage(quorum_hosts=(QuorumHost("*"),))

@@ -8,13 +8,13 @@ has.
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from storage_model.errors import list_names
 from storage_model.nexus import ITNexus
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.states import PairRole, Side
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from target.api.commands.pair import PairUsage, ReplicaUsage
-from target.api.health_report import list_names
 from target.api.plan import Loss, LossKind, Plan
 from target.management.pair_control.takeover import TakeoverMethod
 

@@ -3,10 +3,10 @@
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
+from storage_model.errors import list_names
 from storage_model.options.sizes import format_bytes
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import ImageState, PairStatus, VerifyState, WorkBytes
-from target.api.health_report import list_names
 from target.api.progress import Progress
 from target.management.pair_control.display import PairUnit
 

@@ -3,13 +3,12 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from storage_model.errors import UnknownName, UserError, suggest_name
+from storage_model.errors import UnknownName, UserError, list_names, suggest_name
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import StatusFlag
 from target.api.array_report import ArrayReport, UnitReport
-from target.api.health_report import Health, list_names
+from target.api.health_report import Health
 from target.catalog.groups import Groups, Member
-from target.health.headline import select_volumes
 from target.management.pair_control.access import PairAccess
 from target.management.pair_control.display import PairUnit, select_by_name, select_group
 
@@ -85,14 +84,3 @@ async def fetch_problems(pairs: PairAccess, units: Sequence[PairUnit]) -> tuple[
         if StatusFlag.LINK_UP not in status.flags or status.state is PairState.SMPL or status.has_auto_failover:
             return (await pairs.report_array()).problems
     return ()
-
-
-async def select_health(pairs: PairAccess, health: Health, selection: Selection) -> Health:
-    """Return the part of ``health`` that concerns the selection, which may also have local volumes."""
-    if not selection.names:
-        return health
-    members = index_volumes(health).select(selection.name or "")
-    members = tuple(each for each in members if each.volume == selection.name or not selection.is_single)
-    if not all(each.pair for each in members):
-        return select_volumes(health, (each.volume for each in members))
-    return select_volumes(health, (unit.status.volume_name for unit in await find_selected(pairs, selection)))

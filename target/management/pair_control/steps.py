@@ -8,13 +8,12 @@ from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
 
-from storage_model.errors import UserError
+from storage_model.errors import UserError, list_names
 from storage_model.nexus import ANY_ISID, ITNexus
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairControlOut
 from storage_model.protocol.pair_status import ImageState, PairStatus, StatusFlag
 from target.api.commands.pair import PairUsage
-from target.api.health_report import list_names
 from target.api.plan import Plan
 from target.management.pair_control.access import PairAccess, Reporter, refresh_status
 from target.management.pair_control.display import PairUnit

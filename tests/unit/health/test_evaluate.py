@@ -23,7 +23,7 @@ from target.api.site_facts import (
 )
 from target.health.evaluate import evaluate_health
 from target.health.findings.sites import check_witness
-from target.health.headline import select_volumes
+from target.health.selection import select_volumes
 from tests.support.health import P_VOL, format_health, format_status, mask_advice_id
 
 GIB = 1 << 30

@@ -27,6 +27,7 @@ from target.cli.selection import (
     selected_name,
 )
 from target.health.cli.view import present_findings
+from target.health.selection import select_health
 from target.management.pair_control.access import PairAccess, Reporter, refresh_status
 from target.management.pair_control.cci import format_cli_table
 from target.management.pair_control.display import (
@@ -46,7 +47,7 @@ from target.management.pair_control.operations import (
     select_changed,
 )
 from target.management.pair_control.progress import format_copy_details, is_copying_or_verifying, list_progress
-from target.management.pair_control.selection import fetch_problems, select_health
+from target.management.pair_control.selection import fetch_problems
 from target.management.pair_control.steps import check_can_become_writable, follow_progress, plan_changes
 from target.runtime.output.blocks import format_plain
 

@@ -3,9 +3,8 @@
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
-from storage_model.errors import UserError
+from storage_model.errors import UserError, list_names
 from target.api.commands.volumes import VolumeResult
-from target.api.health_report import list_names
 from target.api.plan import Loss, LossKind, Plan
 from target.array.peer_release import check_supports_auto_failover, check_supports_tuning
 from target.catalog.catalog import Creation, VolumeEntry

@@ -10,12 +10,12 @@ from storage_model.errors import UserError
 from storage_model.volume import VolumeError
 from target.api.commands.configuration import POOL_PREFIX
 from target.api.commands.stores import VolumeMoveResult, is_url
+from target.api.health_report import DELETED_FILE_FIX
 from target.api.plan import Plan
 from target.array.store_identity import Examination
 from target.configuration.site_record import Store
 from target.configuration.volume_files import check_not_reserved
 from target.configuration.volumes import VolumeConfig
-from target.health.findings.service import DELETED_FILE_FIX
 from target.management.commands.volume.accept import find_cause
 from target.management.commands.volume.facts import open_volume
 from target.management.execution.context import Context

@@ -6,8 +6,8 @@ from hypothesis import strategies as st
 
 from storage_model import requests
 from storage_model.errors import UserError
-from storage_model.requests import identify_command, list_block_ranges, select_requests
-from target.emulator.faults.fault import MAX_FAULTS, Effect, FaultSchedule, ReceivedRequest
+from storage_model.requests import ReceivedRequest, identify_command, list_block_ranges, select_requests
+from target.emulator.faults.fault import MAX_FAULTS, Effect, FaultSchedule
 from target.emulator.faults.syntax import parse_fault, parse_faults, parse_unit_attention
 from target.scsi.commands.table import COMMAND_ROWS
 from target.scsi.unit.command_row import DataDirection
