@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
-from functools import partial
 from typing import TYPE_CHECKING
 
 from storage_model.nexus import ITNexus
@@ -14,8 +13,8 @@ from storage_model.process.locations import ISCSI_SOCKET
 from target.api.array_report import ArrayReport
 from target.api.health_report import Health
 from target.api.protocol import JsonObject
+from target.array.health_source import HealthSource
 from target.array.portals import list_portals_for_peer
-from target.array.quorum_hosts import list_quorum_hosts
 from target.array.remote_sites import RemoteSites
 from target.array.report import build_array_report
 from target.array.snapshots.restore import Restores
@@ -26,21 +25,19 @@ from target.configuration.array_identity import default_iqn
 from target.configuration.config import ArrayConfig
 from target.configuration.credentials import Secrets, load_configured_witness, load_secrets
 from target.configuration.portals import PortalGroupConfig, all_portal_groups
-from target.emulator.checks.results import CheckResults
-from target.emulator.checks.scsi import describe_disk
-from target.emulator.faults.injector import FaultInjector
 from target.events.command_log import CommandLog
 from target.events.history import EventHistory
-from target.health.monitor import HealthMonitor
 from target.iscsi.access import AccessControl
 from target.iscsi.events import TargetDescription
 from target.iscsi.portal import IscsiPortal
+from target.iscsi.portal_hooks import PortalHooks
 from target.network.listening_sockets import ListeningSockets, probe_addresses
 from target.replication.data_path.status_report import build_pair_status
 from target.replication.link.rpc import RpcConnection, RpcHandler, reject_call
 from target.replication.replica import local_disk
 from target.replication.witness.store import WitnessClient
 from target.scsi.device_server import DeviceServer
+from target.scsi.fault_hooks import FaultHooks
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.snapshots.array_snapshots import ArraySnapshots
 from target.state.attachment_store import AttachmentStore
@@ -58,8 +55,8 @@ STOP_FLUSH_TIMEOUT_SECONDS = 2.0  # how long a shutdown waits for the replicas t
 class Array:
     """One storage array: its volumes, its connections to the peer and the witness, and its iSCSI portals.
 
-    The array owns ``storage``, and ``witness`` if the configuration has one. ``faults`` is given by tests. Construct it
-    in the event loop that runs it. Raises UserError.
+    The array owns ``storage``, and ``witness`` if the configuration has one. Only an array under test has ``faults``
+    and ``portal_hooks``. Construct it in the event loop that runs it. Raises UserError.
     """
 
     def __init__(
@@ -67,9 +64,10 @@ class Array:
         config: ArrayConfig,
         storage: Storage,
         secrets: Secrets,
+        create_health: Callable[[Array], HealthSource],
         witness: WitnessClient | None = None,
-        faults: FaultInjector | None = None,
-        checks: CheckResults | None = None,
+        faults: FaultHooks | None = None,
+        portal_hooks: PortalHooks | None = None,
     ) -> None:
         serial = storage.metadata.serial
         config = replace(config, serial=serial, iqn=config.iqn or default_iqn(serial))
@@ -112,17 +110,14 @@ class Array:
             self.server,
             access=access,
             trace=config.trace,
-            faults=self.server.faults,
-            checks=checks,
-            find_disk=partial(describe_disk, visible_units, self.server.faults),
+            hooks=portal_hooks,
             on_session_changed=lambda mask: self._health.on_session_changed(mask),
             sockets=self.sockets,
             on_bound_late=self.announce_portals,
         )
         self.portal.peer_portals = self.server.peer_portals
         self.server.transports.append(self.portal)
-        list_hosts = partial(list_quorum_hosts, self.portal)
-        self._health = HealthMonitor(self.volumes, self.remote, access, self.list_initiators, list_hosts, self.history)
+        self._health: HealthSource = create_health(self)
         self._verify_schedule = VerifySchedule(self.volumes, storage.verifications, self._health)
         self._management: RpcHandler = reject_call
         self._started_at = time.time()
@@ -130,7 +125,11 @@ class Array:
 
     @classmethod
     def open(
-        cls, config: ArrayConfig, faults: FaultInjector | None = None, checks: CheckResults | None = None
+        cls,
+        config: ArrayConfig,
+        create_health: Callable[[Array], HealthSource],
+        faults: FaultHooks | None = None,
+        portal_hooks: PortalHooks | None = None,
     ) -> Array:
         """Return an array on the state directory and the files of ``config``. Raises UserError."""
         # before any file is created
@@ -138,7 +137,7 @@ class Array:
         witness = load_configured_witness(config)
         storage = Storage.open(config)
         try:
-            return cls(config, storage, secrets, witness, faults, checks)
+            return cls(config, storage, secrets, create_health, witness, faults, portal_hooks)
         except BaseException:
             storage.close()
             raise

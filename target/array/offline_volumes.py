@@ -18,11 +18,11 @@ from storage_model.volume import Buffer, NotReady
 from target.api.site_facts import CauseKind
 from target.array.storage import Storage
 from target.array.store_identity import StoreRefused
+from target.array.unit_description import make_features, make_identity
 from target.catalog.groups import Member
 from target.configuration.config import ArrayConfig
 from target.configuration.pair_parameters import PairParameters, StoredPair
 from target.configuration.volumes import VolumeConfig
-from target.emulator.device_profiles.emulation import make_features, make_identity
 from target.scsi.unit.logical_unit import LogicalUnit, Offline, UnitIdentity
 from target.snapshots.file_store import SnapshotsUnavailable
 from target.state.metadata_store import MetadataStore

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING
 from storage_model.nexus import ITNexus
 from storage_model.process.version import VERSION
 from storage_model.protocol.pair_cdb import is_host_name
-from target.api.array_report import ArrayReport, FaultReport, SessionReport, UnitReport
+from target.api.array_report import ArrayReport, SessionReport, UnitReport
 from target.api.health_report import Health
 from target.configuration.config import ArrayConfig
 from target.configuration.volume_files import base_directory
-from target.emulator.faults.injector import FaultInjector
 from target.iscsi.portal import IscsiPortal
 from target.scsi.device_server import DeviceServer
+from target.scsi.fault_hooks import FaultHooks
 from target.scsi.unit.io_statistics import IoStatistics
 from target.scsi.unit.logical_unit import LogicalUnit
 from target.scsi.unit.lun_mask import Privilege
@@ -101,7 +101,7 @@ def enable_statistics(unit: LogicalUnit) -> IoStatistics:
 
 
 def _build_unit_report(
-    unit: LogicalUnit, name: str, location: str, faults: FaultInjector, get_used_bytes: Callable[[str], int | None]
+    unit: LogicalUnit, name: str, location: str, faults: FaultHooks, get_used_bytes: Callable[[str], int | None]
 ) -> UnitReport:
     statistics = enable_statistics(unit)
     reservation = unit.reservation
@@ -120,11 +120,7 @@ def _build_unit_report(
         statistics.reads.total_bytes,
         statistics.writes.commands,
         statistics.writes.total_bytes,
-        tuple(
-            FaultReport(str(each.fault), each.hits, each.is_active)
-            for each in faults.faults
-            if each.fault.match.lun in (None, unit.lun)
-        ),
+        faults.list_faults(unit.lun),
         get_used_bytes(name),
         "" if unit.gateway is None else unit.gateway.role,
     )

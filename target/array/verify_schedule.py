@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING
 from storage_model.pair.states import PairRole
 from storage_model.volume import VolumeError
 from target.api.verification import Outcome, Verification, VerifyResult, is_verify_due
+from target.array.health_source import HealthSource
 from target.array.volumes import ServedVolumes
-from target.health.monitor import HealthMonitor
 from target.replication.replica import divergence
 from target.replication.replica.throttle import CopyProgress, VerifyProgress
 from target.runtime.background_tasks import BackgroundTasks
@@ -47,7 +47,7 @@ class _Seen:
 class VerifySchedule:
     """The verifies of the pairs of ``volumes``. Unless one runs, it examines them only as often as ``health`` does."""
 
-    def __init__(self, volumes: ServedVolumes, records: Verifications, health: HealthMonitor) -> None:
+    def __init__(self, volumes: ServedVolumes, records: Verifications, health: HealthSource) -> None:
         self._volumes = volumes
         self._records = records
         self._health = health

@@ -50,7 +50,6 @@ from target.configuration.pairs import PairConfig
 from target.configuration.reload import check_new_size
 from target.configuration.volume_files import base_directory
 from target.configuration.volumes import VolumeConfig
-from target.emulator.device_profiles.emulation import is_same_disk
 from target.runtime.background_tasks import BackgroundTasks, gather_all
 from target.runtime.pacer import Pacer
 from target.scsi.device_server import DeviceServer
@@ -413,8 +412,10 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         log.info("volume %s: added as LUN %d", volume.name, volume.config.lun)
 
     def _warn_of_shared_wwid(self, volume: ServedVolume) -> None:
+        if (profile := volume.config.device_profile) is None:
+            return
         for other in self.values():
-            if other is not volume and is_same_disk(volume.unit.identity, other.unit.identity):
+            if other is not volume and profile.is_same_disk(volume.unit.identity, other.unit.identity):
                 profile_log.warning(
                     "volume %s: same WWID as volume %s; multipath would join them and corrupt data, so give device"
                     " profile %s a longer identifier and keep_identifiers = false",
@@ -502,7 +503,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         lun = volume.config.lun
         del self.units[lun]
         self.update_visibility(volume.config)
-        server.faults.remove(server.faults.list_for_lun(lun))  # or they would hit the next volume
+        server.faults.remove_faults(lun)  # or they would hit the next volume
         if not await volume.try_drain():
             with suppress(TimeoutError):  # a command hangs on the disk, and the store waits for it before it closes
                 async with asyncio.timeout(CLOSE_TIMEOUT_SECONDS):

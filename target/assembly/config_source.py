@@ -17,7 +17,7 @@ from target.configuration.lun_history import LunRecord, assign_numbers
 from target.configuration.options import apply_options
 from target.configuration.schema import Document, write_table
 from target.configuration.volume_files import load_volume_option
-from target.emulator.device_profiles.files import attach_device_profile
+from target.emulator.device_profiles.attachment import attach_device_profile
 from target.state.metadata_store import check_state_format
 from target.state.site_files import SiteFiles
 
@@ -114,7 +114,8 @@ class ConfigSource:
         return None
 
     def _parse_volumes(self, state_dir: str | None) -> ArrayConfig:
-        volumes = tuple(load_volume_option(text, position) for position, text in enumerate(self.volumes))
+        parsed = (load_volume_option(text, position) for position, text in enumerate(self.volumes))
+        volumes = tuple(map(attach_device_profile, parsed))
         names: set[str] = set()
         luns: set[int] = set()
         for volume in volumes:

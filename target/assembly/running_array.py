@@ -18,6 +18,7 @@ from target.array.reload import Reloader
 from target.assembly.config_source import ConfigSource
 from target.configuration.config import ArrayConfig
 from target.emulator.control.testbed import Testbed
+from target.health.monitor import HealthMonitor
 from target.management.execution.backups import Backups
 from target.management.execution.context import Context, Handlers
 from target.management.reconcile.shared_catalog import SharedCatalog
@@ -119,13 +120,13 @@ def create_management(array: Array, reloader: Reloader) -> ManagementService:
 
 
 def _open(source: ConfigSource, config: ArrayConfig) -> RunningArray:
-    array = Array.open(config)
+    array = Array.open(config, HealthMonitor)
     return RunningArray(array, Reloader(array, source.build, source.read_file))
 
 
 def _open_on_testbed(source: ConfigSource, config: ArrayConfig, testbed: Testbed) -> RunningArray:
     """Open an array with the testbed's faults. Restarts and reloads keep the volumes as the test has changed them."""
-    array = Array.open(testbed.volumes.amend(config), testbed.faults, testbed.checks)
+    array = Array.open(testbed.volumes.amend(config), HealthMonitor, testbed.scsi_hooks, testbed.portal_hooks)
     reloader = Reloader(array, lambda sources: testbed.volumes.amend(source.build(sources)), source.read_file)
     testbed.attach(array, reloader)
     return RunningArray(array, reloader)

@@ -11,7 +11,6 @@ from storage_model.process.locations import SECRETS_DIRECTORY, VAULT_DIRECTORY
 from target.configuration.config import ArrayConfig
 from target.configuration.options import parse_volume_option
 from target.configuration.volumes import VolumeConfig
-from target.emulator.device_profiles.files import attach_device_profile
 from target.volumes.store_access import access_store
 
 _AUTO_NAMED_FILE = re.compile(r"volume[0-9]+\.img")
@@ -19,8 +18,8 @@ _AUTO_NAMED_FILE = re.compile(r"volume[0-9]+\.img")
 
 
 def load_volume_option(text: str, position: int) -> VolumeConfig:
-    """Parse a ``--volume`` option, read its device profile, and make its paths absolute. Raises UserError."""
-    volume = attach_device_profile(parse_volume_option(text, position))
+    """Parse a ``--volume`` option, and make its paths absolute. Raises UserError."""
+    volume = parse_volume_option(text, position)
     volume = replace(volume, ceph_conf=volume.ceph_conf and os.path.abspath(volume.ceph_conf))
     return volume if volume.file is None else replace(volume, file=os.path.abspath(volume.file))
 

@@ -2,7 +2,7 @@
 
 import re
 from enum import Enum
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated, Protocol
 
 from msgspec import Meta, field
 
@@ -11,6 +11,7 @@ from storage_model.formats import Stored, Unsigned
 from storage_model.options.sizes import check_whole_blocks, format_exact_size, parse_size
 from target.api.site_facts import VolumeVerb
 from target.catalog.tuning import NO_TUNING, Tuning
+from target.configuration.login import LoginConfig
 from target.configuration.schema import (
     FILE_ONLY,
     NOT_A_KEY,
@@ -22,8 +23,11 @@ from target.configuration.schema import (
     Table,
     one_of,
 )
-from target.emulator.device_profiles.profile import DeviceProfile
 from target.scsi.unit.limits import MAXIMUM_TRANSFER_BYTES
+
+if TYPE_CHECKING:
+    from target.scsi.unit.features import UnitFeatures
+    from target.scsi.unit.logical_unit import LogicalUnit, UnitIdentity
 
 MAX_LUN = 16383
 MAX_PHYSICAL_BLOCK_BYTES = 1 << 20
@@ -134,6 +138,19 @@ _BLOCK_LENGTH = Converted(_parse_block_length, int, int)
 _PROVISIONING = one_of({"thin": True, "full": False})
 
 
+class EmulatedDisk(Protocol):
+    """The disk that a volume imitates. ``target.emulator.device_profiles.emulation`` implements and documents it."""
+
+    @property
+    def login(self) -> LoginConfig: ...
+    @property
+    def keep_identifiers(self) -> bool: ...
+    def make_identity(self, config: "VolumeConfig", wwid: str, volume_id: str) -> "UnitIdentity": ...
+    def make_features(self, config: "VolumeConfig") -> "UnitFeatures": ...
+    def list_warnings(self, config: "VolumeConfig", lu: "LogicalUnit") -> list[str]: ...
+    def is_same_disk(self, one: "UnitIdentity", other: "UnitIdentity") -> bool: ...
+
+
 class VolumeConfig(Table, frozen=True, kw_only=True):
     """One volume and its LUN. A key is also a setting of ``--volume``, unless it is ``FILE_ONLY``.
 
@@ -202,7 +219,7 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
         name="max_transfer", default=None
     )
     """The longest read or write, at most 32 MiB. Default: the device profile's, or 32 MiB."""
-    device_profile: Annotated[DeviceProfile | None, NOT_A_KEY] = None
+    device_profile: Annotated[EmulatedDisk | None, NOT_A_KEY] = None
     """The contents of ``emulate``, once ``attach_device_profile`` has read them."""
 
     @property

@@ -13,7 +13,7 @@ import os
 import stat
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache, partial
@@ -41,7 +41,6 @@ from target.api.site_facts import (
     EndpointFacts,
     FileSystemFacts,
     LinkFacts,
-    QuorumHost,
     Service,
     SiteFacts,
     SnapshotFacts,
@@ -50,19 +49,18 @@ from target.api.site_facts import (
     WitnessFacts,
     name_volume,
 )
+from target.array.array import Array
 from target.array.offline_volumes import OfflineCause
-from target.array.remote_sites import RemoteSites
+from target.array.quorum_hosts import list_quorum_hosts
 from target.array.served_volume import ServedVolume
 from target.array.snapshots.exports import SnapshotExports
 from target.array.snapshots.sources import find_unfinished
-from target.array.volumes import ServedVolumes
 from target.configuration.volumes import Pending, VolumeConfig
-from target.events.history import EventHistory
 from target.health.evaluate import PeriodicEvaluation, evaluate_health
 from target.health.events import HealthEvents
 from target.health.pace import HealthPace, compute_slowdown
 from target.health.unavailable_addresses import list_unavailable_addresses
-from target.iscsi.access import AccessControl, AccessRule
+from target.iscsi.access import AccessRule
 from target.network.certificates import list_expiry_dates
 from target.replication.data_path.status_report import build_pair_status, describe_restart_fence, get_host_service
 from target.replication.replica import divergence, quorum_state
@@ -227,28 +225,16 @@ def _find_export_problem(snapshots: ArraySnapshots, exports: SnapshotExports, re
 
 
 class HealthMonitor:
-    """The health of the array that serves ``volumes`` and is connected to the ``remote`` sites.
+    """The health of ``array`` and its peer. Changes of the level are added to the array's event history."""
 
-    ``list_initiators`` returns the names of the initiators that use a LUN, and ``list_quorum_hosts`` those that may
-    write the quorum disk at a LUN. Changes of the health level are added to ``events``.
-    """
-
-    def __init__(
-        self,
-        volumes: ServedVolumes,
-        remote: RemoteSites,
-        access: AccessControl,
-        list_initiators: Callable[[int], Collection[str]],
-        list_quorum_hosts: Callable[[int], tuple[QuorumHost, ...]],
-        events: EventHistory,
-    ) -> None:
-        self._volumes = volumes
-        self._remote = remote
-        self._access = access
-        self._list_initiators = list_initiators
-        self._list_quorum_hosts = list_quorum_hosts
-        self._events = events
-        self._level_events = HealthEvents(events)
+    def __init__(self, array: Array) -> None:
+        self._volumes = array.volumes
+        self._remote = array.remote
+        self._access = array.portal.access
+        self._list_initiators = array.list_initiators
+        self._list_quorum_hosts = partial(list_quorum_hosts, array.portal)
+        self._events = array.history
+        self._level_events = HealthEvents(array.history)
         self._evaluation = PeriodicEvaluation()
         self._has_check_failed = False
         self._history = History()

@@ -13,12 +13,11 @@ from storage_model.options.address import Address, split_address
 from storage_model.process.connection_limits import ConnectionLimits, PortalLimits
 from storage_model.process.log_rate_limit import PRE_LOGIN_LOG_BURSTS, SESSION_LOG_BURSTS, RateLimitedLog
 from storage_model.protocol.pair_cdb import is_shim_name
-from target.emulator.checks.scsi import DiskProperties, FindDisk
-from target.emulator.faults.injector import FaultInjector
 from target.iscsi.access import AccessControl, AccessRule
 from target.iscsi.events import Limits, ScsiTarget, TargetDescription
 from target.iscsi.outstanding_commands import BufferUsage
 from target.iscsi.portal_groups import PortalGroup, target_addresses
+from target.iscsi.portal_hooks import PortalHooks
 from target.iscsi.session import SessionKey, SessionTable
 from target.iscsi.transport import PortalConnection, ReceiveBuffers, socket_address
 from target.network.listening_sockets import ListeningSocket, ListeningSockets, Purpose
@@ -27,7 +26,6 @@ from target.runtime.background_tasks import RunningTasks
 from target.scsi.unit.lun_mask import LunMask, Role
 
 if TYPE_CHECKING:
-    from target.emulator.checks.results import CheckResults
     from target.iscsi.tracing import Trace
 
 
@@ -66,7 +64,6 @@ class IscsiPortal:
 
     ``await start("127.0.0.1:0")`` listens and returns the bound ``host:port``; call it again for further addresses.
     ``await stop()`` ends all sessions. ``trace`` lists the trace destinations for ``tracing.Trace``.
-    With ``checks``, initiators are checked, also against the limits of the LU that ``find_disk`` returns for a LUN.
     ``on_session_changed`` gets the access rights of each session that begins or ends. ``on_bound_late`` is called when
     a portal that was unavailable starts to listen.
     """
@@ -78,9 +75,7 @@ class IscsiPortal:
         limits: Limits | None = None,
         access: AccessControl | None = None,
         trace: Sequence[str] = (),
-        faults: FaultInjector | None = None,
-        checks: "CheckResults | None" = None,
-        find_disk: FindDisk = lambda lun: DiskProperties(),
+        hooks: PortalHooks | None = None,
         on_session_changed: Callable[[LunMask], None] = lambda mask: None,
         sockets: ListeningSockets | None = None,
         on_bound_late: Callable[[], None] = lambda: None,
@@ -88,9 +83,9 @@ class IscsiPortal:
         self._sockets = sockets or ListeningSockets()
         self._on_session_changed = on_session_changed
         self._on_bound_late = on_bound_late
-        self.faults = faults or FaultInjector()
-        is_traced = trace or checks is not None or self.faults.history is not None
-        self._trace = _open_trace(trace, checks, find_disk) if is_traced else None
+        self.hooks = hooks or PortalHooks()
+        is_traced = trace or self.hooks.history is not None
+        self._trace = _open_trace(trace) if is_traced else None
         self.down_groups: set[int] = set()
         """The tags of the portal groups that reset every new connection, to simulate an outage."""
         self.target = target
@@ -385,10 +380,10 @@ class IscsiPortal:
             connection.end(reason)
 
 
-def _open_trace(destinations: Sequence[str], checks: "CheckResults | None", find_disk: FindDisk) -> "Trace":
+def _open_trace(destinations: Sequence[str]) -> "Trace":
     from target.iscsi.tracing import Trace  # imported lazily because tracing is rarely enabled
 
-    return Trace(destinations, checks, find_disk)
+    return Trace(destinations)
 
 
 def _to_connection_limits(limits: Limits) -> PortalLimits:

@@ -16,9 +16,6 @@ from storage_model.options.address import ISCSI_PORT
 from storage_model.standards.pcapng import TcpConversation, file_header, packet_block
 from storage_model.standards.scsi_cdb import cdb_length
 from storage_model.volume import FileRange
-from target.emulator.checks.observer import ConnectionObserver
-from target.emulator.checks.results import CheckResults
-from target.emulator.checks.scsi import FindDisk
 from target.iscsi.connection import Connection
 from target.iscsi.request_history import RequestHistory, RequestRecord, describe_command
 from target.iscsi.transport import PortalConnection, PortalConnectionOwner
@@ -35,12 +32,10 @@ _UNKEPT_HISTORY = RequestHistory(time.time, limit=0)
 
 
 class Trace:
-    """The destinations of a trace: the log, capture files, and the initiator checks."""
+    """The destinations of a trace: the log and capture files."""
 
-    def __init__(self, destinations: Iterable[str], checks: CheckResults | None, find_disk: FindDisk) -> None:
+    def __init__(self, destinations: Iterable[str]) -> None:
         """Create the capture files. Raises UserError if one cannot be written."""
-        self.checks = checks
-        self.find_disk = find_disk
         self.logs_commands = TRACE_CDB in destinations
         self.files = [_new_capture(Path(destination)) for destination in destinations if destination != TRACE_CDB]
 
@@ -77,8 +72,8 @@ class TracedConnection(PortalConnection):
         self._trace = trace
         self._tcp_stream: TcpConversation | None = None
         self._last_buffer = memoryview(b"")
-        self._observer = ConnectionObserver(trace.checks, trace.find_disk, portal_group_tag) if trace.checks else None
-        self._traces_commands = trace.logs_commands or portal.faults.history is not None
+        self._observer = portal.hooks.create_observer(portal_group_tag)
+        self._traces_commands = trace.logs_commands or portal.hooks.history is not None
         if self._traces_commands:
             self._begin = self._begin_traced
 
@@ -154,7 +149,7 @@ class TracedConnection(PortalConnection):
             super()._open_fast_path(connection)
 
     def _begin_traced(self, task: ScsiTask) -> TaskResult:
-        history = self._portal.faults.history or _UNKEPT_HISTORY
+        history = self._portal.hooks.history or _UNKEPT_HISTORY
         record = history.begin(describe_command(task), task.cdb[: cdb_length(task.cdb[0])])
         result = self._portal.scsi_target.begin(task)
         record.faults = task.faults or ()

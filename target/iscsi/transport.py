@@ -17,8 +17,6 @@ from storage_model.standards.iscsi_codes import BHS_LENGTH
 from storage_model.standards.iscsi_pdu import AsyncEvent, LoginStatus
 from storage_model.standards.scsi_sense import AscAscq, SenseData, SenseKey, encode_sense
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction, TaskFunctionResponse
-from target.emulator.faults.injector import FaultInjector
-from target.emulator.faults.iscsi_effects import RequestFaults
 from target.iscsi.access import AccessControl
 from target.iscsi.command_batch import BatchCallbacks, CommandBatch
 from target.iscsi.connection import Connection, Event, Phase
@@ -34,6 +32,7 @@ from target.iscsi.events import (
     TaskManagementReceived,
 )
 from target.iscsi.outstanding_commands import BufferUsage, OutstandingCommand
+from target.iscsi.portal_hooks import PortalHooks
 from target.iscsi.session import SessionKey, SessionParameters, SessionTable
 from target.iscsi.task_management import TARGET_RESETS
 from target.runtime import eager
@@ -228,7 +227,7 @@ class PortalConnectionOwner(Protocol):
     receive_buffers: ReceiveBuffers
     response_buffer: memoryview
     buffer_usage: BufferUsage
-    faults: FaultInjector
+    hooks: PortalHooks
 
     def admit(self, connection: "PortalConnection", /) -> bool: ...
     def log_in(self, connection: "PortalConnection", nexus: ITNexus | None, account: str, /) -> str: ...
@@ -295,7 +294,8 @@ class PortalConnection(asyncio.BufferedProtocol):
             buffer_usage=self._portal.buffer_usage,
             can_zero_copy=True,
         )
-        self._connection.request_filter = RequestFaults(self._portal.faults, self._connection, self, self._loop.time)
+        hooks = self._portal.hooks
+        self._connection.request_filter = hooks.create_request_filter(self._connection, self, self._loop.time)
         self._set_timer()
 
     def _identify(self, transport: asyncio.BaseTransport) -> tuple[str, TargetDescription, AccessControl] | None:

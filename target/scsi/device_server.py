@@ -7,7 +7,7 @@ A command reaches its handler if these conditions hold, in this order:
    mapping of the nexus is not stale.
 3. No reset unit attention is pending, and the command has a row in the command table (SPC-4 4.2.5).
 4. The command passes the admission check (``target.scsi.admission``), which the row controls.
-5. No injected fault takes the command over (``target.emulator.faults.scsi_effects``).
+5. No injected fault takes the command over (``target.scsi.fault_hooks``).
 """
 
 import logging
@@ -31,8 +31,6 @@ from storage_model.volume import (
     VolumeError,
 )
 from target.api.array_report import ArrayReport
-from target.emulator.faults.injector import FaultInjector
-from target.emulator.faults.scsi_effects import inject_faults, make_row_for_reply
 from target.runtime.completion import Completion
 from target.runtime.host_load import HostLoad
 from target.scsi.admission import Admission
@@ -41,6 +39,7 @@ from target.scsi.commands.block import synchronize_cache
 from target.scsi.commands.supported import reject_command, restrict_row
 from target.scsi.commands.table import COMMAND_ROWS, ROWS_BY_OPCODE, find_row
 from target.scsi.fast_path_unit import FastPathUnit
+from target.scsi.fault_hooks import FaultHooks
 from target.scsi.forwarding import forward_command
 from target.scsi.unit.activity import ArrayActivity
 from target.scsi.unit.alua import TargetPortGroups
@@ -108,7 +107,7 @@ class DeviceServer:
         target_iqn: str = "iqn.2026-11.org.pairvol:array",
         port_groups: TargetPortGroups | None = None,
         sites: SiteNames | None = None,
-        faults: FaultInjector | None = None,
+        faults: FaultHooks | None = None,
         build_report: Callable[[ITNexus], ArrayReport] = lambda nexus: ArrayReport("", "", "", 0, 0, (), ()),
         audit_pair_control: PairControlAudit = lambda nexus, lu, command: lambda error: None,
         list_allowed_hosts: Callable[[int, Collection[str]], Iterable[str]] = lambda lun, known: (),
@@ -133,7 +132,7 @@ class DeviceServer:
         self.attachments = Attachments()
         self.flush_attachments: Callable[[], Awaitable[None]] | None = None
         """Waits until the latest changes of ``attachments`` are durable. None if the array stores no state."""
-        self.faults = faults or FaultInjector()
+        self.faults = faults or FaultHooks()
         self.audit_pair_control = audit_pair_control
         self.build_report = build_report
         self._list_allowed_hosts = list_allowed_hosts
@@ -405,7 +404,7 @@ class DeviceServer:
                 io_stats.begin(task, 1, length, writes=row.writes)
         if self.faults.active and context.task.faults is None:
             execute = partial(self._admit_and_dispatch, context.lu, context.task)
-            if (injected := inject_faults(self.faults, context, execute)) is not None:
+            if (injected := self.faults.inject(context, execute)) is not None:
                 return injected
         flushes = row.handler is synchronize_cache
         if pair is not None and row.touches_medium and pair.must_forward(writes=row.writes, flushes=flushes):
@@ -491,7 +490,7 @@ class DeviceServer:
             if attention is not None and attention in RESET_CONDITIONS:
                 raise CheckCondition(SenseKey.UNIT_ATTENTION, attention)
             if row is None:
-                row = make_row_for_reply(self.faults, task, reject_command(cdb[0], COMMAND_ROWS, lu))
+                row = self.faults.admit_unsupported(task, reject_command(cdb[0], COMMAND_ROWS, lu))
             status = self._admission.check(lu, nexus, row, cdb, attention)
         except CheckCondition as error:
             if error.sense_key == SenseKey.UNIT_ATTENTION:

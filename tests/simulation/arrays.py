@@ -234,7 +234,9 @@ class SimulatedArray:
             config = self._config()
             try:
                 witness = self.etcd.seen_by(self.name) if config.witness else None
-                self._array = Array(config, _SimulatedStorage(config, self), load_secrets(config), witness)
+                self._array = Array(
+                    config, _SimulatedStorage(config, self), load_secrets(config), HealthMonitor, witness
+                )
                 await self._array.start()
             except (UserError, VolumeError) as error:
                 self._array = None

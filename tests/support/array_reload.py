@@ -9,6 +9,7 @@ from initiator_shim.initiator.transport import IscsiSession
 from target.array.array import Array
 from target.array.reload import Reloader
 from target.configuration.config import ArrayConfig
+from target.health.monitor import HealthMonitor
 from tests.support.array_process import ArrayProcess, reload_by_signal
 
 ARRAY = '[array]\nportals = ["127.0.0.1:0"]\n'
@@ -18,7 +19,7 @@ VOLUME = '[[volumes]]\nname = "v{0}"\nlun = {0}\nfile = "v{0}.img"\nsize = "{1}M
 @asynccontextmanager
 async def started_array(config: ArrayConfig) -> AsyncIterator[Array]:
     """Run an array in this process for the duration of a ``with`` block."""
-    array = Array.open(config)
+    array = Array.open(config, HealthMonitor)
     await array.start()
     try:
         yield array

@@ -19,12 +19,14 @@ from storage_model.volume import VolumeError
 from target.array.array import Array
 from target.array.reload import Reloader
 from target.emulator.checks.results import CheckResults
+from target.emulator.checks.scsi import DiskProperties, describe_disk
 from target.emulator.control.lookup import check_port, select_units
 from target.emulator.control.portal_control import PortalControl, wait_closed
 from target.emulator.control.volume_control import VolumeControl
 from target.emulator.faults.fault import Effect, Fault
 from target.emulator.faults.injector import FaultInjector, Timer
 from target.emulator.faults.write_cache import WriteCache, add_write_cache
+from target.emulator.hooks import EmulatorFaultHooks, EmulatorPortalHooks
 from target.iscsi.request_history import RequestHistory
 from target.iscsi.transport import PortalConnection
 from target.snapshots.rollback import SnapshotRollback
@@ -44,6 +46,9 @@ class Testbed:
     def __init__(self, *, records: bool = False) -> None:
         self.faults = FaultInjector(self, RequestHistory(time.time) if records else None)
         self.checks = CheckResults() if records else None
+        self.scsi_hooks = EmulatorFaultHooks(self.faults)
+        self.portal_hooks = EmulatorPortalHooks(self.faults, self.checks, self._describe_disk)
+
         self._down_ports: set[int] = set()
         self.volumes = VolumeControl(self)
         self._is_running = False
@@ -53,7 +58,7 @@ class Testbed:
         self._power_return: asyncio.Task[None] | None = None
 
     def attach(self, array: Array, reloader: Reloader) -> None:
-        """Control ``array``, which was constructed with :attr:`faults` and :attr:`checks` and has not started yet.
+        """Control ``array``, which was constructed with this testbed's hooks and has not started yet.
 
         Its ``reloader`` must pass each configuration through ``volumes.amend``.
         """
@@ -92,6 +97,9 @@ class Testbed:
         if self.checks is not None:
             self.history.records.clear()
             self.checks.clear_sessions()
+
+    def _describe_disk(self, lun: int) -> DiskProperties:
+        return describe_disk(self.array.server.logical_units, self.faults, lun)
 
     # The FaultEnvironment protocol documents the following methods.
 

@@ -17,6 +17,7 @@ from target.configuration.schema import check_unique
 from target.configuration.volume_files import load_volume_option
 from target.configuration.volumes import VolumeConfig
 from target.emulator.control.lookup import find_unit
+from target.emulator.device_profiles.attachment import attach_device_profile
 from target.scsi.unit.logical_unit import LogicalUnit
 
 MAX_BLOCK_IO_BYTES = 64 << 20
@@ -100,7 +101,7 @@ class VolumeControl:
 
     def _load_volume(self, text: str, default_lun: int) -> VolumeConfig:
         """Parse a volume to add. Its default name is random, so that it never gets the file of a removed volume."""
-        volume = load_volume_option(text, default_lun)
+        volume = attach_device_profile(load_volume_option(text, default_lun))
         has_name = any(setting.startswith("name=") for setting in text.split(","))
         name = volume.name if has_name else f"volume{volume.lun}-{secrets.token_hex(4)}"
         ldev = first_free({each.ldev for each in self._testbed.reloader.config.volumes}, volume.lun + 1, 1)

@@ -1,4 +1,4 @@
-"""The identity and the features of an unpaired volume's logical unit, from its settings and its device profile."""
+"""The identity and the features of a logical unit that imitates the disk of a device profile."""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -8,6 +8,7 @@ from storage_model.standards import scsi_pages as pages
 from storage_model.standards.scsi_cdb import OperationCode
 from storage_model.standards.scsi_mode import CONTROL_SWP, DPOFUA, WRITE_PROTECT, ModePage, ModePageLayout
 from storage_model.standards.scsi_pages import DesignatorType, VpdPage
+from target.configuration.login import LoginConfig
 from target.configuration.volumes import VolumeConfig
 from target.emulator.device_profiles.identifiers import replace_identifiers
 from target.emulator.device_profiles.profile import LBPU, DeviceProfile, ModeData, split_identification
@@ -72,59 +73,81 @@ def _insert_own_port(body: bytes, own: bytes) -> bytes:
     return replaced + rest
 
 
-def make_identity(config: VolumeConfig, wwid: str, volume_id: str) -> UnitIdentity:
-    """Return the identity of an unpaired volume. Its identifiers follow from ``wwid``.
+@dataclass(frozen=True, slots=True)
+class ProfiledDisk:
+    """The ``EmulatedDisk`` of a device profile."""
 
-    A profile's identifiers are kept only under the volume's first WWID, which is ``volume_id``. Otherwise multipath
-    would add the paths of restored data to the map of the old data.
-    """
-    if (profile := config.device_profile) is None:
-        return UnitIdentity(wwid, designators=(), **config.inquiry_fields)
-    if not profile.keep_identifiers or wwid != volume_id:
-        profile = replace_identifiers(profile, wwid)
-    inquiry = bytearray(profile.inquiry)
-    for name, text in config.inquiry_fields.items() if inquiry else ():
-        start, length = _INQUIRY_FIELDS[name]
-        inquiry[start : start + length] = pages.ascii_field(text, length)
-    codes = profile.vpd_codes & {*VpdPage, *profile.vpd}
-    if config.max_transfer_bytes:
-        codes |= {VpdPage.SUPPORTED_PAGES, VpdPage.BLOCK_LIMITS}
-    designators = profile.designators
-    designators.sort(key=lambda each: (each.designator_type != DesignatorType.NAA, -len(each.value)))  # the WWID first
-    vpd = {**profile.vpd, VpdPage.SUPPORTED_PAGES: bytes(sorted(codes))}
-    if config.is_thin and not profile.has_unmap:
-        vpd.setdefault(VpdPage.LOGICAL_BLOCK_PROVISIONING, _PROVISIONING_WITHOUT_UNMAP)
-    return _EmulatedIdentity(
-        wwid, designators=tuple(designators), inquiry=bytes(inquiry), vpd=vpd, **config.inquiry_fields
-    )
+    profile: DeviceProfile
 
+    @property
+    def login(self) -> LoginConfig:
+        return self.profile.login
 
-def is_same_disk(one: UnitIdentity, other: UnitIdentity) -> bool:
-    """Return True if two emulated disks have the same WWID, because it was kept or is too short to be unique."""
-    if not (isinstance(one, _EmulatedIdentity) and isinstance(other, _EmulatedIdentity)):
-        return False
-    return one.wwid is not None and one.wwid == other.wwid
+    @property
+    def keep_identifiers(self) -> bool:
+        return self.profile.keep_identifiers
 
+    def make_identity(self, config: VolumeConfig, wwid: str, volume_id: str) -> UnitIdentity:
+        """Return the identity of an unpaired volume. Its identifiers follow from ``wwid``.
 
-def make_features(config: VolumeConfig) -> UnitFeatures:
-    """Return the features of an unpaired volume."""
-    features = UnitFeatures(max_transfer_bytes=config.max_transfer_bytes)
-    if (profile := config.device_profile) is None:
+        A profile's identifiers are kept only under the volume's first WWID, which is ``volume_id``. Otherwise
+        multipath would add the paths of restored data to the map of the old data.
+        """
+        profile = self.profile
+        if not profile.keep_identifiers or wwid != volume_id:
+            profile = replace_identifiers(profile, wwid)
+        inquiry = bytearray(profile.inquiry)
+        for name, text in config.inquiry_fields.items() if inquiry else ():
+            start, length = _INQUIRY_FIELDS[name]
+            inquiry[start : start + length] = pages.ascii_field(text, length)
+        codes = profile.vpd_codes & {*VpdPage, *profile.vpd}
+        if config.max_transfer_bytes:
+            codes |= {VpdPage.SUPPORTED_PAGES, VpdPage.BLOCK_LIMITS}
+        designators = profile.designators
+        # The first designator is the WWID.
+        designators.sort(key=lambda each: (each.designator_type != DesignatorType.NAA, -len(each.value)))
+        vpd = {**profile.vpd, VpdPage.SUPPORTED_PAGES: bytes(sorted(codes))}
+        if config.is_thin and not profile.has_unmap:
+            vpd.setdefault(VpdPage.LOGICAL_BLOCK_PROVISIONING, _PROVISIONING_WITHOUT_UNMAP)
+        return _EmulatedIdentity(
+            wwid, designators=tuple(designators), inquiry=bytes(inquiry), vpd=vpd, **config.inquiry_fields
+        )
+
+    def make_features(self, config: VolumeConfig) -> UnitFeatures:
+        """Return the features of an unpaired volume."""
+        features = UnitFeatures(max_transfer_bytes=config.max_transfer_bytes)
+        profile = self.profile
+        if VpdPage.BLOCK_LIMITS in profile.vpd or VpdPage.BLOCK_LIMITS not in profile.vpd_codes:
+            features = replace(features, limits=BlockLimits.decode(profile.vpd.get(VpdPage.BLOCK_LIMITS, b"")))
+        if profile.capacity:
+            features = replace(features, provisioning_field=int.from_bytes(profile.capacity[14:16]))
+        if profile.mode:
+            layouts = tuple(_list_layouts(profile.mode, profile.changeable))
+            features = replace(features, mode_layouts=layouts, device_specific=_get_device_specific(profile.mode))
+        if profile.commands:
+            # Some disks list an operation code without its service actions.
+            keys = set(map(_find_key, profile.commands))
+            missing = frozenset(key for key in _STANDARD_ROWS if key not in keys and (key[0], None) not in keys)
+            features = replace(
+                features, listed_commands=tuple(map(_add_usage, profile.commands)), missing_commands=missing
+            )
+        if not profile.has_unmap:
+            features = replace(features, missing_commands=features.missing_commands | {(OperationCode.UNMAP, None)})
         return features
-    if VpdPage.BLOCK_LIMITS in profile.vpd or VpdPage.BLOCK_LIMITS not in profile.vpd_codes:
-        features = replace(features, limits=BlockLimits.decode(profile.vpd.get(VpdPage.BLOCK_LIMITS, b"")))
-    if profile.capacity:
-        features = replace(features, provisioning_field=int.from_bytes(profile.capacity[14:16]))
-    if profile.mode:
-        layouts = tuple(_list_layouts(profile.mode, profile.changeable))
-        features = replace(features, mode_layouts=layouts, device_specific=_get_device_specific(profile.mode))
-    if profile.commands:
-        keys = set(map(_find_key, profile.commands))  # some disks list an operation code without its service actions
-        missing = frozenset(key for key in _STANDARD_ROWS if key not in keys and (key[0], None) not in keys)
-        features = replace(features, listed_commands=tuple(map(_add_usage, profile.commands)), missing_commands=missing)
-    if not profile.has_unmap:
-        features = replace(features, missing_commands=features.missing_commands | {(OperationCode.UNMAP, None)})
-    return features
+
+    def is_same_disk(self, one: UnitIdentity, other: UnitIdentity) -> bool:
+        """Return True if two emulated disks have the same WWID, because it was kept or is too short to be unique."""
+        if not (isinstance(one, _EmulatedIdentity) and isinstance(other, _EmulatedIdentity)):
+            return False
+        return one.wwid is not None and one.wwid == other.wwid
+
+    def list_warnings(self, config: VolumeConfig, lu: LogicalUnit) -> list[str]:
+        """Return the notes on how the dumps were read, and the promised features that ``lu`` lacks."""
+        name = f"device profile {config.emulate}"
+        warnings = [f"{name}: {note}" for note in self.profile.notes.lines]
+        if missing := _list_missing_features(self.profile, lu):
+            warnings.append(f"{name} promises features that pairvol lacks: {', '.join(missing)}")
+        return warnings
 
 
 def _get_device_specific(mode: ModeData) -> int:
@@ -153,7 +176,7 @@ def _list_layouts(mode: ModeData, changeable: ModeData | None) -> Iterator[ModeP
         yield ModePageLayout(code, page, page[:header] + mask[header:])
 
 
-def list_missing_features(profile: DeviceProfile, lu: LogicalUnit) -> list[str]:
+def _list_missing_features(profile: DeviceProfile, lu: LogicalUnit) -> list[str]:
     """Return the names of the features that ``profile`` promises, and that its LU lacks."""
 
     def has(data: bytes, byte: int, mask: int) -> bool:

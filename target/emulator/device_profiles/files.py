@@ -1,43 +1,18 @@
-"""The loading of the device profile that a volume's ``emulate`` key names. [IO]"""
+"""The loading of a device profile, and of the dumps that it names. [IO]"""
 
 import codecs
-import os
 import tomllib
 from dataclasses import replace
 from pathlib import Path
 
 from storage_model.errors import UserError
 from storage_model.options.toml_errors import explain_toml_error
-from target.configuration.schema import Origin, list_keys, read_table, write_value
-from target.configuration.volumes import VolumeConfig
+from target.configuration.schema import Origin, read_table
 from target.emulator.device_profiles.profile import DeviceProfile, Notes
 from target.emulator.device_profiles.replies import KINDS, read_reply
 
 SHIPPED = {name: Path(__file__).with_name(f"{name}.toml") for name in ("tgt", "lio", "scsi_debug")}
 _MAX_FILE_BYTES = 1 << 20
-
-
-def attach_device_profile(volume: VolumeConfig) -> VolumeConfig:
-    """Return ``volume`` with its device profile, if any, and the settings that follow from it. Raises UserError."""
-    if (name := volume.emulate) is None:
-        return volume
-    origin = volume.origin
-    if name not in SHIPPED:
-        name = os.path.abspath(name if origin.is_option else Path(origin.source).parent / name)
-    profile = load_device_profile(name, origin.label("emulate"))
-    fields = profile.volume_fields
-    for key in list_keys(VolumeConfig).values():
-        given = getattr(volume, key.attribute)
-        if key.name in origin.given_keys and given != fields.get(key.attribute, given):
-            where = str(origin) or f"volume {volume.name}"
-            raise UserError(
-                f"{where}: {key.name} is {write_value(key, given)}, but device profile {name} has"
-                f" {write_value(key, fields[key.attribute])}",
-                fix="omit the setting, or edit a copy of the device profile",
-            )
-    volume = replace(volume, emulate=name, device_profile=profile, **fields)
-    volume.check()
-    return volume
 
 
 def load_device_profile(name: str, where: str) -> DeviceProfile:

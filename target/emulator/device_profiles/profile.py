@@ -1,7 +1,7 @@
 """A device profile: the replies with which a disk describes itself, and its login keys.
 
 The replies are the only source of the block size, limits, provisioning and cache type. ``pairvol capture`` writes a
-profile, ``files.py`` attaches it to a volume's configuration, and ``emulation.py`` turns it into the values
+profile, ``attachment.py`` adds it to a volume's configuration, and ``emulation.py`` turns it into the values
 of a logical unit. ``replies.py`` has repaired the lengths of a pasted reply before it is decoded here.
 """
 

@@ -144,8 +144,8 @@ class FaultInjector:
     no longer active stays in ``faults`` for its counters, until it is removed or the list is full.
     """
 
-    def __init__(self, environment: FaultEnvironment | None = None, history: RequestHistory | None = None) -> None:
-        self._environment = environment
+    def __init__(self, environment: FaultEnvironment, history: RequestHistory | None) -> None:
+        self.environment = environment
         self.history = history
         """The record of received requests, or None if none is kept."""
         self.emulates_write_cache = False
@@ -159,15 +159,6 @@ class FaultInjector:
         """
         self._removed_unfired: deque[SetFault] = deque(maxlen=MAX_FAULTS)
         self._numbers = count(1)
-
-    @property
-    def environment(self) -> FaultEnvironment:
-        assert self._environment is not None, "only an array with a testbed can have faults"
-        return self._environment
-
-    @property
-    def allows_set_faults(self) -> bool:
-        return self._environment is not None and self._environment.allows_set_faults
 
     def add(self, faults: Sequence[Fault], *, replacing: Sequence[SetFault] = ()) -> list[SetFault]:
         """Append all of ``faults`` and remove ``replacing``, or change nothing. Raises UserError."""
@@ -207,10 +198,6 @@ class FaultInjector:
     def list_unfired(self) -> list[SetFault]:
         """Return the faults without a hit, including removed ones."""
         return [*self._removed_unfired, *(each for each in self.faults if not each.hits)]
-
-    def covers_lun(self, lun: int) -> bool:
-        """Return True if an active fault can match a SCSI command for ``lun``."""
-        return any(each.fault.match.lun in (None, lun) and each.fault.match.has_commands for each in self.active)
 
     def is_exempt(self, initiator_name: str) -> bool:
         """Return True if faults are set, but must not affect this initiator: the CLI, which removes them."""
@@ -270,4 +257,4 @@ class FaultInjector:
         self._update_active()
 
     def _update_active(self) -> None:
-        self.active = [each for each in self.faults if each.is_active]
+        self.active[:] = [each for each in self.faults if each.is_active]  # in place, because the hooks share the list

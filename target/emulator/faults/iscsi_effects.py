@@ -1,9 +1,8 @@
 """The effects of injected faults on logins, NOPs, Text Requests, task management and logouts, and their history. [C]"""
 
 from asyncio import Event
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Sequence
 from enum import IntEnum
-from typing import Any, Protocol
 
 from storage_model import requests
 from storage_model.errors import RemoteProtocolError
@@ -16,19 +15,11 @@ from storage_model.standards.scsi_task import TaskFunctionResponse
 from target.emulator.faults.fault import Effect, Fault
 from target.emulator.faults.injector import FaultInjector, SetFault
 from target.iscsi.connection import Connection, Phase
+from target.iscsi.portal_hooks import ConnectionDriver
 from target.iscsi.request_history import RequestRecord
 
 MAX_PAUSED_REQUESTS = 128
 """The limit for delayed and held requests on one connection. Further ones are not matched against the faults."""
-
-
-class ConnectionDriver(Protocol):
-    """The I/O side of a connection. ``PortalConnection`` implements and documents it."""
-
-    portal_group_tag: int
-
-    def run_in_background(self, coroutine: Coroutine[Any, Any, None]) -> None: ...
-    def reset(self) -> None: ...
 
 
 class RequestFaults:

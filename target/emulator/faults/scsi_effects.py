@@ -5,7 +5,7 @@ therefore hits a command that conflicts with a reservation. The check is repeate
 """
 
 from asyncio import Event
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Sequence
 from dataclasses import replace
 
 from storage_model import requests
@@ -20,12 +20,10 @@ from target.emulator.faults.fault import Effect, Fault
 from target.emulator.faults.injector import FaultInjector, SetFault
 from target.iscsi.request_history import describe_command
 from target.scsi.check_condition import build_check_condition, map_volume_error
+from target.scsi.fault_hooks import Execute
 from target.scsi.unit.command_context import CommandContext
 from target.scsi.unit.command_row import CommandRow, DataDirection, MediumAccess, ReservationRule
 from target.scsi.unit.task import OUTCOME_UNKNOWN, CopyManagerTask, InjectedOutcome, ScsiTask, TaskOutcome
-
-Execute = Callable[[], Awaitable[TaskOutcome] | TaskOutcome]
-"""A function that repeats the admission check of the command and starts it."""
 
 _SET_FAULTS = requests.COMMANDS[OperationCode.PAIR_CONTROL_OUT, PairOut.SET_FAULTS]
 _KEYS_WITH_LBA = (SenseKey.RECOVERED_ERROR, SenseKey.MEDIUM_ERROR, SenseKey.HARDWARE_ERROR)

@@ -30,7 +30,6 @@ from storage_model.site_names import SiteNames
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer, VolumeError
-from target.emulator.faults.syntax import parse_faults
 from target.scsi.commands.reserve import reservation_conflict
 from target.scsi.unit.command_context import CommandContext, invalid_field
 from target.scsi.unit.logical_unit import LogicalUnit, PairCoordinator
@@ -283,7 +282,7 @@ def _set_faults(context: CommandContext, parameter_list: Buffer) -> None:
     if not faults.allows_set_faults:
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS)
     try:
-        faults.replace(lun, parse_faults(bytes(parameter_list).decode(), "line", lun))
+        faults.set_faults(lun, bytes(parameter_list).decode())
     except (UserError, UnicodeDecodeError) as error:
         log.info("LUN %d: SET FAULTS refused: %s", lun, error)
         invalid = AscAscq.INVALID_FIELD_IN_PARAMETER_LIST

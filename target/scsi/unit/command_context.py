@@ -12,7 +12,6 @@ from storage_model.standards.scsi_sense import AscAscq, SenseKey
 from storage_model.standards.scsi_target_port_groups import AccessState
 from storage_model.volume import Buffer
 from target.api.array_report import ArrayReport
-from target.emulator.faults.injector import FaultInjector
 from target.scsi.unit.alua import TargetPortGroups
 from target.scsi.unit.attachments import Attachments
 from target.scsi.unit.command_row import CommandRow
@@ -42,6 +41,14 @@ class ScsiTransport(Protocol):
     def is_shim_of(self, shim: ITNexus, host: ITNexus) -> bool:
         """Return True if ``shim`` has a session on this transport, and may arbitrate for ``host``."""
         ...
+
+
+class FaultSetter(Protocol):
+    """The part of ``target.scsi.fault_hooks.FaultHooks`` that SET FAULTS needs."""
+
+    @property
+    def allows_set_faults(self) -> bool: ...
+    def set_faults(self, lun: int, text: str) -> None: ...
 
 
 class CommandServer(Protocol):
@@ -98,7 +105,7 @@ class CommandServer(Protocol):
     def audit_pair_control(self) -> PairControlAudit: ...
 
     @property
-    def faults(self) -> FaultInjector: ...
+    def faults(self) -> FaultSetter: ...
 
     @property
     def attachments(self) -> Attachments:

@@ -19,6 +19,7 @@ from storage_model.volume import MediumFailure
 from target.array import served_volume, store_stamps
 from target.array.array import Array
 from target.configuration.config import ArrayConfig, parse_config
+from target.health.monitor import HealthMonitor
 from target.scsi.unit.task import ScsiTask
 from target.state.metadata_store import MetadataStore
 from target.testing.harness.processes import free_port
@@ -75,7 +76,7 @@ async def test_encrypted_volume_is_rejected_without_the_encrypted_option(tmp_pat
     async with started_array(encrypted):
         pass
     with pytest.raises(UserError, match=r"v0\.img: its key .*v0\.img\.key exists, .* the option encrypted"):
-        await Array.open(config(tmp_path, VOLUME.format(0))).start()
+        await Array.open(config(tmp_path, VOLUME.format(0)), HealthMonitor).start()
     async with started_array(config(tmp_path, VOLUME.format(1))) as array:
         with pytest.raises(UserError, match=r"v0\.img\.key exists"):
             await reload_array(array, config(tmp_path, VOLUME.format(0), VOLUME.format(1)))
@@ -110,7 +111,7 @@ async def after_a_crash_in_pair(directory: Path, monkeypatch: pytest.MonkeyPatch
         epoch = PairEpoch(1, "30095", PairState.PAIR)
         await array.metadata.save_pairs({"p": PairRecord(epoch, PairState.PAIR, was_in_sync=True)})
     monkeypatch.setattr(PageCache, "is_clean", lambda cache, size_bytes: False)
-    return Array.open(pair)
+    return Array.open(pair, HealthMonitor)
 
 
 async def test_writes_lost_in_a_crash_mark_the_disk_failed_at_startup(
@@ -265,7 +266,7 @@ async def test_power_loss_is_remembered_after_a_failed_start(
     with monkeypatch.context() as patch:
         patch.setattr(failing_step, Mock(side_effect=UserError("a failed start")))
         with pytest.raises(UserError, match="a failed start"):
-            await Array.open(active_active).start()
+            await Array.open(active_active, HealthMonitor).start()
     monkeypatch.setattr("target.array.peer.fence_after_restart", fence := AsyncMock())
     for _ in range(2):
         async with started_array(active_active):

@@ -18,7 +18,7 @@ LOADED_BY_CONFIGURATION = {
     f"target.{name}"
     for name in """
         emulator.control.http_control cli.check cli.command_advice cli.option_advice events.mqtt iscsi.tracing
-        management.services.web.server
+        emulator.checks.observer management.services.web.server
         replication.witness.etcd replication.witness.member
     """.split()
 }

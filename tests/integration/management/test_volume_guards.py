@@ -23,6 +23,7 @@ from target.assembly.running_array import create_management
 from target.configuration.config import ArrayConfig, read_document
 from target.configuration.derivation import Sources, derive_config, keep_closed
 from target.configuration.schema import Document
+from target.health.monitor import HealthMonitor
 from target.iscsi.access import NOBODY
 from target.management.commands.volume.facts import open_volume
 from target.management.execution import context, space
@@ -57,7 +58,7 @@ class Site:
         await self.stop()
         files = SiteFiles(self.state)
         sources = Sources(self._read_file(), files.load_record(), files.load_catalog().catalog)
-        self.array = Array.open(self._build_config(sources))
+        self.array = Array.open(self._build_config(sources), HealthMonitor)
         reloader = Reloader(self.array, self._build_config, self._read_file)
         service = create_management(self.array, reloader)
         self.context = service.new_context("a test", is_local=True)

@@ -17,6 +17,7 @@ from storage_model.volume import Buffer
 from target.array import served_volume
 from target.array.array import Array
 from target.configuration.config import ArrayConfig, parse_config
+from target.health.monitor import HealthMonitor
 from target.scsi.unit.task import ScsiTask, TaskOutcome, TaskResult
 from target.testing.harness.waiting import wait_until
 from target.volumes.file_volume import FileVolume
@@ -157,7 +158,7 @@ async def test_pair_that_fails_to_reopen_is_restored_by_the_next_reload(array: A
 async def test_removed_pair_is_cleared_from_the_broker(tmp_path: Path) -> None:
     broker, port = await start_broker(tmp_path, 60)
     events = f'[events]\nbroker = "mqtt://127.0.0.1:{port}"\n'
-    array = Array.open(config(tmp_path, 2, PAIR, events))
+    array = Array.open(config(tmp_path, 2, PAIR, events), HealthMonitor)
     try:
         async with asyncio.timeout(20), aiomqtt.Client("127.0.0.1", port) as client:
             await client.subscribe("pairvol/30095/pair/#")

@@ -22,6 +22,7 @@ from storage_model.protocol.pair_status import StatusFlag
 from storage_model.volume import MediumFailure
 from target.array.array import Array
 from target.configuration.config import parse_config
+from target.health.monitor import HealthMonitor
 from target.state.metadata_store import MetadataStore
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
@@ -297,7 +298,7 @@ async def test_peer_identity_is_persisted_before_pair_status_is_sent(
 
     monkeypatch.setattr(MetadataStore, "save_peer_identity", slowly)
     port = free_port()
-    array = Array.open(parse_config(IN_PROCESS.format(tmp_path, port), "array.toml"))
+    array = Array.open(parse_config(IN_PROCESS.format(tmp_path, port), "array.toml"), HealthMonitor)
     await array.start()
     (replica,) = [each.replica for each in array.volumes.list_controls(array.volumes)]
     status = Frame(FrameType.PAIR_STATUS, 1, payload=encode_parts(PairEpoch().encode().encode(), b"", b""))

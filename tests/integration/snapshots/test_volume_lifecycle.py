@@ -22,6 +22,7 @@ from target.array.array import Array
 from target.array.backends import is_stalled
 from target.array.snapshots.operations import create_snapshot
 from target.cli.check import check_start
+from target.health.monitor import HealthMonitor
 from target.scsi.unit.background_operation import BackgroundOperation
 from target.scsi.unit.task import ScsiTask
 from target.snapshots.file_store import SideFileDirectory
@@ -248,7 +249,7 @@ async def test_array_without_a_state_directory_leaves_no_side_files(tmp_path: Pa
 
 async def test_array_without_the_state_directory_does_not_write_to_the_file(tmp_path: Path, number: int) -> None:
     for attempt in (
-        Array.open(make_config(tmp_path, state=None)).start(),
+        Array.open(make_config(tmp_path, state=None), HealthMonitor).start(),
         check_start(make_config(tmp_path, state=None)),
     ):
         with pytest.raises(UserError, match=r"volume v: it has snapshots, .* rm -r .*v\.img\.snapshots$"):
@@ -263,7 +264,7 @@ async def test_array_without_the_state_directory_does_not_write_to_the_file(tmp_
 
 async def test_array_with_another_state_directory_does_not_write_to_the_file(tmp_path: Path, number: int) -> None:
     with pytest.raises(UserError, match=r"has snapshots of another state directory, .* rm -r .*v\.img\.snapshots$"):
-        await Array.open(make_config(tmp_path, state="another")).start()
+        await Array.open(make_config(tmp_path, state="another"), HealthMonitor).start()
     async with running(tmp_path) as array:
         assert await read_snapshot(array, number) == OLD
 
@@ -388,7 +389,7 @@ async def test_write_that_hangs_in_a_side_file_counts_as_a_stall_of_the_volume(
 async def test_change_after_a_cancelled_start_invalidates_the_snapshots(
     tmp_path: Path, number: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    array = Array.open(make_config(tmp_path))
+    array = Array.open(make_config(tmp_path), HealthMonitor)
     monkeypatch.setattr(array.storage, "open_backend", AsyncMock(side_effect=asyncio.CancelledError))
     with pytest.raises(asyncio.CancelledError):
         await array.start()

@@ -5,11 +5,11 @@ from pathlib import Path
 import pytest
 
 from storage_model.errors import UserError
+from target.array.unit_description import make_identity
 from target.cli.commands.serve import load_configuration
 from target.configuration.config import config_document, parse_config, read_document
 from target.configuration.options import parse_volume_option
 from target.configuration.reload import volume_changes
-from target.emulator.device_profiles.emulation import make_identity
 from target.scsi.unit.logical_unit import UnitIdentity
 
 CONFIG = """

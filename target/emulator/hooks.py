@@ -1,0 +1,83 @@
+"""The emulator's implementations of the core's hooks. The base classes document the methods."""
+
+from collections.abc import Awaitable, Callable
+
+from storage_model.errors import CheckCondition
+from storage_model.volume import Volume
+from target.api.array_report import FaultReport
+from target.emulator.checks.results import CheckResults
+from target.emulator.checks.scsi import FindDisk
+from target.emulator.faults.injector import FaultInjector
+from target.emulator.faults.iscsi_effects import RequestFaults
+from target.emulator.faults.scsi_effects import inject_faults, make_row_for_reply
+from target.emulator.faults.syntax import parse_faults
+from target.emulator.faults.write_cache import add_write_cache
+from target.iscsi.connection import Connection
+from target.iscsi.portal_hooks import ConnectionDriver, PortalHooks, TrafficObserver
+from target.scsi.fault_hooks import Execute, FaultHooks
+from target.scsi.unit.command_context import CommandContext
+from target.scsi.unit.command_row import CommandRow
+from target.scsi.unit.task import ScsiTask, TaskOutcome
+
+
+class EmulatorFaultHooks(FaultHooks):
+    """The connection of ``faults`` to the device server."""
+
+    def __init__(self, faults: FaultInjector) -> None:
+        super().__init__(faults.active)
+        self._faults = faults
+
+    @property
+    def allows_set_faults(self) -> bool:
+        return self._faults.environment.allows_set_faults
+
+    def set_faults(self, lun: int, text: str) -> None:
+        self._faults.replace(lun, parse_faults(text, "line", lun))
+
+    def remove_faults(self, lun: int) -> None:
+        self._faults.remove(self._faults.list_for_lun(lun))
+
+    def list_faults(self, lun: int) -> tuple[FaultReport, ...]:
+        applicable = (each for each in self._faults.faults if each.fault.match.lun in (None, lun))
+        return tuple(FaultReport(str(each.fault), each.hits, each.is_active) for each in applicable)
+
+    def covers_lun(self, lun: int) -> bool:
+        matches = (each.fault.match for each in self._faults.active)
+        return any(match.lun in (None, lun) and match.has_commands for match in matches)
+
+    def is_exempt(self, initiator_name: str) -> bool:
+        return self._faults.is_exempt(initiator_name)
+
+    def admit_unsupported(self, task: ScsiTask, rejection: CheckCondition) -> CommandRow:
+        return make_row_for_reply(self._faults, task, rejection)
+
+    def inject(self, context: CommandContext, execute: Execute) -> Awaitable[TaskOutcome] | None:
+        return inject_faults(self._faults, context, execute)
+
+    def wrap_volume(self, volume: Volume) -> Volume:
+        return add_write_cache(volume) if self._faults.emulates_write_cache else volume
+
+
+class EmulatorPortalHooks(PortalHooks):
+    """The connection of ``faults`` to the portal.
+
+    With ``checks``, initiators are checked, also against the limits of the LU that ``find_disk`` returns for a LUN.
+    """
+
+    def __init__(self, faults: FaultInjector, checks: CheckResults | None, find_disk: FindDisk) -> None:
+        self.history = faults.history
+        self._faults = faults
+        self._checks = checks
+        self._find_disk = find_disk
+
+    def create_request_filter(
+        self, connection: Connection, driver: ConnectionDriver, clock: Callable[[], float]
+    ) -> RequestFaults:
+        return RequestFaults(self._faults, connection, driver, clock)
+
+    def create_observer(self, portal_group_tag: int) -> TrafficObserver | None:
+        if self._checks is None:
+            return None
+        from target.emulator.checks.observer import ConnectionObserver  # only an array that checks needs it
+
+        return ConnectionObserver(self._checks, self._find_disk, portal_group_tag)
