@@ -82,6 +82,8 @@ def evaluate_proposal(
         return ProposalVerdict.ALREADY_COMMITTED
     if not can_prepare(records, values):
         return ProposalVerdict.REJECT
+
+    # Equal epoch numbers are not enough, because partitioned arrays can give one number to different values.
     serials = tuple(serials)
     for name, record in records.items():
         if follows[name] != record.committed or leader_serial(record.committed, serials) != sender:
@@ -101,19 +103,23 @@ def plan_catch_up(records: RecordsByPair, peer_epochs: EpochsByPair) -> CatchUp:
     ``peer_epochs`` are the peer's committed epochs, by pair name, and may omit pairs. An in-doubt proposal is resolved
     only if they include all of its pairs.
     """
-    values = {name: value for name, value in peer_epochs.items() if records[name].prepared is None}
+    adopted = {name: epoch for name, epoch in peer_epochs.items() if records[name].prepared is None}
     aborted: list[str] = []
+
     for proposal in in_doubt_proposals(records):
         if not proposal.keys() <= peer_epochs.keys():
             continue
-        if any(peer_epochs[name] == value for name, value in proposal.items()):  # the peer committed the whole proposal
-            values |= {
-                name: max(peer_epochs[name], value, key=lambda each: each.epoch) for name, value in proposal.items()
-            }
-        elif any(peer_epochs[name].epoch >= value.epoch for name, value in proposal.items()):
-            values |= {name: peer_epochs[name] for name in proposal}
+
+        if any(peer_epochs[name] == proposed for name, proposed in proposal.items()):
+            # The peer commits a proposal for all pairs or for none, so one match suffices. It may be further ahead.
+            for name, proposed in proposal.items():
+                adopted[name] = max(peer_epochs[name], proposed, key=lambda value: value.epoch)
+        elif any(peer_epochs[name].epoch >= proposed.epoch for name, proposed in proposal.items()):
+            # The peer has used one of the proposal's numbers, so the proposal can no longer commit there.
+            adopted |= {name: peer_epochs[name] for name in proposal}
             aborted += [name for name in proposal if peer_epochs[name].epoch <= records[name].committed.epoch]
-    newer = {name: value for name, value in values.items() if value.epoch > records[name].committed.epoch}
+
+    newer = {name: value for name, value in adopted.items() if value.epoch > records[name].committed.epoch}
     return CatchUp(newer, tuple(aborted))
 
 
@@ -131,17 +137,27 @@ def epoch_to_adopt(record: PairRecord, value: PairEpoch, serials: tuple[str, str
     own = record.committed
     if value.state is not PairState.SMPL or value == own or value.epoch < own.epoch:
         return value
+
     is_unpaired = record.state is PairState.SMPL
     if value.epoch > own.epoch:
-        is_current = own.wwid_holder == serial or record.prepared is not None if is_unpaired else True
+        # This array has missed the delete. It objects only to a WWID that is left to its own volume.
         if value.wwid_holder != serial:
             return value
-        if not is_current or serial in record.quarantined:
-            return PairEpoch(value.epoch + 1, wwid=value.wwid)
+        has_given_up_wwid = is_unpaired and own.wwid_holder != serial and record.prepared is None
+        if has_given_up_wwid or serial in record.quarantined:
+            return PairEpoch(value.epoch + 1, wwid=value.wwid)  # without a holder
         if record.basis.wwid != value.wwid and record.pending_restore is not None:
             return PairEpoch(value.epoch + 1, wwid=record.basis.wwid, wwid_holder=serial)
         return value
+
+    # The arrays have different epochs with one number. If both are deletes, the leader alone settles that.
     if not is_unpaired or serial != leader_serial(own, serials):
         return value
-    kept = (each for each, holder in ((own, serial), (value, peer_serial)) if each.wwid_holder == holder)
-    return replace(next(kept, PairEpoch(wwid=own.wwid)), epoch=own.epoch + 1, is_forced=False, arbiter="")
+
+    if own.wwid_holder == serial:
+        chosen = own
+    elif value.wwid_holder == peer_serial:
+        chosen = value
+    else:
+        chosen = PairEpoch(wwid=own.wwid)
+    return replace(chosen, epoch=own.epoch + 1, is_forced=False, arbiter="")

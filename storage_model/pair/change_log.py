@@ -25,6 +25,7 @@ def describe_change(before: PairRecord, after: PairRecord, identity: PairIdentit
     changes = [f"{name} {old[name]} -> {new[name]}".lstrip() for name in old if old[name] != new[name]]
     if not changes:
         return ""
+
     if before.committed != after.committed:
         cause = _epoch_cause(before, after.committed, identity.sites)
     elif before.state is not after.state:
@@ -35,8 +36,10 @@ def describe_change(before: PairRecord, after: PairRecord, identity: PairIdentit
     elif before.is_restoring and not after.is_restoring:
         cause = "the resync image was restored"
     else:
+        # Only the state of the data has changed.
         template = _DATA_CAUSES.get(compute_replica_state(after, identity).data, "the lost blocks were rewritten")
         cause = template.format(peer=identity.sites.peer)
+
     return f"{', '.join(changes)}: {cause}"
 
 
@@ -47,6 +50,7 @@ def _properties(record: PairRecord, identity: PairIdentity) -> dict[str, object]
     arbiter = "none"
     if epoch.arbiter and record.state is PairState.PAIR:
         arbiter = "primary" if is_p_vol_arbiter(epoch.arbiter) else "witness"
+
     return {
         "": record.state.label if record.visible_state is record.state else "armed",
         "role": state.role.label,
@@ -60,9 +64,12 @@ def _properties(record: PairRecord, identity: PairIdentity) -> dict[str, object]
 def _epoch_cause(before: PairRecord, new: PairEpoch, sites: SiteNames) -> str:
     """Return text for the log that names the operation, such as a split or a resync, that led to the epoch ``new``.
 
-    If this array missed epochs in between, the text describes their net effect.
+    An epoch does not store its operation, so the first difference that matches names it. If this array missed epochs in
+    between, the text describes their net effect.
     """
     old = before.committed
+
+    # Changes of the pair's members, size or settings.
     if new.state is PairState.SMPL:
         return "the pair was deleted"
     if new.empty_at and not old.empty_at:
@@ -78,10 +85,14 @@ def _epoch_cause(before: PairRecord, new: PairEpoch, sites: SiteNames) -> str:
         reads = "lease" if new.settings.uses_leases else "confirmed"
         failover = "automatic failover" if new.settings.has_auto_failover else f"fence level {new.fence.name.lower()}"
         return f"the settings are now group {new.settings.group}, {failover}, reads {reads}"
+
+    # A change of the owner precedes the state, because a win is also a resync or a swap.
     if new.owner is not None and new.owner != old.owner:
         return "a host won the quorum volume"
     if new.owner is None and old.owner is not None and not is_handover(old, new):
         return "the owner released the quorum volume"
+
+    # Changes of the state or the roles.
     if new.state is PairState.COPY:
         kind = "resync" if new.p_serial == old.p_serial else "swap resync"
         return f"{'forced ' if new.is_forced else ''}{kind} from the {new.source.label}"
@@ -93,6 +104,8 @@ def _epoch_cause(before: PairRecord, new: PairEpoch, sites: SiteNames) -> str:
         return "the quorum disk was armed"
     if new.state is PairState.PAIR and new.p_serial != old.p_serial:
         return f"planned takeover by {sites.of(new.p_serial)}"
+
+    # Only the arbiter is left.
     if new.state is not PairState.PAIR or new.arbiter == old.arbiter:
         return "the arrays committed a new epoch"
     if is_p_vol_arbiter(new.arbiter):

@@ -33,7 +33,9 @@ def compute_digests(pieces: Iterable[tuple[int, Buffer]], unit_bytes: int) -> di
     digests = {}
     for unit, group in groupby(_find_data_blocks(pieces), lambda block: block[0] // unit_bytes):
         blocks = list(group)
-        mask = sum(1 << offset % unit_bytes // BLOCK_BYTES for offset, _ in blocks)
+        block_numbers = ((offset % unit_bytes) // BLOCK_BYTES for offset, _ in blocks)
+        mask = sum(1 << number for number in block_numbers)
+
         # Hash in one call, because each call releases the GIL and then has to wait for it.
         message = b"".join([mask.to_bytes(2, "big"), *(data for _, data in blocks)])
         digests[unit * unit_bytes] = sha256(message).digest()[:DIGEST_BYTES]

@@ -98,6 +98,7 @@ class DirtyBitmap:
         if type(regions) is range and len(regions) > 2 and regions.step == 1:
             self.set_range(regions)
             return
+
         pages = self._pages
         for region in regions:
             page = region // PAGE_REGIONS
@@ -114,6 +115,7 @@ class DirtyBitmap:
         bits = self._pages.get(page, 0)
         if not bits & bit:
             return False
+
         if bits == bit:
             del self._pages[page]
         else:
@@ -160,14 +162,16 @@ class DirtyBitmap:
     def _set_bits(self, masks: Iterable[tuple[int, int]]) -> None:
         for page, mask in masks:
             bits = self._pages.get(page, 0)
-            if added := mask & ~bits if bits else mask:
+            added = mask & ~bits if bits else mask
+            if added:
                 self._pages[page] = mask if mask is _FULL or not bits else bits | mask
                 self._count += _count_bits(added)
 
     def _clear_bits(self, masks: Iterable[tuple[int, int]]) -> None:
         for page, mask in masks:
             bits = self._pages.get(page, 0)
-            if removed := bits if mask is _FULL else bits & mask:
+            removed = bits if mask is _FULL else bits & mask
+            if removed:
                 if removed == bits:
                     del self._pages[page]
                 else:
@@ -178,6 +182,7 @@ class DirtyBitmap:
         """Return the first dirty region at or after ``start`` and before ``stop``, or None."""
         if not self._pages:
             return None
+
         stop = self.region_count if stop is None else stop
         first = start // PAGE_REGIONS
         for page in filter(self._pages.__contains__, range(first, -(-stop // PAGE_REGIONS))):
@@ -192,6 +197,8 @@ class DirtyBitmap:
         first = self.next_dirty(start)
         if first is None:
             return range(0)
+
+        # Extend the run page by page. It ends at the first clear bit, which is the lowest set bit of the inverse.
         end = first
         limit = self.region_count if max_regions is None else first + max_regions
         while end < limit:
@@ -242,24 +249,19 @@ class DirtyBitmap:
         """Return the bitmap for the link: with zlib, a tag for each page, and the bits of each partly dirty page."""
         stream = zlib.compressobj(1)
         end = max(self._pages, default=-1) + 1
+
         parts = []
         for first in range(0, end, _COMPRESS_PAGES):
             pages = map(self._pages.get, range(first, min(first + _COMPRESS_PAGES, end)))
-            tagged = (
-                _EMPTY_TAG
-                if not bits
-                else _FULL_TAG
-                if bits is _FULL or bits == _FULL
-                else _MIXED_TAG + encode_page(bits)
-                for bits in pages
-            )
-            parts.append(stream.compress(b"".join(tagged)))
+            parts.append(stream.compress(b"".join(map(_encode_tagged_page, pages))))
         return b"".join([*parts, stream.flush()])
 
     @classmethod
     def decompress(cls, compressed: bytes, size_bytes: int) -> "DirtyBitmap":
         """Parse the output of :meth:`compress`. Bits beyond ``size_bytes`` are ignored. Raises ValueError."""
         bitmap = cls(size_bytes)
+
+        # Inflate no more than the volume can need: a tag and the bits for each of its pages.
         stream = zlib.decompressobj()
         limit = bitmap.page_count * (PAGE_BYTES + 1)
         try:
@@ -268,6 +270,7 @@ class DirtyBitmap:
             raise ValueError(str(error)) from None
         if not stream.eof and len(data) < limit:
             raise ValueError("it is truncated")
+
         bitmap._set_bits(_parse_tagged_pages(data, bitmap.page_count))
         bitmap._clear_padding()
         return bitmap
@@ -324,6 +327,14 @@ def encode_page(bits: int) -> bytes:
     return _EMPTY_BYTES if not bits else _FULL_BYTES if bits is _FULL else bits.to_bytes(PAGE_BYTES, "little")
 
 
+def _encode_tagged_page(bits: int | None) -> bytes:
+    if not bits:
+        return _EMPTY_TAG
+    if bits is _FULL or bits == _FULL:
+        return _FULL_TAG
+    return _MIXED_TAG + encode_page(bits)
+
+
 def _masks(regions: range) -> Iterator[tuple[int, int]]:
     """Yield each page that has some of the adjacent ``regions``, with their bits."""
     if not regions:
@@ -358,7 +369,8 @@ def _parse_tagged_pages(data: bytes, page_count: int) -> Iterator[tuple[int, int
         tag = data[at : at + 1]
         at = at + 1
         if not tag:
-            return
+            return  # the sender omits the empty pages at the end
+
         if tag == _FULL_TAG:
             yield page, _FULL
         elif tag == _MIXED_TAG and at + PAGE_BYTES <= len(data):

@@ -530,10 +530,9 @@ def with_swap_in_doubt(record: PairRecord) -> PairRecord:
 def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
     """Return the record that results from committing ``value``. It has no prepared epoch.
 
-    ``quarantined`` stays set until an operator names the resync source, takes over, or deletes the pair. An epoch that
-    was proposed in PAIR does not resume mirroring if a fault has since suspended the pair. If it also moves the
-    P-VOL of a pair with an arbiter, the new P-VOL is fenced, because the old one may still win the witness. So is a
-    new P-VOL whose disk has failed since the proposal, because only the old one has reliable data.
+    An epoch that was proposed in PAIR does not resume mirroring if a fault has since suspended the pair. If it also
+    moves the P-VOL of a pair with an arbiter, the new P-VOL is fenced, because the old one may still win the witness.
+    So is a new P-VOL whose disk has failed since the proposal, because only the old one has reliable data.
     """
     if value.superseded or value.p_serial != record.committed.p_serial:
         record = replace(record, restart=Restart.NONE)  # a takeover accepts the data, and a swap has flushed it
@@ -544,27 +543,34 @@ def commit_epoch(record: PairRecord, value: PairEpoch) -> PairRecord:
         if is_unsafe and value.p_serial != old_p_serial and old_p_serial not in record.disk_failed:
             record = fence_record(record, old_p_serial)
         return replace(record, committed=value, prepared=None)
-    is_unresolved = value.state in SUSPENDED_STATES and not value.superseded
-    stays_unpaired = value.state is record.state is PairState.SMPL
-    quarantined = record.quarantined if is_unresolved or stays_unpaired else ()
-    if value.empty_at:
-        quarantined = tuple(sorted({*quarantined, value.empty_at}))
-    # A takeover abandons the superseded replica's own writes, but the record still shows that they exist.
+
+    return _begin_record(record, value)
+
+
+def _begin_record(record: PairRecord, value: PairEpoch) -> PairRecord:
+    """Return the record with which the epoch ``value`` begins. It keeps those facts of ``record`` that still hold."""
     is_psue = value.state is PairState.PSUE
     stays_suspended = is_psue or value.state is record.state is PairState.PSUS
     keeps_p_vol = value.p_serial == record.committed.p_serial
+
+    # A takeover abandons the superseded replica's own writes, but the record still shows that they exist.
     writers = (value.superseded, value.p_serial if keeps_p_vol and not record.is_peer_ahead_assumed else "")
-    ahead = (each for each in record.ahead if stays_suspended and (not value.superseded or each in writers))
+    ahead = (serial for serial in record.ahead if stays_suspended and (not value.superseded or serial in writers))
+
+    # These two facts keep a resync from comparing regions, so they last until a copy has reached PAIR.
     awaits_copy = value.state not in (PairState.SMPL, PairState.PAIR)
     needs_rewrite = record.needs_rewrite or bool(record.disk_failed)
     has_new_store = record.has_new_store or record.state is PairState.SMPL or bool(value.empty_at)
+
+    # A restore or a growth that one array has made alone lasts only while the pair is suspended.
     pending = record.pending_restore if stays_suspended and keeps_p_vol else None
     stays_larger = value.state in SUSPENDED_STATES and value.size_bytes < record.grown_bytes
+
     return PairRecord(
         value,
         value.state,
         was_in_sync=_starts_in_sync(record, value),
-        quarantined=quarantined,
+        quarantined=_remaining_quarantined(record, value),
         disk_failed=_remaining_disk_failures(record, value),
         needs_rewrite=needs_rewrite and awaits_copy,
         has_new_store=has_new_store and awaits_copy,
@@ -597,6 +603,17 @@ def is_renewal(old: PairEpoch, new: PairEpoch) -> bool:
 def is_handover(old: PairEpoch, new: PairEpoch) -> bool:
     """Return True if the epoch ``new`` suspends the pair and moves the P-VOL, with the consent of the old P-VOL."""
     return new.state is PairState.PSUE and not new.superseded and old.p_serial not in ("", new.p_serial)
+
+
+def _remaining_quarantined(record: PairRecord, value: PairEpoch) -> tuple[str, ...]:
+    """Return the arrays whose replicas are quarantined once the epoch ``value`` is committed.
+
+    A quarantine lasts until an operator names the resync source, takes over, or deletes the pair.
+    """
+    is_unresolved = value.state in SUSPENDED_STATES and not value.superseded
+    stays_unpaired = value.state is record.state is PairState.SMPL
+    quarantined = record.quarantined if is_unresolved or stays_unpaired else ()
+    return tuple(sorted({*quarantined, value.empty_at})) if value.empty_at else quarantined
 
 
 def _remaining_disk_failures(record: PairRecord, value: PairEpoch) -> tuple[str, ...]:

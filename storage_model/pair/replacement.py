@@ -18,24 +18,29 @@ from storage_model.pair.tiebreak import is_failover_ready
 def with_empty_peer(record: PairRecord, serials: tuple[str, str], *, rebuild: bool) -> PairRecord:
     """Return the survivor's record once its peer has no data. ``serials`` is (this array, peer).
 
-    With ``rebuild``, the resync needs no command.
+    The survivor commits one suspended epoch alone, which replaces any epoch in doubt and marks the peer as empty. With
+    ``rebuild``, the resync needs no command.
     """
     serial, peer_serial = serials
     committed = record.basis
     if record.state is PairState.SMPL:
         return replace(record, prepared=None)
-    is_split = record.state is PairState.PSUS
+
+    is_split = record.state is PairState.PSUS  # before fencing changes the state
+
+    # The replacement must not give hosts access to a replica that may lack writes of the lost peer.
     is_fenced = is_failover_ready(record) or record.is_role_in_doubt  # the predecessor may have continued alone
     if committed.superseded == serial:  # a superseded replica would adopt the empty peer's reservations
         record = replace(record, ahead=tuple(sorted({*record.ahead, peer_serial})), is_peer_ahead_assumed=False)
     elif is_fenced:
         record = fence_record(record, peer_serial)
+
     own_side = Side.P_VOL if committed.p_serial == serial else Side.S_VOL
     value = replace(
         committed,
         epoch=next_unused_epoch(record),
         state=PairState.PSUS if is_split else PairState.PSUE,
-        source=own_side if record.was_in_sync else committed.source,
+        source=own_side if record.was_in_sync else committed.source,  # the target of a copy stays incomplete
         superseded=peer_serial if committed.superseded == peer_serial and not is_fenced else "",
         group="",
         is_forced=False,
@@ -47,6 +52,8 @@ def with_empty_peer(record: PairRecord, serials: tuple[str, str], *, rebuild: bo
         is_survivor_stale=record.is_known_stale(serial) and is_known_to_lack_data(record, serial),
         size_bytes=record.required_bytes,
     )
+
+    # Open votes, mismatches and a failure of the peer's disk all concerned the lost array.
     return replace(
         with_quarantined(record, peer_serial),
         committed=value,

@@ -161,18 +161,21 @@ def compute_replica_state(
     role = record.committed.role_at(serial)
     wins_by_default = role is PairRole.P_VOL and not record.is_role_in_doubt and registers_to_win(record, serial) == ()
     arbiter = _arbiter(record)
+
     settings = record.settings or identity.settings
     has_auto_failover = identity.is_active_active or settings.has_auto_failover
     prepared_settings = record.prepared_settings
     may_lease = settings.uses_leases and arbiter is not Arbiter.NONE and record.prepared is None
 
     if has_auto_failover and record.state is PairState.PAIR:
+        # The peer may have taken over unnoticed. It must confirm each read, unless a lease or the arbiter forbids it.
         read = ReadMode.LEASE if (may_lease or wins_by_default) and not has_lost_writes else ReadMode.CONFIRM
     elif identity.is_active_active and role is PairRole.S_VOL:
-        read = ReadMode.FORWARD
+        read = ReadMode.FORWARD  # outside PAIR, the S-VOL may lack data
     elif role is PairRole.P_VOL and is_copy_target(record, role):
         read = ReadMode.FETCH
     else:
+        # A change in doubt or a failed disk may move the P-VOL to the peer.
         read = ReadMode.RECHECK if record.prepared is not None or has_group_disk_fault else ReadMode.LOCAL
 
     return ReplicaState(
@@ -189,6 +192,7 @@ def compute_replica_state(
 
 
 def _data_state(record: PairRecord, serial: str, role: PairRole) -> DataState:
+    """Return the worst condition that applies to the replica at the array ``serial``."""
     if serial in record.quarantined:
         return DataState.QUARANTINED
     if record.is_restoring:
@@ -197,6 +201,8 @@ def _data_state(record: PairRecord, serial: str, role: PairRole) -> DataState:
         return DataState.FAILED
     if is_copy_target(record, role):
         return DataState.INCONSISTENT
+
+    # The data is intact, but the peer may have newer writes.
     if record.committed.superseded == serial:
         return DataState.STALE
     if _is_peer_ahead(record, serial):

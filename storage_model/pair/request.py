@@ -78,6 +78,7 @@ def keeps_ownership(record: PairRecord, request: PairRequest, coming: PairEpoch 
     expected = request.expected_epoch in (0, record.committed.epoch)
     if not claims or not expected or not record.committed.is_owned_by(request.serial, request.claim):
         return False
+
     if coming is not None:
         return coming.is_owned_by(request.serial, request.claim) and not coming.should_arm
     return record.visible_state is not PairState.PSUS
@@ -106,9 +107,12 @@ def next_epoch(
     """
     _check_preconditions(record, request, is_quorum=quorum)
     committed = record.basis
+
     if is_swap_in_pair(record, request):
         swapped = replace(committed, epoch=committed.epoch + 1, state=record.state, p_serial=request.serial)
         return replace(swapped, group="", is_forced=False)
+
+    # The transition table gives the requester's new role and state, or refuses the verb.
     role = committed.role_at(request.serial)
     outcome = TRANSITIONS[(role, record.state), request.verb]
     if isinstance(outcome, Refusal):
@@ -116,6 +120,8 @@ def next_epoch(
     new_role, new_state = outcome
     if request.verb is PairVerb.TAKEOVER:
         return make_takeover_epoch(record, request, other_serial=other_serial, is_quorum=quorum)
+
+    # Each remaining verb builds on the committed epoch, without the fields that describe only the previous change.
     base = replace(
         committed,
         epoch=committed.epoch + 1,
@@ -126,6 +132,7 @@ def next_epoch(
         is_repair=False,
         arbiter=request.arbiter,  # the previous arbiter's register may already have been used
     )
+
     if request.verb in _ADJUSTING_VERBS:
         return _adjusted_epoch(base, committed, request, settings, is_active_active=is_active_active)
     if request.verb is PairVerb.HAND_OVER:
@@ -133,6 +140,7 @@ def next_epoch(
     if request.verb is PairVerb.CREATE:
         base = replace(base, is_joining=joins_group, settings=settings)
         return _create_epoch(base, committed, request, other_serial, volume_ids)
+
     if request.verb is PairVerb.DELETE:
         if not request.force:
             _check_can_delete(record)
@@ -141,6 +149,7 @@ def next_epoch(
         return _split_epoch(base, record, request)
     if request.verb is PairVerb.RELEASE:
         return _release_epoch(base, record, request)
+
     assert request.verb in _RESYNC_VERBS, f"unhandled verb {request.verb}"
     _check_owner(record, request, is_swap=new_role is not role)
     value = _resync_epoch(base, record, request, new_role, p_vol_written)
@@ -199,13 +208,19 @@ def needs_new_wwid(record: PairRecord, source: Side, *, is_quorum: bool, is_spli
 
     if is_quorum and not record.quarantined:
         return False
+
+    # The source is the target of an unfinished copy, is quarantined, or lacks the writes of a lost peer.
     is_complete = record.was_in_sync or committed.source is source
     if not is_complete or names_source(record.quarantined) or committed.is_survivor_stale:
         return True
+
+    # From the P-VOL: the peer's writes are lost. After a takeover, one change of the WWID is enough.
     if is_p_vol and committed.superseded:
         return is_split_brain and record.basis.wwid == committed.wwid and not committed.has_new_wwid
     if is_p_vol:
         return record.is_known_stale(committed.p_serial)
+
+    # From the S-VOL: the P-VOL's writes are lost. Those of an aborted restore do not count, because no host saw them.
     if pending is not None and pending.is_aborted and committed.p_serial in record.quarantined:
         return pending.was_peer_stale
     return committed.p_serial in record.ahead or committed.has_new_wwid or names_source(record.disk_failed)
@@ -230,7 +245,10 @@ def _check_owner(record: PairRecord, request: PairRequest, *, is_swap: bool) -> 
     committed = record.committed
     if committed.owner is None or committed.is_owned_by(request.serial, request.claim):
         return
-    if is_swap if request.claim is None else record.pending_restore is not None:
+
+    is_unclaimed_swap = request.claim is None and is_swap
+    is_claim_during_restore = request.claim is not None and record.pending_restore is not None
+    if is_unclaimed_swap or is_claim_during_restore:
         raise PairRefused(Refusal.OWNED, committed.owner)
 
 
@@ -306,12 +324,14 @@ def _adjusted_epoch(
     *,
     is_active_active: bool,
 ) -> PairEpoch:
+    """Return ``base`` with a new arbiter, size or settings. The state and the roles stay. Raises PairRefused."""
     if request.verb is PairVerb.SELECT_ARBITER:
         if not (is_active_active or _has_failover_setting(committed)):
             # Its P-VOL continues without a tiebreak, so its S-VOL must not be able to win one.
             raise PairRefused(Refusal.NOT_CONFIGURED, "only a pair with automatic failover has an arbiter")
         # Joining takes two epochs. If the first is in doubt at a failover, the group may move without the pair.
         return replace(base, is_joining=committed.is_joining and not committed.arbiter)
+
     base = replace(base, arbiter=committed.arbiter)  # like a swap in PAIR
     if request.verb is PairVerb.GROW:
         return replace(base, size_bytes=max(committed.size_bytes, request.size_bytes))
@@ -356,28 +376,54 @@ def _release_epoch(base: PairEpoch, record: PairRecord, request: PairRequest) ->
 def _resync_epoch(
     base: PairEpoch, record: PairRecord, request: PairRequest, new_role: PairRole, p_vol_written: bool
 ) -> PairEpoch:
+    """Return ``base`` as the epoch that starts a resync, with the requester in ``new_role``. Raises PairRefused.
+
+    The source is the side that the request names. Otherwise it is the old P-VOL, unless a swap promotes an S-VOL that
+    has writes of its own.
+    """
     committed = record.basis
     swapped = (new_role is PairRole.P_VOL) != (committed.role_at(request.serial) is PairRole.P_VOL)
-    good = request.good_side or Side.P_VOL
+    source = request.good_side or Side.P_VOL
     if swapped and request.good_side is Side.NONE and request.s_vol_written:
         if p_vol_written:
             raise PairRefused(Refusal.BOTH_WRITTEN)
-        good = Side.S_VOL
+        source = Side.S_VOL
+
     if request.claim is not None and new_role is not PairRole.P_VOL:
         raise PairRefused(Refusal.IS_S_VOL, "ownership can be claimed only at the primary site")
-    if committed.empty_at and (committed.empty_at == committed.p_serial) is (good is Side.P_VOL):
+
+    # Force accepts a damaged source, but never the empty replica of a replaced array.
+    if committed.empty_at and _side_at(committed, committed.empty_at) is source:
         raise PairRefused(Refusal.RECORD_LOST)
     if not request.force:
-        _check_resync_source(record, request, good, p_vol_written)
-    base = replace(base, is_half_copied=_spreads_half_copy(record, request, good))
+        _check_resync_source(record, request, source, p_vol_written)
+
+    is_half_copied = _spreads_half_copy(record, request, source)
     if swapped:
-        good = Side.S_VOL if good is Side.P_VOL else Side.P_VOL  # convert from the old roles to the new ones
-    owner = committed.owner if request.claim is None else Owner(request.serial, request.claim)
-    p_serial = request.serial if new_role is PairRole.P_VOL else committed.p_serial
-    base = replace(base, p_serial=p_serial, source=good, owner=owner, is_forced=request.force)
-    base = replace(base, is_restored=False, has_new_wwid=False, is_survivor_stale=False, size_bytes=record.size_bytes)
-    base = replace(base, superseded="")
-    return replace(base, s_vol_writable=False, is_repair=request.is_repair, empty_at="", should_rebuild=False)
+        source = Side.S_VOL if source is Side.P_VOL else Side.P_VOL  # convert from the old roles to the new ones
+
+    return replace(
+        base,
+        p_serial=request.serial if new_role is PairRole.P_VOL else committed.p_serial,
+        source=source,
+        owner=committed.owner if request.claim is None else Owner(request.serial, request.claim),
+        size_bytes=record.size_bytes,
+        is_forced=request.force,
+        is_repair=request.is_repair,
+        is_half_copied=is_half_copied,
+        # The resync ends the effects of a split, a takeover and the replacement of an array.
+        s_vol_writable=False,
+        superseded="",
+        is_restored=False,
+        has_new_wwid=False,
+        empty_at="",
+        should_rebuild=False,
+        is_survivor_stale=False,
+    )
+
+
+def _side_at(epoch: PairEpoch, serial: str) -> Side:
+    return Side.P_VOL if serial == epoch.p_serial else Side.S_VOL
 
 
 def _spreads_half_copy(record: PairRecord, request: PairRequest, good: Side) -> bool:
@@ -397,14 +443,18 @@ def _check_resync_source(record: PairRecord, request: PairRequest, good: Side, p
     committed = record.committed
     if committed.is_survivor_stale and request.claim is None:
         raise PairRefused(Refusal.STALE)  # the lost array's volumes may still be recoverable
-    quarantined = {Side.P_VOL if serial == committed.p_serial else Side.S_VOL for serial in record.quarantined}
+
+    # If both replicas are quarantined, neither is better, so it is enough that the operator names one.
+    quarantined = {_side_at(committed, serial) for serial in record.quarantined}
     if good in quarantined and (len(quarantined) == 1 or request.good_side is Side.NONE):
         raise PairRefused(Refusal.ROLLED_BACK, f"the {good.label}")
+
     unfinished = not record.was_in_sync and (record.state is PairState.PSUE or p_vol_written)
     if unfinished and good is not committed.source:
         # The target of the interrupted copy still has old regions, so using it as the source requires force.
         raise PairRefused(Refusal.INCONSISTENT, f"only the {committed.source.label} is complete")
-    failed = {Side.P_VOL if serial == committed.p_serial else Side.S_VOL for serial in record.disk_failed}
+
+    failed = {_side_at(committed, serial) for serial in record.disk_failed}
     # In PSUS, only its own hosts were affected, and they got the error.
     if good in failed and record.state is PairState.PSUE:
         raise PairRefused(Refusal.STALE, f"the disk of the {good.label} has lost writes")
@@ -425,22 +475,28 @@ def make_takeover_epoch(
     accepted too, and gets a new WWID. For an exception, see :func:`_hands_split_disk_to_rival`.
     """
     committed = record.basis
+
     if committed.empty_at == request.serial:
         raise PairRefused(Refusal.RECORD_LOST)
-    owner = committed.owner if committed.owner is not None and committed.owner.serial == request.serial else None
+
+    # A replica that is only assumed to be stale counts as up to date, unless the operator uses force.
     known = replace(record, ahead=()) if record.is_peer_ahead_assumed and not request.force else record
-    is_up_to_date = not known.may_lack_data(request.serial) and request.serial not in record.disk_failed
     restores = record.image in request.images
-    is_up_to_date = is_up_to_date and not restores
+    is_up_to_date = not (restores or known.may_lack_data(request.serial) or request.serial in record.disk_failed)
     if not (is_up_to_date or restores or request.force):
         raise PairRefused(Refusal.STALE)
+
     keeps_wwid = is_up_to_date or (not restores and _hands_split_disk_to_rival(record, request))
+
+    # A quorum disk keeps only an owner at this array.
+    owner = committed.owner if committed.owner is not None and committed.owner.serial == request.serial else None
+    promotes_half_copy = _is_unfinished_copy(record, request.serial) and not restores
     value = PairEpoch(
-        next_unused_epoch(record),
-        request.serial,
-        PairState.PSUE,
-        Side.P_VOL,
-        committed.fence,
+        epoch=next_unused_epoch(record),
+        p_serial=request.serial,
+        state=PairState.PSUE,
+        source=Side.P_VOL,
+        fence=committed.fence,
         owner=owner if request.claim is None else Owner(request.serial, request.claim),
         should_arm=is_quorum and owner is None and request.claim is None and _is_in_service(record, request),
         superseded=other_serial,
@@ -451,8 +507,7 @@ def make_takeover_epoch(
         is_restored=restores or record.has_restored(request.serial),
         has_new_wwid=not keeps_wwid or committed.has_new_wwid,
         settings=committed.settings,
-        is_half_copied=record.has_half_copy(request.serial)
-        or (_is_unfinished_copy(record, request.serial) and not restores),
+        is_half_copied=record.has_half_copy(request.serial) or promotes_half_copy,
     )
     return value if keeps_wwid else _with_new_wwid(value)
 
@@ -490,22 +545,27 @@ def proposed_epochs(
         record = records[name]
         pair_request = request
         if request.verb in _RESYNC_VERBS:
-            record = replace(record, state=record.visible_state)
+            record = replace(record, state=record.visible_state)  # an armed quorum disk counts as split
+
         if name != addressed:
             if _is_skipped(record, request):
                 continue
             pair_request = replace(request, claim=None, expected_epoch=0)
             if _is_win(request) and record.committed.s_vol_writable:  # the swap would keep the S-VOL's own writes
                 raise PairRefused(Refusal.WRITABLE_SPLIT, f"pair {name}")
+
+        # The transition table is for a single pair. Adapt the cases in which it would refuse a wider operation.
         if request.group or name != addressed or record.committed.is_joining or _is_planned_swap(request):
             needs_split = record.state is PairState.PAIR and not _is_ready_active_active(record)
             if request.verb in SWAP_VERBS and pair_request.claim is None and needs_split:
                 record = replace(record, state=PairState.PSUS)  # one epoch both splits and swaps
             if request.verb is PairVerb.RECOVER and not request.force and _is_copy_interrupted(record):
+                # Only the source of the interrupted copy is complete, so this pair keeps its direction.
                 is_repair = request.is_repair and request.good_side is record.committed.source
                 pair_request = replace(pair_request, good_side=record.committed.source, is_repair=is_repair)
         if _names_owner_of_armed_p_vol(record, pair_request):
-            record = replace(record, state=PairState.PSUE)
+            record = replace(record, state=PairState.PSUE)  # the table refuses a takeover at a P-VOL in PSUS
+
         try:
             values[name] = next_epoch(name, record, pair_request)
         except PairRefused as refused:
@@ -514,11 +574,13 @@ def proposed_epochs(
             raise PairRefused(
                 refused.refusal, f"pair {name} refused, so no pair of group {group} was changed"
             ) from None
+
         if records[name].state is PairState.PAIR and _keeps_mirroring(request):
             # The replicas are equal. In COPY, one would count as inconsistent if the other's site were lost. The
             # arbiter stays too, so that one register decides whether or not the peer has learned of this epoch.
             arbiter = record.committed.arbiter
             values[name] = replace(values[name], state=PairState.PAIR, source=Side.P_VOL, arbiter=arbiter)
+
     if len(values) > MAX_GROUP_PAIRS:
         raise PairRefused(Refusal.BUSY, f"{len(values)} pairs; at most {MAX_GROUP_PAIRS} can change together")
     return {name: replace(value, group=group) for name, value in values.items()} if len(values) > 1 else values
@@ -576,12 +638,14 @@ def _is_copy_interrupted(record: PairRecord) -> bool:
 
 
 def _is_skipped(record: PairRecord, request: PairRequest) -> bool:
+    """Return True if a request to the whole group leaves this pair out, as unpaired or already in the wanted state."""
     role = record.committed.role_at(request.serial)
     state = record.state
     if request.verb is PairVerb.CREATE:
         return False
     if role is PairRole.SMPL:
         return True
+
     refusal = TRANSITIONS[(role, state), request.verb]
     match request.verb:
         case PairVerb.SPLIT:
@@ -595,7 +659,7 @@ def _is_skipped(record: PairRecord, request: PairRequest) -> bool:
         case PairVerb.TAKEOVER:  # a P-VOL that already accepts writes needs no takeover
             is_writable = role is PairRole.P_VOL and (state is PairState.PSUS or _accepts_writes_alone(record))
             return is_writable and record.image not in request.images
-    return role is PairRole.P_VOL
+    return role is PairRole.P_VOL  # a swap has nothing to move
 
 
 def _accepts_writes_alone(record: PairRecord) -> bool:

@@ -23,16 +23,21 @@ def restart_records(
 ) -> dict[str, PairRecord]:
     """Return the records with which a consistency group starts, given all its stored ``records``.
 
+    While the array was down, the peer may have taken over. A P-VOL that the peer could replace is therefore fenced
+    until the handshake, unless a tiebreak at the witness decides. An array that has lost unflushed writes concedes that
+    tiebreak.
+
     ``serials`` is (this array, peer), and ``now`` is the Unix time, or 0 if it is unknown.
     """
     serial, peer_serial = serials
     members = {name: record for name, record in records.items() if _is_member(record)}
     p_vols = [record for record in members.values() if record.committed.p_serial == serial]
+
+    # The group fails over as a whole, so the state of one member counts for all.
     has_lost_cache = has_lost_power and not all(record.is_clean for record in members.values())
     must_concede = has_lost_power and any(is_failover_ready(each) and not each.is_clean for each in members.values())
-    is_replaceable = has_peer_all_writes(p_vols, serial) and not any(
-        _is_standalone(record, is_active_active=is_active_active) for record in p_vols
-    )
+    is_standalone = any(_is_standalone(record, is_active_active=is_active_active) for record in p_vols)
+    is_replaceable = has_peer_all_writes(p_vols, serial) and not is_standalone
 
     def restart(record: PairRecord) -> PairRecord:
         is_p_vol = record.committed.role_at(serial) is PairRole.P_VOL
@@ -44,7 +49,7 @@ def restart_records(
             return replace(suspended, restart=Restart.LOST_POWER if is_lost else Restart.RESTARTED)
 
         if has_lost_cache and not is_p_vol:
-            record = replace(record, restart=Restart.LOST_POWER)
+            record = replace(record, restart=Restart.LOST_POWER)  # an S-VOL only reports the loss to the peer
         return fence_record(record, peer_serial) if must_concede and is_failover_ready(record) else record
 
     return {name: restart(record) if name in members else record for name, record in records.items()}

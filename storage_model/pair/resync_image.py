@@ -51,15 +51,23 @@ def carry_image(before: PairRecord, after: PairRecord, serial: str, *, is_resync
     ``is_resynced_with_holder`` is True if the same commit starts a copy to another holder.
     """
     value = after.committed
+
+    # A takeover from the image needs it until the restore has finished.
     if value.is_restored and value.p_serial == serial and not before.has_restored(serial):
         return replace(after, image=before.image, is_restoring=True)
+
+    # Hosts may now write the replica independently of the pair.
     is_s_vol = value.role_at(serial) is PairRole.S_VOL
     if value.state is PairState.SMPL or (is_s_vol and value.s_vol_writable):
         return after
+
+    # While a copy to the replica is unfinished, the image is its only consistent data.
     if not after.is_complete(serial):
         return replace(after, image=before.image, image_problem=before.image_problem)
     if is_partly_overwritten(before, serial):
         return after  # an operator has accepted the data as it is
+
+    # This replica is complete, but the group restores its image as a whole, and another pair may still be copying.
     if value.state is PairState.COPY:
         is_kept = is_resynced_with_holder
     else:

@@ -142,7 +142,7 @@ class Refusal(Enum):
     RESERVED = (0x5, 0x8016, "the volume has persistent registrations or is reserved by a host")
     INCONSISTENT = (0x5, 0x8018, "the resync source is inconsistent, and the other replica is complete")
     ROLLED_BACK = (0x5, 0x8019, "the resync source was rolled back to an earlier state")
-    """The source is quarantined, for any cause. The link carries the name of a refusal, so it cannot change."""
+    """The source is quarantined, for any cause."""
     FENCES_DIFFER = (0x5, 0x801A, "the fence level differs from the one that an array has configured")
     DISK_FAILED = (0x5, 0x801B, "the disk of the copy source has failed and lost writes")
     RECORD_LOST = (0x5, 0x801C, "the copy source is at an array that has lost its record of the pair")

@@ -94,12 +94,15 @@ def make_forced_epoch(record: PairRecord, value: PairEpoch, number: int, serials
     """
     serial, peer_serial = serials
     value = replace(value, epoch=number, is_forced=False, arbiter="")
+
     if value.state is PairState.SMPL:
         if value.wwid_holder != serial:
             return value
         is_handing_over = record.prepared is not None and is_handover(record.committed, record.prepared)
         if is_handing_over or (is_failover_ready(record) and registers_to_win(record, serial) != ()):
             return replace(value, wwid_holder=peer_serial)
+
+    # The epoch inherits the names of the takeover logs, because the peer polls those.
     return replace(value, is_forced=True, arbiter=" ".join(takeover_logs(record)))
 
 
@@ -119,6 +122,7 @@ def make_standalone_epoch(record: PairRecord, serial: str, other_serial: str, nu
     """
     if record.prepared is not None and record.prepared.state is not PairState.PAIR:
         return record.prepared
+
     newest = replace(record, committed=record.prepared or record.committed)
     is_quorum = newest.committed.should_arm or newest.committed.owner is not None
     request = PairRequest(PairVerb.TAKEOVER, serial)
