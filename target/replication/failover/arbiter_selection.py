@@ -85,11 +85,11 @@ class ArbiterSelection:
         voters = self._find_voters()
         if not _can_select(voters):
             return bool(self._find_joining())
+
         current, *others = {each.record.committed.arbiter for each in voters}
         has_register = bool(current) and not others and not is_p_vol_arbiter(current)
-        return bool(self._find_joining()) or not (
-            has_register and self._witness.is_usable and self._witness.is_usable_by_peer
-        )
+        is_settled = has_register and self._witness.is_usable and self._witness.is_usable_by_peer
+        return bool(self._find_joining()) or not is_settled
 
     def select_first_arbiter(self) -> None:
         """Select the arbiter without waiting for the next poll, if the pairs have just reached PAIR."""
@@ -104,13 +104,16 @@ class ArbiterSelection:
         return self._witness.is_configured and not (self._witness.is_usable and self._witness.is_usable_by_peer)
 
     async def _select(self) -> None:
+        """Commit a new arbiter if one is due, then let the joining pairs adopt it. One selection runs at a time."""
         if self._is_selecting:
             return
+
         self._is_selecting = True
         try:
             if arbiter := self._choose_arbiter():
                 voters = self._find_voters()
                 await self._request(voters[0], PairVerb.SELECT_ARBITER, arbiter, is_for_group=len(self._replicas) > 1)
+
             for replica in self._find_joining():
                 while replica in self._find_joining() and await self._advance_join(replica):
                     pass
@@ -133,9 +136,11 @@ class ArbiterSelection:
     async def _advance_join(self, replica: Replica) -> bool:
         """Move the P-VOL of a joining pair to the members' array, or else give it their arbiter. True if committed."""
         arbiter = self._find_shared_arbiter()
-        if arbiter and not replica.is_leader:
+        if not arbiter:
+            return False
+        if not replica.is_leader:
             return await self._request(replica, PairVerb.SWAP_RESYNC)
-        return bool(arbiter) and await self._request(
+        return await self._request(
             replica, PairVerb.SELECT_ARBITER, arbiter, precondition=lambda: self._find_shared_arbiter() == arbiter
         )
 
@@ -148,24 +153,25 @@ class ArbiterSelection:
         replicas = self._find_voters()
         if self._replicas.is_partitioned or not _can_select(replicas):
             return ""
+
         current = replicas[0].record.committed.arbiter
         is_uniform = all(replica.record.committed.arbiter == current for replica in replicas)
-        usable_here = self._witness.is_usable
-        usable_by_peer = self._witness.is_usable_by_peer
+        is_usable_by_both = self._witness.is_usable and self._witness.is_usable_by_peer
+        is_usable_by_either = self._witness.is_usable or self._witness.is_usable_by_peer
+
         if not current and self._is_witness_awaited() and self._failed_polls < ARBITER_MAX_FAILED_POLLS:
             # Wait for both arrays to reach the witness: an array that has not could not win a tiebreak there.
             self._failed_polls += 1
             return ""
         self._failed_polls = 0
+
         # Hysteresis: the witness becomes the arbiter when both arrays reach it, and remains so until neither does.
-        if (
-            current
-            and is_uniform
-            and (not (usable_here and usable_by_peer) if is_p_vol_arbiter(current) else usable_here or usable_by_peer)
-        ):
+        is_still_suitable = not is_usable_by_both if is_p_vol_arbiter(current) else is_usable_by_either
+        if current and is_uniform and is_still_suitable:
             return ""
+
         register = self._witness.new_register()
-        return register if usable_here and usable_by_peer else p_vol_arbiter(register)
+        return register if is_usable_by_both else p_vol_arbiter(register)
 
     async def _request(
         self,
@@ -176,8 +182,10 @@ class ArbiterSelection:
         is_for_group: bool = False,
         precondition: Callable[[], bool] | None = None,
     ) -> bool:
+        """Commit an arbiter or a swap at both arrays. Return False if that fails; the next poll tries again."""
         is_swap = verb is PairVerb.SWAP_RESYNC
         request = PairRequest(verb, replica.identity.serial, no_copy=is_swap, arbiter=arbiter, group=is_for_group)
+
         try:
             await self._requests.request(replica.identity.name, request, precondition)
         except (PairRefused, VolumeError) as error:

@@ -31,6 +31,7 @@ class EnrolmentCheck:
         self._blocked_attempts = self._blocked_attempts + 1 if unconnected and self._is_linked() else 0
         if self._blocked_attempts > WITNESS_MAX_BLOCKED_ENROLMENTS:
             await gather(*map(_fence, unconnected))
+
         ready = [control.replica for control in self._controls.values() if control.replica.is_failover_ready]
         return self._is_linked() and all(await gather(*(peer_requests.confirm_epoch(replica) for replica in ready)))
 

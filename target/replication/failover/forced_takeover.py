@@ -111,6 +111,7 @@ class ForcedTakeover:
             await gather(*map(self._exchange, filter(self._is_due, self._replicas.values())))
 
     def _is_due(self, replica: Replica) -> bool:
+        """Return True if ``replica`` is disconnected and must poll its logs, or must check for an obsolete entry."""
         committed = replica.record.committed
         if not self._witness.is_configured or replica.is_quarantined:
             return False
@@ -125,52 +126,58 @@ class ForcedTakeover:
             await self._replace_obsolete_entry(replica)
             return
 
-        for found in await poll_takeover_logs(replica, self._witness.read):
-            await self._publish(replica, found)
+        for takeover_log in await poll_takeover_logs(replica, self._witness.read):
+            await self._publish(replica, takeover_log)
 
-    async def _publish(self, replica: Replica, found: _Log) -> None:
-        """Append this array's entry to the log ``found``, unless the log has it or there is nothing to report."""
+    async def _publish(self, replica: Replica, takeover_log: _Log) -> None:
+        """Append this array's entry to ``takeover_log``, unless the log has it or there is nothing to report."""
         entry = _make_entry(replica)
-        if entry in (_Entry(entry.serial), found.find_last(entry.serial)):
+        if entry in (_Entry(entry.serial), takeover_log.find_last(entry.serial)):
             return
-        if replica.is_quarantined or found.name not in _list_writable_logs(replica):
+        if replica.is_quarantined or takeover_log.name not in _list_writable_logs(replica):
             return
 
         # Claim the tiebreak register too, so that a peer that has not run its tiebreak yet loses it.
-        needs_claim = entry.forced_at and not is_p_vol_arbiter(found.name)
-        if not needs_claim or await self._witness.set_if_absent(found.name, entry.serial) is not None:
-            await self._witness.create(found.next_register, entry.format())
+        needs_claim = entry.forced_at and not is_p_vol_arbiter(takeover_log.name)
+        if not needs_claim or await self._witness.set_if_absent(takeover_log.name, entry.serial) is not None:
+            await self._witness.create(takeover_log.next_register, entry.format())
 
     async def _replace_obsolete_entry(self, replica: Replica) -> None:
+        """Override an entry of this array that remains from an earlier use of the log's name."""
         committed = replica.record.committed
         entry = _make_entry(replica)
-        found = await _read_log(self._witness.read, epoch_logs(committed)[0], replica.identity.name)
-        if found is None:
+        takeover_log = await _read_log(self._witness.read, epoch_logs(committed)[0], replica.identity.name)
+        if takeover_log is None:
             return
 
-        if found.find_last(entry.serial) in (entry, _Entry(entry.serial)):
+        if takeover_log.find_last(entry.serial) in (entry, _Entry(entry.serial)):
             self._checked_epochs[replica.identity.name] = committed
         else:
-            await self._witness.create(found.next_register, entry.format())
+            await self._witness.create(takeover_log.next_register, entry.format())
 
 
 async def poll_takeover_logs(replica: Replica, read: ReadRegister) -> list[_Log]:
     """Apply the peer's entries to a suspended and disconnected ``replica``. Return the logs that could be read."""
     identity = replica.identity
-    logs = [found for name in takeover_logs(replica.record) if (found := await _read_log(read, name, identity.name))]
+    logs = []
+    for name in takeover_logs(replica.record):
+        takeover_log = await _read_log(read, name, identity.name)
+        if takeover_log is not None:
+            logs.append(takeover_log)
 
-    for found in logs:
-        entry = found.find_last(identity.peer_serial)
+    for takeover_log in logs:
+        entry = takeover_log.find_last(identity.peer_serial)
         if entry == _Entry(entry.serial):
             continue
         async with replica.change_lock:  # orders the saves with a handshake, and with a forced takeover
-            is_current = found.name in takeover_logs(replica.record) and not replica.is_connected
+            is_current = takeover_log.name in takeover_logs(replica.record) and not replica.is_connected
             if is_current and replica.state in SUSPENDED_STATES:
                 await _apply(replica, entry)
     return logs
 
 
 async def _apply(replica: Replica, entry: _Entry) -> None:
+    """Yield to the peer, or record that the replica is stale, if the peer's ``entry`` requires that."""
     identity = replica.identity
     replica.peer.note_forced(entry.forced_at)
     if _is_overruled(replica, entry):
@@ -183,9 +190,10 @@ async def _apply(replica: Replica, entry: _Entry) -> None:
 
 
 def _is_overruled(replica: Replica, entry: _Entry) -> bool:
-    return bool(entry.forced_at) and Precedence(entry.forced_at, True, entry.serial) > failover_state.get_precedence(
-        replica
-    )
+    if not entry.forced_at:
+        return False
+    of_peer = Precedence(entry.forced_at, has_taken_over=True, serial=entry.serial)
+    return of_peer > failover_state.get_precedence(replica)
 
 
 def _lacks_writes(replica: Replica, entry: _Entry) -> bool:
@@ -211,7 +219,7 @@ def _list_writable_logs(replica: Replica) -> tuple[str, ...]:
 
 async def _read_log(read: ReadRegister, name: str, pair: str) -> _Log | None:
     """Return a log, or None if the witness is unusable. Nothing is cached, because the witness may lose entries."""
-    found = _Log(name, pair, [])
-    while text := await read(found.next_register):
-        found.entries.append(_Entry.parse(text))
-    return None if text is None else found
+    takeover_log = _Log(name, pair, [])
+    while text := await read(takeover_log.next_register):
+        takeover_log.entries.append(_Entry.parse(text))
+    return None if text is None else takeover_log

@@ -123,22 +123,26 @@ class FailoverMonitor:
         Call this after the pairs have been added to their groups and before they are started.
         """
         for group in groups:
-            if group.tiebreak is None:
-                group.replicas.set_isolated(bool(self._self_fencing.reason))
-                selection = enable_failover(
-                    group,
-                    self._witness,
-                    self._heartbeat,
-                    self._sleep,
-                    self._can_save,
-                    self._controls,
-                    claims=self._claims,
-                    busy_pairs=self._busy_pairs,
-                )
-                group.replicas.on_saved = selection.select_first_arbiter
-                group.replicas.get_protection = partial(self._assess_protection, group)
-                if self._heartbeats is None:
-                    self._heartbeats = create_task(self._heartbeat_loop())
+            if group.tiebreak is not None:
+                continue
+
+            group.replicas.set_isolated(bool(self._self_fencing.reason))
+            selection = enable_failover(
+                group,
+                self._witness,
+                self._heartbeat,
+                self._sleep,
+                self._can_save,
+                self._controls,
+                claims=self._claims,
+                busy_pairs=self._busy_pairs,
+            )
+            group.replicas.on_saved = selection.select_first_arbiter
+            group.replicas.get_protection = partial(self._assess_protection, group)
+
+            # All groups share one heartbeat loop, which the first of them starts.
+            if self._heartbeats is None:
+                self._heartbeats = create_task(self._heartbeat_loop())
 
     def _can_save(self) -> bool:
         return self._self_fencing.is_state_directory_usable
@@ -245,6 +249,7 @@ def enable_failover(
 
     group.for_each_pair(prepare_pair)
 
+    # The tiebreak calls the next three functions to decide when this array may compete, and when it may take over.
     def must_wait() -> bool:
         return not can_save() or any(pair.s_vol.is_stalled for pair in group.pairs.values())
 
@@ -270,6 +275,8 @@ def enable_failover(
             preferred_serial=preferred_serial,
         )
     )
+
+    # These tasks belong to the group, because a reload can remove it while the array runs.
     tasks = group.requests.tasks
     selection = ArbiterSelection(group.replicas, group.requests, witness, sleep)
     tasks.add(create_task(selection.watch()))
@@ -281,9 +288,8 @@ def enable_failover(
 
 def _quorum_site(replicas: Iterable[Replica]) -> str:
     """Return the serial number of the array that has the owners of all owned active/active quorum volumes; else ""."""
-    sites = {
-        owner.serial for each in replicas if each.identity.is_active_active and (owner := quorum_state.get_owner(each))
-    }
+    owners = [quorum_state.get_owner(each) for each in replicas if each.identity.is_active_active]
+    sites = {owner.serial for owner in owners if owner}
     return sites.pop() if len(sites) == 1 else ""
 
 
@@ -293,6 +299,7 @@ async def flush_when_idle(replicas: ReplicaGroup, sleep: Callable[[float], Await
         await sleep(IDLE_FLUSH_SECONDS)
         if replicas.is_isolated:  # the saves would compete with those that end the isolation
             continue
+
         watched = [each for each in replicas.values() if each.has_auto_failover]
         idle = [each for each in watched if each.saving.clean.poll_idle()]
         for replica in idle:
@@ -300,7 +307,9 @@ async def flush_when_idle(replicas: ReplicaGroup, sleep: Callable[[float], Await
             if replica.is_failover_ready and not (replica.record.is_clean or replica.watched_disk.is_stalled):
                 with suppress(VolumeError):  # the replica has handled it as a disk error
                     await local_disk.flush(replica)
-        if len(idle) == len(watched):  # the next write to a clean replica changes its record
+
+        # An idle group needs no timer, because the next write to a clean replica changes its record.
+        if len(idle) == len(watched):
             await replicas.changes.wait_until(
                 lambda: any(each.is_failover_ready and not each.record.is_clean for each in replicas.values())
             )
@@ -312,13 +321,18 @@ def assess_protection(group: PairGroup, *, has_witness: bool, has_peer_witness: 
     The keyword arguments state whether each array's latest poll found the witness usable. An array that is isolated
     because of its state directory has dropped the link, so its peer reports DISCONNECTED too.
     """
+    # A joining pair does not count, because the group fails over without it.
     replicas = [replica for replica in group.replicas.members if not replica.record.committed.is_joining]
+
+    # Either array can take over only if both have all data on a working disk.
     if group.replicas.is_isolated or group.replicas.is_partitioned or not all(each.is_connected for each in replicas):
         return Protection.DISCONNECTED
     if any(each.state is not PairState.PAIR or each.record.quarantined for each in replicas):
         return Protection.NOT_IN_SYNC
     if group.replicas.has_disk_fault or any(_has_bad_disk(group.pairs[each.identity.name]) for each in replicas):
         return Protection.DISK_FAULT
+
+    # It must also be able to win the tiebreak, which the S-VOL's array can do only at the witness.
     if not has_witness:
         return Protection.WITNESS_UNUSABLE
     if not has_peer_witness:

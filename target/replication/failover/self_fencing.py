@@ -83,6 +83,8 @@ class SelfFencing:
             while True:
                 await self._sleep(HEARTBEAT_INTERVAL_SECONDS)
                 self._watchdog.tick()
+
+                # If a volume is stalled too, hosts have already waited for it, so the shorter limit applies.
                 age = self._watchdog.oldest_age_ticks
                 if age >= STATE_SAVE_TIMEOUT_TICKS or (age >= SLOW_STATE_SAVE_TICKS and self._is_volume_stalled()):
                     self._watchdog.abandon_writes()
@@ -130,15 +132,19 @@ class SelfFencing:
         """
         duration = ISOLATION_MIN_SECONDS
         while True:
+            # Wait for the next isolation. A long time without one resets the backoff.
             for checks in count(1):
                 await self._sleep(HEARTBEAT_INTERVAL_SECONDS)
                 if self.reason:
                     break
                 if checks * HEARTBEAT_INTERVAL_SECONDS >= ISOLATION_MAX_SECONDS:
                     duration = ISOLATION_MIN_SECONDS
+
+            # The link must stay down until every change that applies only in memory is durable.
             await self._sleep(duration)
             while not await self._save_all() or (self._watchdog.is_slow and await self._has_peer_taken_over()):
                 await self._sleep(ISOLATION_MIN_SECONDS)
+
             log.warning("state directory: I/O has recovered; reconnecting to %s", self._sites.peer)
             self._set_reason("")
             duration = min(2 * duration, ISOLATION_MAX_SECONDS)

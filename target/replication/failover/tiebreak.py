@@ -121,7 +121,9 @@ class Tiebreak:
         ready = self._ready_replicas()
         if self._is_stopping or self._replicas.has_disk_fault or not self._can_take_over(ready):
             return ()
-        return () if any(replica.watched_disk.is_stalled for replica in ready) else _required_registers(ready) or ()
+        if any(replica.watched_disk.is_stalled for replica in ready):
+            return ()
+        return _required_registers(ready) or ()
 
     def on_connected(self) -> None:
         """Clear the last tiebreak's status message, because the arrays have connected.
@@ -179,27 +181,43 @@ class Tiebreak:
                     raise HoldTimedOut(
                         f"this array reaches neither {self._replicas.sites.peer} nor the witness"
                     ) from None
+
+        # Both a takeover and self-fencing suspend the pairs, so a failover-ready pair has no result.
         ready = self._ready_replicas()
-        if ready and self._replicas.is_isolated:
-            check_read(ready[0])  # a path failure, because the peer is taking over
-        if ready and (inside or self._is_stopping or (task is not None and self._task is task)):
+        if not ready:
+            return
+        if self._replicas.is_isolated:
+            check_read(ready[0])  # raises a path failure, because the peer is taking over
+        is_still_running = task is not None and self._task is task
+        if inside or self._is_stopping or is_still_running:
             raise InTransition("the tiebreak between the arrays is not decided yet")
 
     async def _run(self, reason: str) -> None:
-        """Run the tiebreak, retrying until this array has won or lost it, or the arrays have reconnected."""
+        """Run the tiebreak, retrying until this array has won or lost it, or the arrays have reconnected.
+
+        Each round has three cases:
+
+        - All pairs are connected again. The arrays settle the fault without the witness.
+        - The peer still has time to reconnect or to use its head start, or this array must not compete. It waits.
+        - Otherwise this array tries to win at the arbiter.
+        """
         log.warning(
             "pair %s: tiebreak started: %s; host I/O is held until it is decided", ", ".join(self._replicas), reason
         )
+
+        # Only the first tiebreak after a start gets the longer grace period.
         grace_seconds = self._grace_seconds
         self._grace_seconds = LINK_FLAP_SECONDS
-        head_start = 0.0 if self._is_preferred() else P_VOL_HEAD_START_SECONDS
+        peer_head_start = 0.0 if self._is_preferred() else P_VOL_HEAD_START_SECONDS
         disconnected_seconds = 0.0
+
         try:
             while ready := self._ready_replicas():
                 connected = all(replica.is_connected for replica in ready)
                 linked = any(replica.link.is_up for replica in ready)
-                delay = (HANDSHAKE_TIMEOUT_SECONDS if linked else grace_seconds) + head_start
+                delay = (HANDSHAKE_TIMEOUT_SECONDS if linked else grace_seconds) + peer_head_start
                 is_waiting = disconnected_seconds < delay or (not linked and self._must_wait())
+
                 try:
                     if connected and await self._resolve_with_peer(ready, reason):
                         return
@@ -210,9 +228,11 @@ class Tiebreak:
                     log.warning(
                         "pair %s: cannot save the tiebreak result: %s; retrying", ", ".join(self._replicas), error
                     )
+
                 await self._sleep(TIEBREAK_RETRY_SECONDS)
                 disconnected_seconds = 0.0 if connected else disconnected_seconds + TIEBREAK_RETRY_SECONDS
         finally:
+            # Wake the held commands even after a cancellation. Each checks the result itself.
             self._task = None
             self._replicas.is_partitioned = False
             self._resolved.set()
@@ -234,20 +254,24 @@ class Tiebreak:
         """
         registers = _required_registers(ready)
         serial = ready[0].identity.serial
-        p_vols = any(replica.role is PairRole.P_VOL for replica in ready)
-        if not self._can_take_over(ready) or (registers is None and not p_vols):
+        has_p_vol = any(replica.role is PairRole.P_VOL for replica in ready)
+
+        # Concede if this array cannot win. None means that the peer may be the arbiter. At a P-VOL, a swap that is in
+        # doubt causes that, so the array waits for the peer instead.
+        if not self._can_take_over(ready) or (registers is None and not has_p_vol):
             await self._replicas.self_fence(ready[0].identity.peer_serial)
             return True
         if registers is None:
             return False
-        is_passive = any(replica.watched_disk.is_stalled for replica in ready) or (
-            self._replicas.has_disk_fault and bool(registers) and not is_overdue
-        )
+
+        is_stalled = any(replica.watched_disk.is_stalled for replica in ready)
+        is_passive = is_stalled or (self._replicas.has_disk_fault and bool(registers) and not is_overdue)
 
         # A lease delays the takeover, but not the claim, because that wait would cancel the head start. If the link is
         # up, grants continue for other pairs; an unconnected pair cannot use them.
         is_leased = self._has_granted_lease() and not any(replica.link.is_up for replica in ready)
 
+        # The peer may rely on any of the registers, so the loss of one is a defeat.
         for register in registers:
             request = self._witness.read(register) if is_passive else self._witness.set_if_absent(register, serial)
             winner = await request
@@ -262,6 +286,7 @@ class Tiebreak:
                 if any(replica.is_connected for replica in ready):
                     ready[0].group.send_status()  # the peer reconnected during the tiebreak
                 return True
+
         return not (is_passive or is_leased) and await self._take_over(ready, registers, reason)
 
     def _is_unchanged(self, ready: Sequence[Replica], registers: Collection[str]) -> bool:
@@ -284,9 +309,8 @@ class Tiebreak:
         if any(each.record.is_role_in_doubt and not each.is_failover_ready for each in self._replicas.members):
             return False  # the peer may have that P-VOL, and keeps it without a tiebreak
 
-        is_complete = len(ready) == len(self._replicas.members) or all(
-            replica.role is PairRole.P_VOL for replica in ready
-        )
+        has_only_p_vols = all(replica.role is PairRole.P_VOL for replica in ready)
+        is_complete = has_only_p_vols or len(ready) == len(self._replicas.members)
         return is_complete and not any(
             replica.is_quarantined or replica.identity.serial in replica.record.disk_failed or _is_handing_over(replica)
             for replica in ready
@@ -302,13 +326,20 @@ class Tiebreak:
         p_vols = [replica for replica in ready if replica.role is PairRole.P_VOL]
         if self._replicas.has_disk_fault and await self._can_peer_take_over():
             return await self._hand_over()
-        for replica in p_vols or ready:
-            if not await (peer_requests.send_suspended(replica) if p_vols else peer_requests.confirm_epoch(replica)):
+
+        if not p_vols:
+            for replica in ready:
+                if not await peer_requests.confirm_epoch(replica):
+                    return False
+            return True
+
+        # The peer must record the suspension first, because this array then acknowledges writes alone (I11).
+        for replica in p_vols:
+            if not await peer_requests.send_suspended(replica):
                 return False
-        if p_vols:
-            await self._replicas.stop_mirroring(p_vols[0], reason)
-            self._on_reconnected()
-        return len(p_vols) in (0, len(ready))  # with P-VOLs at both arrays, each array suspends its own
+        await self._replicas.stop_mirroring(p_vols[0], reason)
+        self._on_reconnected()
+        return len(p_vols) == len(ready)  # with P-VOLs at both arrays, each array suspends its own
 
     async def _can_peer_take_over(self) -> bool:
         """Return True if this array has the P-VOLs of the whole group, and the peer confirms that all are in PAIR."""
@@ -325,17 +356,22 @@ class Tiebreak:
         with a change in doubt, also needs a new epoch, which is committed without the peer.
         """
         names = [replica.identity.name for replica in ready]
-        p_vols = all(replica.role is PairRole.P_VOL for replica in ready)
-        if p_vols:  # first, because held writes must finish before the gates can drain for an epoch change
+        has_only_p_vols = all(replica.role is PairRole.P_VOL for replica in ready)
+
+        # Suspend first, because held writes must finish before the gates can drain for an epoch change.
+        if has_only_p_vols:
             await self._replicas.stop_mirroring(ready[0], f"{reason}; this array won the tiebreak")
             self._resolved.set()
-        if not p_vols or any(replica.is_in_doubt for replica in ready):
+
+        if not has_only_p_vols or any(replica.is_in_doubt for replica in ready):
             # Drain the peer's frames before the check: one may be suspending an S-VOL, which lets the peer continue.
             async with self._replicas.lock_and_quiesce(names), ClosedGates([replica.peer_gate for replica in ready]):
-                if not p_vols and (
+                if not has_only_p_vols and (
                     any(replica.is_connected for replica in ready) or not self._is_unchanged(ready, registers)
                 ):
                     return False
+
+                # A pair may have left the group during the wait for the locks.
                 ready = [replica for replica in ready if replica.group is self._replicas]
                 try:
                     await self._votes.apply(self._standalone_epochs(ready), {})
@@ -346,8 +382,10 @@ class Tiebreak:
                         refused.describe(self._replicas.sites),
                     )
                     return False
+
             if any(replica.is_connected for replica in ready):
                 ready[0].group.send_status()  # the peer has reconnected and does not know the new epoch
+
         cause = "it won the tiebreak at the witness" if registers else "it was the agreed arbiter (no witness)"
         self._result_text = f"this array is standalone: {cause}"
         log.warning("pair %s: %s", ", ".join(names), self._result_text)
@@ -399,11 +437,13 @@ def list_won_registers(replicas: Iterable[Replica]) -> dict[str, str]:
     for replica in replicas:
         serial = replica.identity.serial
         committed = replica.record.committed
+        # After a forced delete, the unpaired volume still serves the pair's hosts.
         keeps_wwid = replica.role is PairRole.SMPL and committed.wwid_holder == serial and not replica.is_connected
         if replica.is_failover_ready:
             undecided.update(possible_arbiters(replica.record))
         elif failover_state.is_standalone(replica) or keeps_wwid:
             won |= dict.fromkeys(committed.arbiter.split(), serial)
+
     return {each: serial for each, serial in won.items() if each not in undecided and not is_p_vol_arbiter(each)}
 
 
@@ -447,9 +487,11 @@ class PartitionClaims:
 
     async def set_if_absent(self, register: str, value: str) -> str | None:
         """Write the serial number ``value`` if the register is empty. Return the winner, or None if unknown."""
-        claim = self._claims.get(register)
         if self._link.is_up:  # only some groups have a tiebreak; the others keep mirroring
             return await self._witness.set_if_absent(register, value)
+
+        # Share the claim that covers this register, unless it has ended without an answer.
+        claim = self._claims.get(register)
         if claim is None or (claim.done() and claim.result()[register] is None):
             registers = self._find_related(register, value)
             claim = create_task(self._claim(registers, value))
@@ -463,7 +505,8 @@ class PartitionClaims:
         for group in dict.fromkeys(control.group for control in self._controls.values()):
             replicas = group.replicas.members
             if all(replica.identity.serial == value for replica in replicas):
-                by_role[any(replica.role is PairRole.S_VOL for replica in replicas)] += _claimable_registers(group)
+                has_s_vol = any(replica.role is PairRole.S_VOL for replica in replicas)
+                by_role[has_s_vol] += _claimable_registers(group)
         return next((registers for registers in by_role.values() if register in registers), [register])
 
     async def _claim(self, registers: Sequence[str], value: str) -> dict[str, str | None]:

@@ -81,16 +81,22 @@ class ActiveExtents:
         if extent in self._last_used:
             return
         self._changed.add(extent)
+
+        # The more misses a zone has had, the larger the aligned block of extents that its next miss activates.
         zone = extent // ZONE_EXTENTS
         block = 1 << min(self._missed_zones.count(zone) // MISSES_PER_DOUBLING, MAX_DOUBLINGS)
         self._missed_zones.append(zone)
+
+        # Each active extent lengthens the resync after a crash. So activate the block in a busy zone, and one extent if
+        # it misses again or few are active. Otherwise only remember the miss.
         active_count = len(self._last_used)
         if block > 1 and active_count + block <= MAX_ACTIVE_EXTENTS:  # a neighbour must not evict an extent in use
             first = extent - extent % block
             self._activate(range(first, min(first + block, extent_count)))
         elif extent in self._missed_extents or active_count < MAX_FIRST_MISS_EXTENTS:
             if active_count >= MAX_ACTIVE_EXTENTS:
-                self.deactivate([next(iter(self._last_used))])
+                least_recently_used = next(iter(self._last_used))
+                self.deactivate([least_recently_used])
             self._activate([extent])
         else:
             if len(self._missed_extents) >= MAX_MISSED_EXTENTS:

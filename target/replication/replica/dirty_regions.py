@@ -49,6 +49,8 @@ class DirtyRegions:
 
     def __init__(self, stored: DirtyBitmap, store: BitmapStore) -> None:
         self._store = store
+
+        # The fine level of the log: the exact regions, in memory.
         self._out_of_sync = stored
         self._unflushed = DirtyBitmap(stored.size_bytes)  # written since the last checkpoint began
         self._flushing = DirtyBitmap(stored.size_bytes)  # cleared if the running checkpoint succeeds
@@ -56,16 +58,22 @@ class DirtyRegions:
         """All dirty regions, whether out of sync or unflushed."""
         self._may_have_lost_cache = True
         self._has_coarse_bits = len(stored) > 0
+
+        # The coarse level: extents that the file shows as entirely dirty, so that writes there need no save.
         self._extents = ActiveExtents()
         self._extent_regions = active_extents.EXTENT_REGIONS
         self._mismatches: Extents = ()
         self._excluded = DirtyBitmap(stored.size_bytes)  # mismatched regions that hosts have not written
+
+        # The writes that the next checkpoint (a flush of both disks) must cover.
         self._in_flight: list[Collection[int]] = []  # the regions of each mirrored write or batch
         self._writes = self._flushing_writes = 0  # writes to the regions in _unflushed and in _flushing
         self._written_bytes = 0  # since the last checkpoint began
         self._checkpoint_writes = MIN_CHECKPOINT_WRITES
         self._checkpoint_ended: Event | None = None  # None unless a checkpoint is running
         self._was_written = self._was_rewritten = False
+
+        # Group commit: each caller of save() takes a ticket, and one write covers all tickets up to its start.
         self._unsaved_pages: set[int] = set()
         self._save_lock = Lock()
         self._last_ticket = self._saved_ticket = 0
@@ -117,13 +125,16 @@ class DirtyRegions:
 
         ``regions`` may have duplicates, and must stay unchanged until it is passed to :meth:`end_write`.
         """
+        # Each region must already be durably dirty, as part of an active extent.
         recent = self._extents.recent
         extent_regions = self._extent_regions
         for region in regions if type(regions) is not range else self._sample_extents(regions):
             if region // extent_regions not in recent and not self._is_covered(region):
                 return False
+
         if self._checkpoint_ended is not None and self.needs_checkpoint:
-            return False
+            return False  # hosts are outrunning a disk
+
         self._add_write(regions)
         return True
 
@@ -136,6 +147,8 @@ class DirtyRegions:
             await self._checkpoint_ended.wait()
         if self.try_begin_write(regions):
             return
+
+        # Set the bits in memory first, because the save takes them from there.
         self._add_write(regions)
         try:
             await self._activate(regions)
@@ -249,6 +262,7 @@ class DirtyRegions:
         self._flushing_writes = self._writes if self.needs_checkpoint else 0
         self._writes = 0
         self._written_bytes = 0
+
         self._flushing.union(self._unflushed)
         self._unflushed.clear_all()
         for regions in self._in_flight:
@@ -262,8 +276,10 @@ class DirtyRegions:
         self._checkpoint_ended = None
         if not is_flushed:
             return
+
         self._unsaved_pages.update(self._flushing.used_pages)  # saved lazily, with the next save
         self._flushing.clear_all()
+
         if seconds and self._flushing_writes:
             writes = int(self._flushing_writes * TARGET_FLUSH_SECONDS / seconds)
             self._checkpoint_writes = max(MIN_CHECKPOINT_WRITES, min(writes, MAX_CHECKPOINT_WRITES))
@@ -330,20 +346,25 @@ class DirtyRegions:
         """
         self._last_ticket += 1
         ticket = self._last_ticket
+
         async with self._save_lock:
             if self._saved_ticket >= ticket:
-                return
-            covers = self._last_ticket
+                return  # a save that began after this call has stored its regions
+
+            # Take the pages before the write, so that changes during it are left for the next save.
+            covered_ticket = self._last_ticket
             pages = self._unsaved_pages
             self._unsaved_pages = set()
             pages.update(extent * self._extent_regions // PAGE_REGIONS for extent in self._extents.begin_save())
+
             try:
                 await self._store.save(self._encode_pages(pages))
             except BaseException:
-                self._unsaved_pages |= pages
+                self._unsaved_pages |= pages  # the next save retries them
                 raise
+
             self._extents.end_save()
-            self._saved_ticket = covers
+            self._saved_ticket = covered_ticket
 
     def _encode_pages(self, pages: Collection[int]) -> dict[int, bytes]:
         """Return the contents of ``pages`` for the file: the dirty regions, and all regions of active extents."""

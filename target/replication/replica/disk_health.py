@@ -140,13 +140,16 @@ class DiskWatchdog:
         """Called when the disk has at last completed all operations that had timed out."""
         self._name = name
         self._sites = sites
+
         self._volume = volume
         self._direct = volume if isinstance(volume, DirectVolume) else None
         self._batch_volume = volume if isinstance(volume, BatchVolume) else None
+
         self._call_soon = call_soon
         self._can_fail_over = may_fail
         self._on_stalled = failed
         self._is_enabled = watched
+
         self._tasks = BackgroundTasks(f"pair {name}")
         self._ticks = 0
         self._in_flight: set[WatchedIo] = set()
@@ -215,17 +218,24 @@ class DiskWatchdog:
         self._ticks += 1
         if not self._in_flight:
             return
-        if not any(io.deadline_tick < self._ticks for io in self._in_flight) or not self._can_fail_over():
+
+        # If the peer cannot continue without this disk, failing the I/O would gain nothing.
+        is_overdue = any(io.deadline_tick < self._ticks for io in self._in_flight)
+        if not (is_overdue and self._can_fail_over()):
             return
+
         log.error(
             "pair %s: local disk I/O is stalled; the pair continues on %s without this disk",
             self._name,
             self._sites.peer,
         )
+
+        # Abandoned I/O can still reach the disk, so the count rejects new I/O until all of it has completed.
         error = DiskStalled("disk I/O is stalled")
         abandoned = self._in_flight
         self._in_flight = set()
         self._timed_out_count += len(abandoned)
+
         self._tasks.add(create_task(self._on_stalled(error)))
         for io in abandoned:
             io.has_timed_out = True
@@ -245,13 +255,17 @@ class DiskWatchdog:
         return result
 
     def _start_writes(self, writes: Writes, fua: bool, result: EagerFuture[None]) -> None:
-        if (io := self._watch(result, DISK_IO_TIMEOUT_TICKS)) is None:
+        """Apply ``writes`` at once if the volume can, and otherwise in a task. ``result`` gets the outcome."""
+        io = self._watch(result, DISK_IO_TIMEOUT_TICKS)
+        if io is None:
             return
+
         try:
             is_written = not fua and self._direct is not None and self._direct.write_now(writes)
         except Exception as error:  # a bug must not leave the commands waiting
             self._on_io_done(io, result, error)
             return
+
         if is_written or io.has_timed_out:
             self._on_io_done(io, result, None)
         else:

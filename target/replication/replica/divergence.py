@@ -25,17 +25,18 @@ def has_unmirrored_writes(replica: "Replica") -> bool:
     After a fault in PAIR the dirty bits cannot show this, because a crash also leaves mirrored regions dirty.
     Nor can those of a quarantined replica, which also mark the regions that it lacks.
     """
-    if replica.record.committed.empty_at == replica.identity.serial:
+    record = replica.record
+    committed = record.committed
+    serial = replica.identity.serial
+
+    if committed.empty_at == serial:
         return False
-    committed = replica.record.committed
-    if (committed.is_restored or committed.promotes_half_copy) and committed.superseded == replica.identity.serial:
+    if (committed.is_restored or committed.promotes_half_copy) and committed.superseded == serial:
         return True  # the peer has returned to its resync image, or has never received all data
-    if (
-        (replica.state is PairState.PSUE and replica.record.was_in_sync)
-        or replica.is_failover_ready
-        or replica.is_quarantined
-    ):
-        return replica.identity.serial in replica.record.ahead
+
+    had_fault_in_pair = replica.state is PairState.PSUE and record.was_in_sync
+    if had_fault_in_pair or replica.is_failover_ready or replica.is_quarantined:
+        return serial in record.ahead
     return has_unsynced_data(replica)
 
 
@@ -54,9 +55,8 @@ def is_split_brain(replica: "Replica") -> bool:
 
 def may_lose_writes(replica: "Replica") -> bool:
     """Return True if a resync to this replica may discard acknowledged writes, so that its plan has a loss."""
-    is_plain_s_vol = replica.role is PairRole.S_VOL and not (
-        replica.record.committed.s_vol_writable or replica.is_quarantined
-    )
+    may_have_own_data = replica.record.committed.s_vol_writable or replica.is_quarantined
+    is_plain_s_vol = replica.role is PairRole.S_VOL and not may_have_own_data
     if is_plain_s_vol and (replica.state is PairState.COPY or not has_unmirrored_writes(replica)):
         return False  # its dirty bits are left by a crash, or come from the source of a resync that is starting
     return has_unsynced_data(replica)
@@ -78,9 +78,8 @@ def is_half_copied(replica: "Replica") -> bool:
 def can_verify(replica: "Replica") -> bool:
     """Return True if the replicas must be equal outside the dirty regions: in PAIR, or for a split quorum disk."""
     is_split_quorum = replica.identity.is_won_by_claim and replica.state is PairState.PSUS
-    is_intact = replica.record.was_in_sync and not (
-        replica.record.committed.s_vol_writable or replica.record.quarantined
-    )
+    record = replica.record
+    is_intact = record.was_in_sync and not (record.committed.s_vol_writable or record.quarantined)
     return replica.state is PairState.PAIR or (is_split_quorum and is_intact and replica.is_connected)
 
 

@@ -33,6 +33,7 @@ class ExtentLock:
         bounds = self._bounds
         for offset, length in extents if bounds else ():
             index = bisect_right(bounds, offset)
+            # An odd index lies inside a locked extent. At an even one, the next locked extent starts.
             if index & 1 or (index < len(bounds) and bounds[index] < offset + length):
                 return False
         return not (self._waiters and _overlaps(self._waiters, extents))
@@ -53,6 +54,8 @@ class ExtentLock:
             try:
                 await waiter.granted.wait()
             except BaseException:
+                # The lock may have been granted just before the cancellation. Even if not, later requests may be
+                # waiting only for this one, and the release wakes them.
                 if not waiter.granted.is_set():
                     self._waiters.remove(waiter)
                 self.release(extents if waiter.granted.is_set() else ())
@@ -69,6 +72,7 @@ class ExtentLock:
             self._grant()
 
     def _insert(self, extents: Extents) -> bool:
+        """Lock all of ``extents`` regardless of waiters. At an overlap, undo the insertions and return False."""
         bounds = self._bounds
         for count, (offset, length) in enumerate(extents):
             index = bisect_right(bounds, offset)
@@ -82,6 +86,7 @@ class ExtentLock:
         return True
 
     def _grant(self) -> None:
+        """Wake each waiter that overlaps neither a locked extent nor an earlier waiter."""
         waiters = self._waiters
         self._waiters = []
         for waiter in waiters:

@@ -4,9 +4,7 @@ from typing import TYPE_CHECKING
 
 from storage_model.pair.precedence import Precedence, compute_precedence
 from storage_model.pair.protection import Protection
-from storage_model.pair.record import (
-    next_unused_epoch,
-)
+from storage_model.pair.record import next_unused_epoch
 from storage_model.pair.replica_state import WriteMode
 from storage_model.pair.states import FenceLevel, PairRole, PairState
 
@@ -25,6 +23,8 @@ def derive_protection(replica: "Replica", of_group: Protection) -> Protection:
         return Protection.NONE
     if not replica.record.committed.is_joining:
         return of_group
+
+    # The group's protection does not cover a pair that is still joining it.
     if not replica.is_connected:
         return Protection.DISCONNECTED
     if replica.state is not PairState.PAIR:

@@ -18,6 +18,7 @@ async def flush(replica: "Replica") -> None:
         await handle_disk_error(replica, error)
         raise_if_failing_over(replica, error)
         raise
+
     if replica.disk_health.detect_repair():
         await record_changes.save_repaired(replica, replica.identity.serial)
         replica.group.send_status()
@@ -39,22 +40,29 @@ async def handle_disk_error(replica: "Replica", error: VolumeError) -> None:
 
     The loss is saved first, because an operator can force a takeover at either array once the pair is in PSUE.
     """
-    state = replica.state
+    old_state = replica.state
     serial = replica.identity.serial
-    is_new_loss = False
+
+    # With automatic failover, a P-VOL leaves the group to the peer. Without it, the disk must pass a test before it is
+    # a resync source.
     if replica.is_failover_mirror and replica.role is PairRole.P_VOL:
         replica.disk_health.set_fault()
     if not replica.has_auto_failover:
         replica.disk_health.require_probe()
+
+    is_new_loss = False
     if replica.disk_health.has_lost_writes:
         if replica.is_fetching:
             replica.dirty.invalidate_unflushed()  # the S-VOL still has these regions, so they are fetched again
         if replica.can_read_by_lease:
-            replica._update_state()
+            replica.update_state()  # the disk may return old data, so it must not serve reads by lease
         replica.disk_health.on_writes_lost(is_first_loss=serial not in replica.record.disk_failed)
         is_new_loss = await record_changes.save_lost_writes(replica, (serial,))
+
     await replica.group.suspend(replica, f"local disk error: {error}")
-    if is_new_loss or replica.state is not state:
+
+    # A bad disk fails many requests, so notify the peer only of a change.
+    if is_new_loss or replica.state is not old_state:
         if replica.disk_health.has_lost_writes:
             await record_changes.save_lost_writes(replica, (serial,))  # a concurrent COPY -> PAIR clears the flag
         replica.group.send_status()
@@ -62,7 +70,6 @@ async def handle_disk_error(replica: "Replica", error: VolumeError) -> None:
 
 def raise_if_failing_over(replica: "Replica", error: VolumeError) -> None:
     """Raise InTransition instead of ``error`` if the peer is about to take over from the failed local disk."""
-    if failover_state.is_isolated(replica) or (
-        replica.disk_health.has_fault and (replica.is_failover_ready or replica.group.is_yielding)
-    ):
+    is_handing_over = replica.disk_health.has_fault and (replica.is_failover_ready or replica.group.is_yielding)
+    if is_handing_over or failover_state.is_isolated(replica):
         raise InTransition(str(error)) from None

@@ -110,25 +110,31 @@ class OwnerNexus:
         """
         if self._nexuses.bypasses_shim(nexus):
             return ScsiStatus.RESERVATION_CONFLICT
+
         current = self.current
         if nexus == current:
             return _GOOD
         if self._try_inherit(nexus):
             self._nexuses.reserve_for(nexus)
             return _GOOD
+
         if current is not None and _is_same_host(current, nexus) and self._nexuses.is_draining(current):
             return ScsiStatus.BUSY  # retryable; a file system treats a conflict as the loss of its disk
         return ScsiStatus.RESERVATION_CONFLICT
 
     def _try_inherit(self, nexus: ITNexus) -> bool:
+        """Let ``nexus`` act for the owner, and return True, if it is that host's and the previous session is gone."""
         current = self.current
         if current is None or not _is_same_host(current, nexus):
             return False
+
+        # Two machines may share an initiator name, so a live session keeps the ownership. The ping closes a dead one.
         if self._nexuses.is_active(current):
             self._nexuses.ping(current)
             return False
         if not self._nexuses.is_active(nexus):
             return False  # a late command of a closed session must not displace the next session
+
         log.info(
             "pair %s: the host that owns the quorum volume has logged in again; ownership passes to its new I_T nexus"
             " %s",

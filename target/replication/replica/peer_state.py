@@ -21,6 +21,7 @@ class PeerState:
 
         After that time they get DATA PROTECT.
         """
+
         self.pair: AdvertisedPair | None = None
         """The peer's description of its replica. None until the handshake completes, and after a link loss."""
         self.heartbeat: Heartbeat | None = None
@@ -30,12 +31,14 @@ class PeerState:
 
         At fence level *status*, the P-VOL accepts unmirrored writes only while this is True.
         """
+
         self.has_snapshots = False
         """True if the peer's replica had a snapshot when it last acknowledged an unmap."""
         self.objections = PeerStatusFlag.NONE
         """The ``objections`` of the peer's last status, until a resync starts."""
         self.lacks_image_room = False
         """True while the automatic resync waits, because the peer has no room for its resync image."""
+
         self.saw_split_brain = False
         """True if the peer's last status showed a split brain: both arrays changed or wrote the pair independently."""
         self.diverged_epoch = 0
@@ -45,6 +48,7 @@ class PeerState:
         """
         self.forced_at = 0
         """The time of the peer's latest known forced operation, or 0. One at this array must get a later time."""
+
         self.pending_requests = 0
         """The number of pair-control requests that were forwarded to the peer and are still unanswered.
 

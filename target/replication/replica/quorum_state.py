@@ -3,9 +3,7 @@
 import logging
 from typing import TYPE_CHECKING
 
-from storage_model.pair.record import (
-    Owner,
-)
+from storage_model.pair.record import Owner
 from storage_model.pair.replica_state import DataState
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import ARMED
@@ -50,23 +48,23 @@ def can_arbitrate_alone(replica: "Replica") -> bool:
     After an interrupted resync, a connected peer takes the arbiter's place. Otherwise a peer whose disk keeps
     failing would end the service of the array that has taken over from it.
     """
-    if not (
-        replica.identity.is_won_by_claim
-        and replica.state is PairState.PSUE
-        and failover_state.accepts_unmirrored_writes(replica)
-    ):
+    is_suspended_quorum = replica.identity.is_won_by_claim and replica.state is PairState.PSUE
+    if not (is_suspended_quorum and failover_state.accepts_unmirrored_writes(replica)):
         return False
     if replica.current.data is not DataState.UP_TO_DATE or replica.is_in_doubt or replica.group.is_yielding:
         return False
-    if replica.record.committed.superseded:
-        return replica.has_auto_failover or not replica.is_connected
 
-    return replica.is_member and all(
-        each.has_auto_failover
-        and each.state is PairState.PSUE
-        and (each.record.was_in_sync or (each.is_connected and not each.record.may_lack_data(replica.identity.serial)))
-        for each in replica.group.members
-    )
+    if replica.record.committed.superseded:  # this array has taken over
+        return replica.has_auto_failover or not replica.is_connected
+    return replica.is_member and all(map(_is_left_to_this_array, replica.group.members))
+
+
+def _is_left_to_this_array(member: "Replica") -> bool:
+    """Return True if ``member`` was suspended in sync, under an arbiter, or has all data and a connected peer."""
+    if not member.has_auto_failover or member.state is not PairState.PSUE:
+        return False
+    record = member.record
+    return record.was_in_sync or (member.is_connected and not record.may_lack_data(member.identity.serial))
 
 
 def set_reserve_holder(replica: "Replica", holder: Owner | None) -> None:

@@ -49,9 +49,11 @@ async def save_quarantined(replica: "Replica", serials: Collection[str], *, equa
     """
     if replica.role is PairRole.SMPL or not serials:
         return
+
     before = replica.record.quarantined
     if replica.identity.peer_serial in serials and replica.identity.peer_serial not in before:
         await replica.dirty.reset(marked=True)  # first, so that a crash cannot leave the flag without the dirty bits
+
     quarantined = tuple(sorted({*before, *serials}))
     await replica.save(
         lambda record: replace(
@@ -120,6 +122,7 @@ async def save_lost_writes(replica: "Replica", serials: Collection[str]) -> bool
         return changed
 
     await replica.save(change, must_be_durable=False)
+
     for serial in added:
         log.error(
             "pair %s: the %s at %s has lost acknowledged writes; its data is invalid until a resync"

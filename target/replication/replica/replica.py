@@ -178,13 +178,14 @@ class Replica:
         self.group = group
         self.link = link
         self.hooks = hooks
+
         self.watched_disk = DiskWatchdog(
             identity.name,
             identity.sites,
             volume,
-            lambda: self.is_failover_ready or self.is_active_active_s_vol,
-            lambda error: local_disk.handle_disk_error(self, error),
-            lambda: self.group.on_disk_recovered(self),
+            may_fail=lambda: self.is_failover_ready or self.is_active_active_s_vol,
+            failed=lambda error: local_disk.handle_disk_error(self, error),
+            on_recovered=lambda: self.group.on_disk_recovered(self),
             call_soon=link.call_soon,
             watched=identity.needs_arbiter,
         )
@@ -193,12 +194,14 @@ class Replica:
         Use it for I/O that hosts await.
         """
         self.disk_health = DiskHealth(volume)
+
         self.owner = OwnerNexus(identity.name, nexuses)
         self.copy = CopyControl(throttle, pacer, UnreadableBlocks(identity.name, volume.size_bytes))
         self.peer = PeerState(self.copy.throttle.clock, grace_seconds, self._on_connection_changed)
         self.saving = SaveState(record, self.save)
         self.reservation_seq = 0
         """The sequence number of the committed reservation state at this array. The peer's can lag behind."""
+
         self.change_lock = Lock()
         """Held for the duration of a change of the pair, so that changes run one at a time."""
         self.host_gate = WriteGate()
@@ -209,6 +212,7 @@ class Replica:
         Such I/O can still be in flight after its connection has closed.
         """
         self.range_lock = ExtentLock()
+
         self.set_record(record)
         group.add(self)
 
@@ -219,42 +223,47 @@ class Replica:
     def set_record(self, record: PairRecord) -> None:
         """Make ``record`` current and recompute the replica state, without saving, logging or calling hooks."""
         self.record = record
+
         pending = self.saving.pending_epoch  # the bitmap may already be prepared for it
         self.dirty.resize(max(self.size_bytes, record.required_bytes, pending.size_bytes if pending else 0))
         self.dirty.exclude_mismatches(record.mismatches)
         if record.has_sign_of_damage:
             self.hooks.on_damage_suspected()
+
         self.state = record.state
         self.role = record.committed.role_at(self.identity.serial)
         if self.role is not PairRole.P_VOL or self.state is PairState.COPY:
             self.disk_health.clear_fault()
-        self._update_state()
+        self.update_state()
+
         owner = record.committed.owner
         self.owner.set_owner(owner.nexus if owner is not None and owner.serial == self.identity.serial else None)
 
-    def _update_state(self) -> None:
+    def update_state(self) -> None:
         """Recompute the replica's state from the pair record, and cache the booleans that each command tests."""
-        self.current = now = compute_replica_state(
+        self.current = current = compute_replica_state(
             self.record,
             self.identity,
             has_lost_writes=self.disk_health.has_lost_writes,
             has_group_disk_fault=self.group.has_disk_fault,
         )
-        self.watched_disk.set_watched(now.has_auto_failover)
-        self.can_read_locally = now.read is ReadMode.LOCAL
-        self.can_read_by_lease = now.read is ReadMode.LEASE
-        self.is_failover_mirror = now.read in (ReadMode.LEASE, ReadMode.CONFIRM)
+        self.watched_disk.set_watched(current.has_auto_failover)
+
+        self.can_read_locally = current.read is ReadMode.LOCAL
+        self.can_read_by_lease = current.read is ReadMode.LEASE
+        self.is_failover_mirror = current.read in (ReadMode.LEASE, ReadMode.CONFIRM)
         """True in PAIR if the pair has automatic failover, even before its first arbiter is committed."""
-        self.is_failover_ready = now.arbiter is not Arbiter.NONE
-        self.is_mirror_source = now.write is WriteMode.MIRROR
-        self.forwards_writes = now.write is WriteMode.FORWARD and self.is_failover_ready
+        self.is_failover_ready = current.arbiter is not Arbiter.NONE
+        self.is_mirror_source = current.write is WriteMode.MIRROR
+        self.forwards_writes = current.write is WriteMode.FORWARD and self.is_failover_ready
         """True for a failover-ready S-VOL, whose hosts may write on the fast path."""
-        self.is_stable = self.record.prepared is None and now.read is not ReadMode.FETCH
+        self.is_stable = self.record.prepared is None and current.read is not ReadMode.FETCH
         """True if no pair change is in doubt and no data must first be copied from the S-VOL.
 
         Fast-path writes need it.
         """
-        is_writable = self.forwards_writes or now.write in (WriteMode.LOCAL, WriteMode.MIRROR)
+
+        is_writable = self.forwards_writes or current.write in (WriteMode.LOCAL, WriteMode.MIRROR)
         is_usable = not (self.is_quarantined or self.record.is_restoring)
         self.allows_all_access = is_writable and is_usable and not self.identity.is_won_by_claim
         """True if the pair's state lets every host read and write, so that commands skip the access check."""
@@ -265,22 +274,26 @@ class Replica:
         ``fault`` is the cause to log if the record suspends the pair.
         """
         before = self.record
-        wwid = self.wwid
-        size_bytes = self.size_bytes
+        old_wwid = self.wwid
+        old_size_bytes = self.size_bytes
         self.set_record(record)
         self.group.changes.notify()
+
         if self.is_fenced and before.committed.p_serial == self.identity.peer_serial:
             self.disk_health.set_fault()  # a swap has promoted a suspended S-VOL, so hand the P-VOL back
+
         if change := describe_change(before, record, self.identity, fault):
             log.log(logging.WARNING if fault else logging.INFO, "pair %s: %s", self.identity.name, change)
+
         if (before.committed, before.state) != (record.committed, record.state):
             self.hooks.on_changed(self)
         self.hooks.on_access_changed()
-        if self.wwid != wwid:
-            if self._may_miss_hosts(before.committed, wwid):
+
+        if self.wwid != old_wwid:
+            if self._may_miss_hosts(before.committed, old_wwid):
                 self.hooks.on_hosts_unknown()
             self.hooks.on_wwid_changed()
-        if self.size_bytes != size_bytes:
+        if self.size_bytes != old_size_bytes:
             self.hooks.on_resized()
 
     def _may_miss_hosts(self, before: PairEpoch, old_wwid: str) -> bool:
@@ -315,7 +328,7 @@ class Replica:
             uses_leases=settings.uses_leases,
             has_auto_failover=settings.has_auto_failover,
         )
-        self._update_state()
+        self.update_state()
 
     @property
     def is_leaving_group(self) -> bool:
@@ -335,7 +348,7 @@ class Replica:
     def move_to(self, group: "ConsistencyGroup") -> None:
         """Enter ``group``, after the previous group has removed the replica."""
         self.group = group
-        self._update_state()
+        self.update_state()
         group.add(self)
 
     def detach(self, group: "ConsistencyGroup") -> None:

@@ -106,6 +106,7 @@ class ReplicaGroup(dict[str, Replica]):
         self.now = now
         self.sites = SiteNames()
         """The names of both sites, which all replicas share."""
+
         self.tiebreak: Tiebreaker | None = None
         """The group's tiebreak, once its failover tasks have started."""
         self.images: GroupImages | None = None
@@ -114,6 +115,7 @@ class ReplicaGroup(dict[str, Replica]):
         """Returns whether a failover would succeed now (``target.replication.failover.monitor``)."""
         self.on_saved: Callable[[], None] | None = None
         """Called after changed records have been applied."""
+
         self.changes = ChangeSignal()
         """Notified after a change of a record, of a pair's connection, or of the set of replicas."""
         self.is_partitioned = False
@@ -195,13 +197,18 @@ class ReplicaGroup(dict[str, Replica]):
             replicas = {pair: replica for pair, replica in self.items() if pair in pairs}
             for replica in replicas.values():
                 await stack.enter_async_context(replica.saving.lock)
+
+            # Compute the change under the locks, so that it builds on every earlier save.
             before = {pair: replica.record for pair, replica in replicas.items()}
             records = {}
             for pair, record in change(before).items():
                 replica = replicas[pair]
                 record = replace(record, withdrawn=tuple(replica.saving.withdrawn_claims))
+
+                # Skip a record only if both memory and the store have it. They differ after a failed save.
                 if not record == before[pair] == replica.saving.last_record:
                     records[pair] = record
+
             if records:
                 await self._save(replicas, records, must_be_durable, faults or {})
             return records
@@ -209,8 +216,10 @@ class ReplicaGroup(dict[str, Replica]):
     async def _save(
         self, replicas: Mapping[str, Replica], records: RecordsByPair, must_be_durable: bool, faults: Mapping[str, str]
     ) -> None:
+        """Store ``records`` in one transaction, then make them current. The caller holds the save locks."""
         for pair, record in records.items():
             replicas[pair].saving.on_save_started(record)
+
         try:
             if any(replicas[pair].saving.is_retired for pair in records):
                 raise MediumFailure("pair state not saved: a configuration reload has replaced the pair")
@@ -220,6 +229,8 @@ class ReplicaGroup(dict[str, Replica]):
                 replicas[pair].saving.on_save_failed()
             if must_be_durable:
                 raise
+
+            # The retry of a record that is already in memory is no new error.
             has_changed = any(record != replicas[pair].record for pair, record in records.items())
             log.log(
                 logging.ERROR if has_changed else logging.DEBUG,
@@ -227,6 +238,7 @@ class ReplicaGroup(dict[str, Replica]):
                 ", ".join(records),
                 error,
             )
+
         for pair, record in records.items():  # no await, so that no task sees a partial update
             replicas[pair].apply_record(record, faults.get(pair, ""))
         if self.on_saved is not None:
@@ -350,11 +362,13 @@ class ReplicaGroup(dict[str, Replica]):
         """
         if faulty.role is PairRole.SMPL:
             return
+
         others_need_tiebreak = not (faulty.is_failover_ready or faulty.is_joining) and any(
             replica.is_failover_ready and replica.is_mirror_source for replica in self.values()
         )
         if self.tiebreak is not None and faulty.is_mirror_source and others_need_tiebreak:
             self.tiebreak.start(reason)
+
         name = faulty.identity.name
         epoch = faulty.record.committed.epoch
         replicas = dict(self)  # a pair may leave the group while the save waits
@@ -362,15 +376,18 @@ class ReplicaGroup(dict[str, Replica]):
         def suspended(records: RecordsByPair) -> RecordsByPair:
             own = records[name]
             if own.committed.epoch != epoch or own.state not in MIRRORED_STATES:
-                return {}
-            alone = faulty.role is not PairRole.P_VOL or faulty.is_joining
+                return {}  # the fault is obsolete, because the pair has changed while the save waited
+
+            if faulty.role is not PairRole.P_VOL or faulty.is_joining:
+                affected = {pair: record for pair, record in records.items() if record is own}
+            else:
+                affected = {pair: record for pair, record in records.items() if replicas[pair].role is PairRole.P_VOL}
+
             now = self.now()
             return {
                 pair: suspend_record(record, now)
-                for pair, record in records.items()
-                if record.state in MIRRORED_STATES
-                and (record is own if alone else replicas[pair].role is PairRole.P_VOL)
-                if is_failover_ready(own) or not is_failover_ready(record)
+                for pair, record in affected.items()
+                if record.state in MIRRORED_STATES and (is_failover_ready(own) or not is_failover_ready(record))
             }
 
         faults = dict.fromkeys(self, f"pair {name} in the same consistency group failed: {reason}") | {name: reason}
@@ -379,6 +396,7 @@ class ReplicaGroup(dict[str, Replica]):
     async def _save_suspension(
         self, change: Callable[[RecordsByPair], RecordsByPair], faults: Mapping[str, str], *, must_be_durable: bool
     ) -> None:
+        """Save ``change``, and notify the control plane of each pair that it has suspended."""
         # A pair whose creation is being saved will be mirroring by the time that this save has its locks.
         paired = [
             pair for pair, each in self.items() if each.role is not PairRole.SMPL or not each.has_nothing_prepared

@@ -71,6 +71,7 @@ class CleanFlag:
 
         Raises VolumeError only if the flush fails.
         """
+        # The flush covers every write only if none is in flight from its start to its end: one quiet period.
         is_due = self._saves_left and record.state is PairState.PAIR and not (self.may_be_set and record.is_clean)
         period = self._current_quiet_period() if is_due else None
         await flush_disk()
@@ -107,12 +108,14 @@ class SaveState:
         """
         self.pending_epoch: PairEpoch | None = None
         """The epoch that is currently being saved as prepared or as committed."""
+
         self.withdrawn_claims = dict.fromkeys(record.withdrawn)
         """The nexuses that have withdrawn their claim to own the quorum volume, oldest first.
 
         They must not remain the owner even if the claim commits later. The list is included in every save of the
         record.
         """
+
         self.is_retired = False
         """True once a reload has replaced the replica. All later saves fail."""
         self.clean = CleanFlag(record, save)

@@ -59,8 +59,13 @@ class Throttle:
         """
         if not self.bytes_per_second:
             return True
+
+        # A request may overdraw the bucket, so it can have any size. The next request waits until that debt is paid.
         async with self._lock:
-            while (rate := self.bytes_per_second) and (debt := self._refill_and_get_debt(rate)) >= 1:
+            while rate := self.bytes_per_second:  # the limit may change during the sleep
+                debt = self._refill_and_get_debt(rate)
+                if debt < 1:
+                    break
                 if not wanted():
                     return False
                 await self.sleep(min(debt / rate, MAX_SLEEP_SECONDS))

@@ -68,15 +68,19 @@ class UnreadableBlocks:
                 self._add(start, end, error)
                 return [start]
         else:
-            self._run.clear()
+            self._run.clear()  # only consecutive failures count as a failed disk
             self.forget(start, end)
             return []
+
+        # Part of the range is unreadable. Retry in smaller pieces, so that only the bad blocks are skipped.
         step = REGION_BYTES if length > REGION_BYTES else SKIP_BYTES
-        return [
-            each for at in range(start, end, step) for each in await self.copy_readable(at, min(step, end - at), copy)
-        ]
+        skipped = []
+        for offset in range(start, end, step):
+            skipped += await self.copy_readable(offset, min(step, end - offset), copy)
+        return skipped
 
     def _add(self, start: int, end: int, error: SourceUnreadable) -> None:
+        """List an unreadable block, and log the first. Raises MediumFailure after too many in a row."""
         if not self.extents:
             log.error(
                 "pair %s: the copy source cannot read the block at byte %d: %s; the copy skips such blocks, and the"
@@ -85,6 +89,7 @@ class UnreadableBlocks:
                 start,
                 error,
             )
+
         self.extents = merge_extents([*self.extents, (start, end)])[:MAX_EXTENTS]
         self._run.add(start)
         if len(self._run) >= self._max_run:
