@@ -226,7 +226,9 @@ def check_witness(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
             found.setdefault((kind, text, detail), {})[site.name] = since
     link = sites[0].link
     order = f", after {link.peer_name} has returned or been replaced" if link is not None and not link.is_up else ""
-    replace_witness = Fix(f"If the witness is lost for good{order}", "pairvol witness set TOKEN")
+    has_witness = any(site.witness.is_configured for site in sites)
+    condition = "If the witness is lost for good" if has_witness else "If you have started a witness at a third site"
+    set_witness = Fix(f"{condition}{order}", "pairvol witness set TOKEN")
     level = Level.AT_RISK if any(site.witness.is_needed for site in sites) else Level.HEALTHY
     if informed := [site for site in sites if site.witness.false_key]:
         yield _report_false_record(informed[0])
@@ -240,7 +242,7 @@ def check_witness(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
             min(filter(None, times.values()), default=None),
             level,
             site=only_at,
-            fixes=(replace_witness,) if kind is Kind.WITNESS_UNUSABLE and not only_at else (),
+            fixes=(set_witness,) if kind is Kind.WITNESS_UNUSABLE and not only_at else (),
         )
 
 

@@ -260,8 +260,14 @@ def test_split_brain_has_the_only_resync_commands_of_its_group() -> None:
     ]
 
 
+def test_witness_that_was_never_set_up_is_not_called_lost() -> None:
+    missing = WitnessFacts(is_needed=True, reason="the configuration has no [witness]")
+    health = evaluate(replace(PARIS, witness=missing), replace(BERLIN, witness=missing))
+    assert "  If you have started a witness at a third site: pairvol witness set TOKEN" in format_health(health)
+
+
 def test_witness_is_replaced_after_the_lost_peer() -> None:
-    paris = replace(CUT_OFF, witness=WitnessFacts(is_needed=True, reason="Connection refused"))
+    paris = replace(CUT_OFF, witness=WitnessFacts(is_needed=True, reason="Connection refused", is_configured=True))
     fix = "  If the witness is lost for good, after berlin has returned or been replaced: pairvol witness set TOKEN"
     assert fix in format_health(evaluate(paris, None, SUSPENDED))
 
