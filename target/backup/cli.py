@@ -190,6 +190,7 @@ def _format_expected(result: ScheduleResult) -> str:
 
 
 def _format_list(result: BackupList) -> Iterator[Block]:
+    """Yield the table of recovery points, then the state of each backup, and then the vaults that did not reply."""
     heading = ("NAME", "RECOVERY POINT (UTC)", "AGE", "SENT", "FROM", "VAULT", "VOLUMES", "KEPT", "STATE")
     rows = []
     for each in result.points:
@@ -199,6 +200,7 @@ def _format_list(result: BackupList) -> Iterator[Block]:
         state += f"; lacks {','.join(each.provenance.lacks)}" if each.provenance.lacks else ""
         styled = Styled(state, BAD if each.problem else WARNING if each.provenance.lacks else GOOD)
         rows.append((each.name, each.point, *figures, each.site, each.vault, volumes, _format_kept(each), styled))
+
     if result.points:
         yield Table(heading, rows, details=("VOLUMES", "KEPT"))
         if result.is_summary:
@@ -207,6 +209,8 @@ def _format_list(result: BackupList) -> Iterator[Block]:
             )
     elif not result.errors:
         yield "no recovery points" + (" yet" if result.schedules else "; see pairvol backup add --help")
+
+    # An unreachable vault also fails its backups. Print that error only once.
     schedules = (replace(each, problem="") if each.problem in result.errors else each for each in result.schedules)
     yield from (Paragraph(f"{each.name}: ", each.describe()) for each in schedules)
     yield from (Paragraph(Styled("not listed: ", WARNING), error) for error in result.errors)
@@ -233,6 +237,7 @@ def _format_volumes(result: BackupRestoreResult) -> str:
 
 
 def _format_added(result: BackupRestoreResult, point: str) -> str:
+    """Describe the new volumes with the data of ``point``, and the commands that put them into service."""
     options = " ".join(f"--volume {each.name}" for each in result.added)
     lines = [f"{point} {'is promoted, and served' if result.is_promotion else 'restored'} as local volumes:"]
     for volume in result.added:
@@ -243,6 +248,7 @@ def _format_added(result: BackupRestoreResult, point: str) -> str:
         f"Give them to a host with: pairvol host add HOST {options}",
         "If you keep them, replicate them with:",
     ]
+
     if not result.has_second_site:
         lines.append("  pairvol site token  # prints the command that joins a second site")
         lines.append("  pairvol witness set WITNESS_TOKEN")

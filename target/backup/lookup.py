@@ -26,9 +26,11 @@ def explain_no_backup(context: Context, name: str, missing: str, fix: str) -> Us
     """Return the error that ``name`` has no ``missing`` object, or else that it is backed up with its group."""
     service = get_backups(context).vault_service
     points = {} if service is None else service.vault.list_points()
-    volumes = {group: [shape.name for shape in each[-1].volumes] for group, each in points.items()}
+    volumes = {backup: [shape.name for shape in received[-1].volumes] for backup, received in points.items()}
     for group in context.catalog.version.catalog.backups:
         volumes[group] = [each.name for each in find_served(context.array, group)]
+
+    # Suggest the backup that the operator may mean: another source's, the group's, or those of its volumes.
     if others := [each for each in points if each.startswith(f"{name}@")]:
         return UserError(f"the first source has no backup {name}", fix=f"give {' or '.join(others[:3])} instead")
     for group, names in volumes.items():
@@ -52,17 +54,21 @@ def connect(context: Context, name: str | None, token: str | None) -> list[Abstr
         if not context.is_administrator:  # the token makes the array connect to any address
             raise UserError("--vault needs an administrator", fix="omit it", code=ErrorCode.FORBIDDEN)
         return [VaultClient(VaultToken.decode(token))]
+
     backups = context.catalog.version.catalog.backups
     service = get_backups(context).vault_service
-    sites = {each.token: each.vault for key, each in backups.items() if name not in backups or key == name}
-    own = (
-        [] if service is None or name in backups or not _is_own_administrator(context) else [nullcontext(service.vault)]
-    )
+    candidates = [backups[name]] if name in backups else backups.values()
+    sites = {backup.token: backup.vault for backup in candidates}
+    own: list[AbstractContextManager[VaultAccess]] = []
+    if service is not None and name not in backups and _is_own_administrator(context):
+        own.append(nullcontext(service.vault))
     if name is not None and not (own or sites):
         raise UserError(
             f"there is no backup of {name}",
             fix=f"add one with pairvol backup add {name} TOKEN, or name the vault of an earlier one with --vault TOKEN",
         )
+
+    # An array that backs up to its own vault must not list it twice.
     others = {token: site for token, site in sites.items() if not (own and is_own_vault(context, token))}
     return [*own, *(VaultClient(VaultToken.decode(token), site) for token, site in others.items())]
 

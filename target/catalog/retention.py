@@ -106,16 +106,19 @@ class Retention(Stored, frozen=True):
     def _list_reasons(
         self, times: Sequence[float], steady: Sequence[float], every_seconds: int
     ) -> Iterator[tuple[int, Reason]]:
+        """Yield an index and a reason for each item that each rule keeps. The newest item always has one."""
         indexes = range(len(times))
         for index in indexes[-max(self.last, 1) :]:
             text = f"one of the last {self.last}" if self.last > 1 else "the newest"
             yield index, Reason(text, times[index] + max(self.last, 1) * every_seconds)
+
         if age := self.min_age_seconds:
             now = find_confirmed_time(steady)
             young = [index for index in indexes if steady[index] > now - age]
             spread = _list_firsts(times, young, max(1, age // YOUNG_SLOTS))[-2 * YOUNG_SLOTS :]
             for index in (*young[:MAX_YOUNG], *spread):
                 yield index, Reason(f"younger than {format_interval(age)}", steady[index] + age)
+
         for period, count in self._list_periods():
             for index in _list_firsts(times, indexes, period.length_seconds)[-count:]:
                 until = times[index] + count * max(period.length_seconds, every_seconds)
@@ -182,11 +185,14 @@ def parse_retention(text: str, option: str) -> Retention:
         if part.startswith(_MIN_AGE_PREFIX):
             rule["min_age_seconds"] = parse_interval(part.removeprefix(_MIN_AGE_PREFIX), f"{option} all:")
         elif match and (not match[2] or match[2] in _PERIODS):
-            rule[_PERIODS[match[2]].field if match[2] else "last"] = int(match[1])
+            count_text, unit = match.groups()
+            rule[_PERIODS[unit].field if unit else "last"] = int(count_text)
         if not rule or rule.keys() & fields.keys():
             raise UserError(f"{option} {text[:40]}: {part[:20]!r} is not a rule, or repeats one", fix=_EXAMPLE)
         fields |= rule
-    if (count := sum(fields.values()) - fields.get("min_age_seconds", 0)) > MAX_RETAINED_SNAPSHOTS:
+
+    count = sum(fields.values()) - fields.get("min_age_seconds", 0)
+    if count > MAX_RETAINED_SNAPSHOTS:
         raise UserError(
             f"{option} {text} keeps {count}, and the limit is {MAX_RETAINED_SNAPSHOTS}",
             fix="use longer periods for the older ones, as in 48h,30d,12w",

@@ -80,6 +80,9 @@ class BackedVolume(CopyOnWrite):
         self._is_stopped = False
         self._cached = store if isinstance(store, CachedVolume) else None
         self.flush = store.flush
+
+        # Callers detect the optional interfaces with isinstance, so offer exactly those of the store. A method `_NAME`
+        # of this class takes the place of the store's `NAME`.
         for interface, methods in (
             (DirectVolume, ("read_now", "file_range_now", "write_now")),
             (VectoredVolume, ("readv_now",)),

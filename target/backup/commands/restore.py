@@ -30,6 +30,7 @@ async def restore_backup(context: Context, request: BackupRestoreRequest) -> Bac
     check_options(context, request)
     if request.abort:
         return await abort_in_place(context, request)
+
     connections = connect(context, check_backup_name(request.name), request.token)
     destinations = [(name, each.vault) for name, each in context.catalog.version.catalog.backups.items()]
     with ExitStack() as stack:
@@ -44,26 +45,35 @@ async def restore_backup(context: Context, request: BackupRestoreRequest) -> Bac
 async def _restore(
     context: Context, vault: VaultAccess, point: RecoveryPoint, request: BackupRestoreRequest
 ) -> BackupRestoreResult:
+    """Restore the volumes of ``point`` that exist in place, and add the missing ones.
+
+    If an earlier command is still adding them, ``join_restore`` waits for that instead.
+    """
     existing = _list_existing(context, point, request)
     missing = [each.name for each in point.volumes if each.name not in existing]
     if not missing:
         return await restore_in_place(context, vault, point, request)
     if not existing:
         return await join_restore(context, vault, point, request) or await _add(context, vault, point, request)
+
+    # There are both kinds. The operator confirms one plan for both, before either changes anything.
     roll_back = partial(
         restore_in_place, vault=vault, point=select_volumes(point, existing), request=replace(request, directory=None)
     )
     rollback_plan = await context.preview(roll_back)
     if existing != _list_existing(context, point, request):  # an earlier command has completed its new volumes
         return await _restore(context, vault, point, request)
+
     if added := await join_restore(context, vault, select_volumes(point, missing), request, rollback_plan):
         in_place = await roll_back(context)
     else:
         new = await plan_new_volumes(context, vault, select_volumes(point, missing), request, PointUse.COPY)
         await context.present(new.plan + rollback_plan)
+        # The new volumes stay hidden until the others have the data of the same point.
         async with adding_volumes(context, vault, new) as complete:
             in_place = await roll_back(context)
             added = await complete()
+
     damaged = in_place.point.damaged | added.point.damaged
     problem = added.point.problem or in_place.point.problem
     return replace(added, point=replace(point, damaged=damaged, problem=problem), restored=in_place.restored)

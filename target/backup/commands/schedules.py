@@ -56,10 +56,12 @@ async def add_backup(context: Context, request: BackupAddRequest) -> ScheduleRes
     """Start to back up a volume or group, or change the settings of its backup."""
     name = check_name(request.name, "NAME")
     backups = context.catalog.version.catalog.backups
-    backup = _parse_backup(context, request, backups.get(name))
     old = backups.get(name)
+    backup = _parse_backup(context, request, old)
     members = check_can_schedule(context, name, backups, context.catalog.version.catalog.with_backup(name, backup))
     volumes = ", ".join(describe_source(each).name for each in members)
+
+    # Test a given token, and find out what the backup would displace at that vault.
     token = VaultToken.decode(backup.token)
     losses: list[Loss] = []
     if request.token is not None:
@@ -69,9 +71,12 @@ async def add_backup(context: Context, request: BackupAddRequest) -> ScheduleRes
         if is_own_vault(context, backup.token):
             text = f"{context.site} is its own vault, so {name} and its backups are lost together"
             losses.append(Loss(LossKind.REDUNDANCY, name, text))
-        if inventory.last_site and (old is None or VaultToken.decode(old.token).fingerprint != token.fingerprint):
+        is_new_vault = old is None or VaultToken.decode(old.token).fingerprint != token.fingerprint
+        if inventory.last_site and is_new_vault:
             text = f"the recovery points of an earlier {name} from {inventory.last_site} expire as new ones arrive"
             losses.append(Loss(LossKind.SNAPSHOTS, name, text))
+
+    # Check again under the locks, because the catalog may have changed meanwhile.
     async with changing_catalog(context, needs_peer=False) as change:
         check_can_schedule(context, name, change.catalog.backups, change.catalog.with_backup(name, backup))
         entry = name_entry(BACKUP, name)
@@ -82,10 +87,12 @@ async def add_backup(context: Context, request: BackupAddRequest) -> ScheduleRes
         old = change.catalog.backups.get(name)
         if old is not None and request.token is not None:
             losses += _list_replaced_backup(name, old, backup)
+
         backup = keep_site(context, name, backup, old)
         is_unchanged = backup == old and entry not in change.catalog.overridden
         await context.present(Plan() if is_unchanged else Plan((action,), tuple(losses)))
         await change.commit(lambda catalog: catalog.with_backup(name, backup), entry)
+
     result = describe_change(change, ScheduleKind.BACKUP, name)
     if old is not None and backup.every_seconds > old.every_seconds:
         note = f"{backup.vault} warns after the shorter interval, until pairvol backup expect is run there"
@@ -146,10 +153,12 @@ async def remove_backup(context: Context, request: BackupRemoveRequest) -> Sched
             await _stop_expecting(context, name)
         context.scheduler.update()
         return ScheduleResult(name, None)
+
     notes = []
     async with changing_catalog(context, needs_peer=False) as change:
         recovered = [each.name for each in find_served(context.array, name) if each.config.needs_backup]
         if name in change.catalog.backups:
+            # These sites send the backup.
             vault = change.catalog.backups[name].vault
             loss = Loss(LossKind.REDUNDANCY, name, f"later writes to {name} do not reach {vault}")
             job = get_backups(context).list_jobs().get(name)
@@ -158,18 +167,23 @@ async def remove_backup(context: Context, request: BackupRemoveRequest) -> Sched
             await context.present(Plan((f"end the backups of {name}, and keep its recovery points",), (loss,)))
             await change.commit(lambda catalog: catalog.with_backup(name, None), entry)
         elif entry in change.catalog.overridden:
+            # A merge of the two sites' catalogs has ended it, and health reports that as a conflict.
             await context.present(Plan((f"accept that the backups of {name} have ended",)))
             await change.commit(lambda catalog: catalog, entry)
         elif service is not None and name in service.vault.list_points():
+            # This site only receives it.
             await _stop_expecting(context, name)
         elif recovered:
+            # The volumes were restored from a vault, so health expects a new backup of them.
             await context.present(Plan((f"stop warning that {name} has no backup",)))
         elif _lacks_backup(context, name):
             await context.present(Plan())
         else:
             raise explain_no_backup(context, name, "backup", "see pairvol backup list")
+
         for volume in recovered:
             await open_volume(context, volume).clear_needs_backup()
+
     result = describe_change(change, ScheduleKind.BACKUP, name)
     return replace(result, notes=(*result.notes, *notes))
 
@@ -198,9 +212,12 @@ async def run_backup(context: Context, request: BackupRequest) -> RecoveryPoint:
     if context.is_dry_run:  # the transfer would fail without the vault, which both sites must reach
         with job.connect() as vault:
             await vault.call(LIST, ListRequest(job.name))
+
     if job.status.is_active or link is None or link.rpc is None:
         await context.present(await context.run(_plan_run, request))
         return await _wait_for_point(context, job)
+
+    # The connected peer may be the primary site. Its transfer can take any time.
     await context.present(await context.peer.run(_plan_run, request))
     peer = replace(context.peer, timeout_seconds=None)
     line = f"{peer.site} is backing up {job.name}; pairvol health shows the progress"
@@ -257,19 +274,20 @@ async def list_backups(context: Context, request: BackupListRequest) -> BackupLi
     async def list_points(connection: AbstractContextManager[VaultAccess]) -> list[ListedPoint]:
         try:
             with connection as vault:
-                found = await (list_named(vault, name) if name else vault.call(LIST, ListRequest()))
+                inventory = await (list_named(vault, name) if name else vault.call(LIST, ListRequest()))
         except UserError as error:
             errors.append(str(error))
             return []
         return [
-            ListedPoint(**asdict(each), vault=found.site, age_seconds=found.now - each.created_at)
-            for each in found.points
+            ListedPoint(**asdict(point), vault=inventory.site, age_seconds=inventory.now - point.created_at)
+            for point in inventory.points
         ]
 
-    lists = await asyncio.gather(*map(list_points, connect(context, name, request.token)))
+    points_by_vault = await asyncio.gather(*map(list_points, connect(context, name, request.token)))
+    points = tuple(point for listed in points_by_vault for point in listed)
+
     statuses = [each for each in context.scheduler.update() if each.kind is not ScheduleKind.SNAPSHOT]
     statuses = [each for each in statuses if name in (None, each.name)]
-    if name is not None and not (any(lists) or statuses or errors):
+    if name is not None and not (points or statuses or errors):
         raise explain_no_backup(context, name, "recovery point", "omit the name to list all backups")
-    points = tuple(each for points in lists for each in points)
     return BackupList(tuple(statuses), points, tuple(errors), is_summary=name is None)

@@ -35,11 +35,14 @@ async def verify_backups(context: Context, request: BackupListRequest) -> Backup
         backups = [(vault, points) for vault in vaults for points in await _list_backups(vault, request.name)]
         if request.name is not None and not backups:
             raise explain_no_backup(context, request.name, "recovery point", "see pairvol backup list")
+
         actions = (f"read the data of all recovery points of {points[0].name}" for _, points in backups)
         await context.present(Plan(tuple(actions)))
         verified: list[RecoveryPoint] = []
         for vault, points in backups:
             verified += await _verify(context, vault, points)
+
+    # Let health show the result now, and not only after the next refresh.
     jobs = get_backups(context).list_jobs()
     for job in [jobs[name] for name in {each.name for each in verified} if name in jobs]:
         await job.refresh_damage()
@@ -78,8 +81,10 @@ async def delete_points(context: Context, request: DeleteRequest) -> DeleteResul
     if not (points or request.all):
         raise explain_no_backup(context, name, "recovery point", "see pairvol backup list")
     doomed = points if request.point is None else [select_point(points, name, request.point)]
+
     plan = _plan_deletion(vault, name, doomed, is_all=len(doomed) == len(points))
     await context.present(plan if vault.has_data(name) else Plan())
+
     await report_while(context, vault.delete(name, [each.id for each in doomed]), lambda: "freeing the space")
     context.scheduler.update()
     return DeleteResult(name, tuple(each.point for each in doomed), len(vault.list_points().get(name, [])))

@@ -44,11 +44,15 @@ async def change_vault(context: Context, request: VaultRequest) -> VaultResult:
         old = service.settings
         rules = _parse_rules(request, old.rules)
         source, plan = _change_source(request, old)
-        if name in old.sources and source.quota_bytes not in (0, old.sources[name].quota_bytes):
+        has_new_quota = name in old.sources and source.quota_bytes not in (0, old.sources[name].quota_bytes)
+        if has_new_quota:
             plan += _plan_quota(name, old.sources[name], source, await service.sources[name].measure())
         await context.present(_plan_rules(service.vault, rules) + plan)
-        if (new := replace(old, rules=rules, sources=old.sources | {name: source})) != old:
+
+        new = replace(old, rules=rules, sources=old.sources | {name: source})
+        if new != old:
             await service.change(new)
+
     sources = [
         SourceInfo(key, not each.secret, await service.sources[key].measure(), each.quota_bytes)
         for key, each in sorted(new.sources.items())
@@ -91,6 +95,7 @@ def _change_source(request: VaultRequest, settings: VaultSettings) -> tuple[Sour
     name = request.source
     if request.rotate and request.revoke:
         raise UserError("--rotate and --revoke exclude each other", fix="omit one")
+
     plan = Plan()
     if (source := settings.sources.get(name)) is None:
         if request.revoke:
@@ -100,14 +105,12 @@ def _change_source(request: VaultRequest, settings: VaultSettings) -> tuple[Sour
         source = Source().with_new_secret()
         plan = Plan((f"add source {name}",))
     elif request.rotate or (request.revoke and source.secret):
-        loss = Loss(
-            LossKind.REDUNDANCY,
-            name,
-            f"each backup of source {name} stops until pairvol backup add gives it a new token",
-        )
+        text = f"each backup of source {name} stops until pairvol backup add gives it a new token"
+        loss = Loss(LossKind.REDUNDANCY, name, text)
         action = f"{'replace' if request.rotate else 'revoke'} the token of source {name}"
         plan = Plan((action,), (loss,) if source.secret else ())
         source = source.with_new_secret() if request.rotate else replace(source, secret=b"")
+
     if request.quota is not None:
         quota_bytes = 0 if request.quota == "unlimited" else parse_size(request.quota, "--quota")
         if quota_bytes != source.quota_bytes:
@@ -148,6 +151,7 @@ async def hold_point(context: Context, request: PointNameRequest) -> RecoveryPoi
         if point.point not in held and len(held) >= MAX_HOLDS:
             problem = f"{MAX_HOLDS} points of {point.name} are held, which is the limit"
             raise UserError(problem, fix="first run pairvol backup release for one")
+
         plan = Plan() if point.point in held else Plan((f"hold {describe_point(point)}",))
         await context.present(_plan_record(vault, point.name) + plan)
         await vault.change_policy(point.name, lambda policy: policy.with_hold(point))
@@ -162,16 +166,18 @@ async def release_point(context: Context, request: PointNameRequest) -> Recovery
         points = _list_points(context, request.name)
         point = select_point(points, request.name, request.point)
         policy = vault.get_policy(point.name)
+
         is_held = policy.without_holds(point, points) != policy
         effect = "may expire, and latest no longer considers it" if point.unresolved else "may expire"
         loss = Loss(LossKind.SNAPSHOTS, request.name, f"{describe_point(point)} {effect}")
         plan = Plan((f"release {describe_point(point)}",), (loss,)) if is_held else Plan()
         for site in (each.site for each in policy.restores.values() if each.point == point.point):
-            plan += Plan(
-                losses=(Loss(LossKind.DATA, request.name, f"its unfinished restore at {site} fails if it expires"),)
-            )
+            text = f"its unfinished restore at {site} fails if it expires"
+            plan += Plan(losses=(Loss(LossKind.DATA, request.name, text),))
         await context.present(_plan_record(vault, point.name) + plan)
+
         await vault.change_policy(point.name, lambda policy: policy.without_holds(point, points))
+
     context.scheduler.update()
     return vault.describe(point.name, point.id)
 
@@ -182,14 +188,17 @@ async def expect_backups(context: Context, request: ExpectRequest) -> ScheduleRe
     vault = require_vault(context).vault
     name = request.name
     seconds = parse_interval(request.every, "--every")
+
     async with context.this_site():
-        _list_points(context, name)
+        _list_points(context, name)  # raises for an unknown backup
         plan = Plan((f"expect a recovery point of {name} every {format_interval(seconds)}",))
-        if seconds > (old_seconds := vault.find_interval(name)) > 0:
+        old_seconds = vault.find_interval(name)
+        if 0 < old_seconds < seconds:
             text = f"{context.site} no longer warns if {name} misses its interval of {format_interval(old_seconds)}"
             plan += Plan(losses=(Loss(LossKind.REDUNDANCY, name, text),))
         is_unchanged = vault.get_policy(name).expected_seconds == seconds
         await context.present(_plan_record(vault, name) + (Plan() if is_unchanged else plan))
         await vault.change_policy(name, lambda policy: replace(policy, expected_seconds=seconds, retired_after=""))
+
     statuses = (each for each in context.scheduler.update() if (each.kind, each.name) == (ScheduleKind.VAULT, name))
     return ScheduleResult(name, next(statuses, None))

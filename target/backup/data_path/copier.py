@@ -65,6 +65,7 @@ class Copier:
         while run := regions.next_run(run.stop, MAX_SCAN_REGIONS):
             if len(run) >= _MIN_SCAN_REGIONS:
                 planned.subtract(await _release_holes((source, target), run))
+
             turns += 1
             if not turns % _RUNS_PER_TURN:
                 await asyncio.sleep(0)  # scattered writes leave millions of short runs
@@ -98,11 +99,14 @@ class Copier:
             present = await target.hash(batch)
             data = await source.read(batch)
             source.release(_select(batch))
+
+            # A region of zeros has no digest, and data over a hole differs without being hashed.
             pieces = _find_data_regions(batch, data)
             wanted = dict.fromkeys(pieces, _NOT_HASHED)
             if compared := {region: piece for region, piece in pieces.items() if region in present}:
                 async with hashing:
                     wanted |= await offload(partial(_hash_pieces, compared))
+
             if changed := await _clear_and_compare(target, batch, present, wanted):
                 if len(changed) < len(batch):
                     data = b"".join(pieces[region] for region in changed)
@@ -119,7 +123,8 @@ class Copier:
 
         async def run_step(batch: list[int]) -> None:
             length = len(batch) * REGION_BYTES
-            with await self._pacing.begin_step(length, round_trips=_ROUND_TRIPS) if self._pacing else nullcontext():
+            step = await self._pacing.begin_step(length, round_trips=_ROUND_TRIPS) if self._pacing else nullcontext()
+            with step:
                 await work(batch)
             self._speed.add(length, self._throttle.clock())
 

@@ -82,7 +82,10 @@ class _LocalImage(ABC):
             end = first + extent.length_bytes // REGION_BYTES
             if extent.is_mapped or end == first:
                 end = min(max(end, first + _MIN_DATA_REGIONS), stop)
-                runs.append((runs.pop()[0] if runs and runs[-1][1] == first else first, end))
+                extends_last_run = runs and runs[-1][1] == first
+                run_start = runs.pop()[0] if extends_last_run else first
+                runs.append((run_start, end))
+
             step = 16 * (end - first)
             first = end
         return runs
@@ -92,6 +95,7 @@ class _LocalImage(ABC):
         for start, data in (await self._read_runs(regions)).items():
             offsets = range(0, len(data), REGION_BYTES)
             pieces += [(start + each, memoryview(data)[each : each + REGION_BYTES]) for each in offsets]
+
         digests: dict[int, bytes] = {}
         async with self._hashing:
             for first in range(0, len(pieces), _HASHED_PER_TURN):
@@ -139,6 +143,7 @@ class VolumeImage(_LocalImage):
         if data is None:
             await gather_all(self.volume.unmap(*each) for each in ranges)
             return
+
         writes = []
         rest = memoryview(data)
         for offset, length in ranges:
@@ -234,6 +239,8 @@ class SalvagedImage(VaultImage):
         except UserError as error:
             if error.code is not ErrorCode.DAMAGED:
                 raise
+
+        # The error concerns the whole request, so bisect it to find the lost regions.
         if middle := len(regions) // 2:
             return await self.read(regions[:middle]) + await self.read(regions[middle:])
         self.lost.set_each(regions)

@@ -40,6 +40,8 @@ class _DamagedImage(VolumeImage):
         except MediumFailure:
             if len(regions) == 1:
                 return dict.fromkeys(regions, _UNKNOWN_DIGEST)
+
+        # Retry each region alone, so that only the unreadable ones count as different.
         return {region: digest for each in regions for region, digest in (await self.hash([each])).items()}
 
 
@@ -61,15 +63,19 @@ class RestoredImage(_DamagedImage):
     writes: RestoreWrites
 
     async def write(self, regions: list[int], data: bytes | None) -> None:
+        """Write all ``regions`` but the marker's. Raises UnexpectedData if the volume may only be compared."""
         writes = self.writes
         if not writes.is_allowed:
             raise UnexpectedData
+
+        # The marker shows that the volume is half restored, so its region is written last of all.
         if writes.marker_region in regions:
             index = regions.index(writes.marker_region)
             start = index * REGION_BYTES
             writes.kept_back = [data and data[start : start + REGION_BYTES]]
             regions = regions[:index] + regions[index + 1 :]
             data = data and data[:start] + data[start + REGION_BYTES :]
+
         if regions:
             task = asyncio.create_task(super().write(regions, data))
             writes.running.add(task)
@@ -114,9 +120,12 @@ async def measure_point_restore(
     changed = DirtyBitmap.from_ranges(size_bytes, point.damaged.get(name, ()))
     intact = select_all(size_bytes)
     intact.subtract(changed)
+
+    # Run the real copy between images that move no data. It adds the differing regions to `changed`.
     target = _SurveyedImage(size_bytes, volume.volume, is_compared, changed, DirtyBitmap(size_bytes))
     source = _DigestImage(vault, point.name, point.id, name)
     await copier.copy(source, target, await copier.plan(source, target, intact))
+
     ranges = []
     run = range(0)
     while run := changed.next_run(run.stop):

@@ -128,14 +128,16 @@ class Upload:
     async def run(self, now: float) -> RecoveryPoint:
         """Add a recovery point, and return it. ``now`` is the Unix time. Raises UserError or VolumeError."""
         shapes = self.list_volumes()
-        plans: list[_VolumePlan] = []
         bases = filter(None, (self._find_base(volume, shape) for volume, shape in shapes.items()))
         tracked = {each.volume: each.id for each in bases}
         request = BeginRequest(
             self.name, self.site, self.every_seconds, tuple(shapes.values()), tracked, self.provenance
         )
         begun = await self.vault.call(BEGIN, request)
+
+        # The peer must track changes before the snapshot point, or it could not use the new point as its base.
         followed = await self._start_at_peer(begun.id, shapes.values())
+        plans: list[_VolumePlan] = []
 
         def on_snapshot_point() -> None:
             if self.list_volumes() != shapes:
@@ -149,6 +151,8 @@ class Upload:
                 await self.copier.upload(source, target, regions, self.offload)
                 await target.mark_missing(list(source.lost))
             self.snapshots.table.require_state(number, SnapshotState.VALID)
+
+        # The trackers get their new base only after the commit, so a failed transfer forgets no change.
         point = await self.vault.call(COMMIT, PointRequest(self.name, begun.id))
         for plan in plans:
             plan.tracker.on_committed(plan.point)
@@ -180,12 +184,17 @@ class Upload:
         return base if base is not None and base.volume == shape.name else None  # it may have been renamed
 
     def _plan(self, volume: str, shape: VolumeShape, begun: Begun, now: float) -> _VolumePlan:
-        """Set the checkpoint of ``volume``, and select its regions. Call this at the snapshot point."""
+        """Set the checkpoint of ``volume``, and select its regions. Call this at the snapshot point.
+
+        The transfer compares only the regions that either end has changed since the base point. It compares all of them
+        if there is no base, if the vault no longer has it, or if the weekly full comparison is due.
+        """
         tracker = self.snapshots.volumes[volume].start_tracking()
         base = self._find_base(volume, shape)
         at_vault = begun.bases.get(shape.name)
         regions = tracker.checkpoint(begun.id, shape.size_bytes)
         point = TrackedPoint(begun.id, shape.name, shape.size_bytes, now)
+
         cause = None
         if base is None:
             cause = tracker.cause
@@ -198,6 +207,7 @@ class Upload:
             regions.union(DirtyBitmap.decompress(at_vault.overwritten, shape.size_bytes))
         if cause is not None:
             regions.set_all_dirty()
+
         in_flight = None if self.peer is None else self.peer.list_in_flight(shape.name)
         return _VolumePlan(volume, tracker, point, regions, cause, in_flight)
 
@@ -205,6 +215,7 @@ class Upload:
         """Have the peer set its checkpoints. Return the pairs for which it has confirmed the request."""
         if self.peer is None:
             return []
+
         pairs = [each.name for each in shapes if self.peer.list_in_flight(each.name) is not None]
         try:
             if pairs:
@@ -242,13 +253,19 @@ async def download(
     copies = []
     try:
         for volume, target in targets.items():
-            place = vault, point.name, point.id, volume
-            source = SalvagedImage(*place, lost[volume]) if accepts_damage else VaultImage(*place)
-            copies.append((source, target, await copier.plan(source, target, select_all(target.size_bytes))))
+            image_arguments = vault, point.name, point.id, volume
+            source = SalvagedImage(*image_arguments, lost[volume]) if accepts_damage else VaultImage(*image_arguments)
+            regions = await copier.plan(source, target, select_all(target.size_bytes))
+            copies.append((source, target, regions))
+
+        # All copies are planned by now, so the progress has its final total.
         for source, target, regions in copies:
             await copier.copy(source, target, regions)
     except UserError as error:
-        raise explain_damage(point, error.problem) if error.code is ErrorCode.DAMAGED else error from None
+        if error.code is ErrorCode.DAMAGED:
+            raise explain_damage(point, error.problem) from None
+        raise
+
     return with_damage(point, lost)
 
 
@@ -264,6 +281,7 @@ async def verify_points(vault: VaultAccess, points: Sequence[RecoveryPoint], cop
 
     async def verify(request: VerifyRequest, end: int) -> None:
         while request.first < end:
+            # The vault reads a limited amount per request, and returns the region at which to continue.
             reached = max(await vault.call(VERIFY, request), request.first + 1)
             copier.done_bytes += await _count_unverified(vault, request, min(reached, end))
             request = replace(request, first=reached)
@@ -280,11 +298,11 @@ async def _visit_volumes(
     for point in points:
         try:
             for shape in point.volumes:
-                await visit(
-                    VerifyRequest(point.name, point.id, shape.name, 0, verified), count_regions(shape.size_bytes)
-                )
+                request = VerifyRequest(point.name, point.id, shape.name, 0, verified)
+                await visit(request, count_regions(shape.size_bytes))
         except UserError:
-            if any(each.id == point.id for each in (await vault.call(LIST, ListRequest(point.name))).points):
+            inventory = await vault.call(LIST, ListRequest(point.name))
+            if any(each.id == point.id for each in inventory.points):
                 raise
         else:
             verified = point.id

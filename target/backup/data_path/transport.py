@@ -95,6 +95,8 @@ class _Connection:
             on_bytes()
         if length > max_bytes:
             raise ValueError("a frame is too long")
+
+        # Read piece by piece, so that a long frame on a slow link does not look like silence.
         pieces = []
         while length:
             if not (piece := await self._reader.read(length)):
@@ -110,6 +112,8 @@ class _Connection:
         self._write(request)  # without a wait, so that the keepalives are read while a slow link sends it
         number = self._request_count
         self._request_count = self._request_count + 1
+
+        # Replies have no IDs. They arrive in the order of the requests, which is also that of the lock's waiters.
         try:
             async with self._reply_lock:
                 if number != self._reply_count:  # an earlier call has left its reply in the stream
@@ -119,6 +123,7 @@ class _Connection:
         except BaseException:
             self.abort()
             raise
+
         if failure is not None:
             raise UserError(make_printable(failure.problem), fix=make_printable(failure.fix), code=failure.code)
         return _decode(result, kind)
@@ -173,14 +178,20 @@ class VaultClient:
                 slot.connection.abort()
 
     async def call(self, spec: CommandSpec[RequestT, ResultT], request: RequestT) -> ResultT:
-        delays = iter(RETRY_DELAYS_SECONDS if spec.name in [each.name for each in _REPEATABLE] else ())
+        """Execute a request at the vault, and retry a repeatable one after a network error. Raises UserError.
+
+        It times out if the vault sends nothing for ``SILENCE_TIMEOUT_SECONDS``, or else at its deadline. The connection
+        calls ``extend_timeout`` whenever bytes arrive.
+        """
+        is_repeatable = spec.name in [each.name for each in _REPEATABLE]
+        delays = iter(RETRY_DELAYS_SECONDS if is_repeatable else ())
         clock = asyncio.get_running_loop().time
         limit_seconds = LIST_TIMEOUT_SECONDS if spec.name == LIST.name else REQUEST_TIMEOUT_SECONDS
         deadline = clock() + limit_seconds
 
         def extend_timeout(is_queued: bool = False) -> None:
             nonlocal deadline
-            if is_queued:
+            if is_queued:  # the wait for earlier requests of the same connection does not count
                 deadline = clock() + limit_seconds
             if not timeout.expired():
                 timeout.reschedule(min(deadline, clock() + SILENCE_TIMEOUT_SECONDS))
@@ -208,6 +219,7 @@ class VaultClient:
     async def _attempt(
         self, spec: CommandSpec[RequestT, ResultT], request: RequestT, extend_timeout: Callable[[bool], None]
     ) -> ResultT:
+        """Send a request once, on the least busy connection of its pool, which is opened if necessary."""
         pool = self._data_pool if spec.name in (READ.name, WRITE.name) else self._control_pool
         slot = min(pool, key=lambda each: len(each.requests))
         slot.requests.append(extend_timeout)
@@ -215,6 +227,7 @@ class VaultClient:
             async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS), slot.open_lock:
                 if slot.connection is None or slot.connection.is_aborted:
                     slot.connection = await self._open()
+
             clock = asyncio.get_running_loop().time
             sent_at = clock()
             result = await slot.connection.call((spec.name, request), spec.result, slot.extend_timeouts)
@@ -283,6 +296,7 @@ class VaultServer:
             client.admit()
             await connection.send((None, Done()))
             return secret
+
         await connection.send(self._refuse(client.host, "login", error))
         await connection.receive(bytes, 0)  # fails when the client has read the reply, and disconnects
         raise ConnectionAbortedError

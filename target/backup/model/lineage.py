@@ -80,16 +80,22 @@ def shows_rollback(points: Sequence[RecoveryPoint], mark: Mark, identity: str) -
 
 
 def _has_data(point: RecoveryPoint, mark: Mark, here: Sender) -> bool:
+    """Return True if the data at the site ``here`` is known to include that of ``point``."""
     sender = point.provenance.sender
     if point.id == mark.accepted:
         return True
+
+    # This site has sent it, and has its data unless the mark shows a rollback or a new line.
     if sender.identity == here.identity:
         return mark.line == point.provenance.line and mark.number >= point.provenance.number
+
+    # The peer has sent it.
     if sender.peer_identity == here.identity:
         if here.generation < sender.peer_generation:
             return False  # this site was rolled back
         if sender.is_mirrored:
             return True
+
     # After a later connection, this site either has been resynced, or knows that it is stale and changes the WWID.
     return sender.identity == here.peer_identity and here.peer_generation > sender.generation
 
@@ -105,27 +111,36 @@ def continue_line(
 
     ``present.line`` must be unused. ``source_epochs`` has, by volume, epochs that have kept the local replica's data.
     ``serial`` is the local array's.
+
+    There are three cases: the vault has no readable point; this site lacks the data of every line, and starts a new
+    one; or it continues a line.
     """
     newest = next((each for each in reversed(points) if each.volumes), None)
     if newest is None:
         return replace(present, line=mark.line or present.line, number=mark.number + 1), mark
     if (continued := find_continued(points, mark, present.sender)) is None:
         return replace(present, number=mark.number + 1), replace(mark, rejected=newest.id)
+
+    # A new WWID normally starts a new branch. It inherits the old one if the replica had the data of the last
+    # point, and has kept it through a new epoch or the deletion of its pair.
     last = continued.provenance
     first_wwids = {}
     inherited = set()
+    had_all_writes = last.sender.is_mirrored or last.sender.identity == present.sender.identity
     for volume in last.wwids.keys() & present.wwids.keys():
         old = last.wwids[volume]
         new = present.wwids[volume]
         is_renewed = any(derive_wwid(old, epoch, serial) == new for epoch in source_epochs.get(volume, ()))
         is_unpaired = IntactStore(new, old) in mark.intact.values()
-        had_data = (
-            last.sender.is_mirrored or last.sender.identity == present.sender.identity
-        ) and old not in mark.doubted
+        had_data = had_all_writes and old not in mark.doubted
         if new in mark.inherited or ((is_renewed or is_unpaired) and had_data):
             inherited.add(new)
-        if (first := last.first_wwids.get(volume, old)) != new and new in (old, *inherited):
+
+        first = last.first_wwids.get(volume, old)
+        keeps_branch = new == old or new in inherited
+        if keeps_branch and first != new:
             first_wwids[volume] = first
+
     number = max(mark.number, last.number) + 1
     provenance = replace(present, line=last.line, number=number, continues=continued.id, first_wwids=first_wwids)
     provenance = replace(provenance, restored_at=max(last.restored_at, present.restored_at))
@@ -142,12 +157,13 @@ def list_newer(points: Sequence[RecoveryPoint], provenance: Provenance) -> list[
     """Return those of the vault's ``points`` that would be unresolved ends after a transfer with ``provenance``."""
     branches = [_Branches.of(each) for each in points]
     old_ends = {(each.position, each.volume) for each in _find_ends(branches)}
-    positions = {
-        each.position
-        for each in _find_ends([*branches, _Branches(provenance, {})])
-        if each.is_unresolved
-        and ((each.position, each.volume) not in old_ends or each.volume in points[each.position].unresolved)
-    }
+
+    positions = set()
+    for end in _find_ends([*branches, _Branches(provenance, {})]):
+        is_new = (end.position, end.volume) not in old_ends
+        # The vault decides on an existing end, because its administrator may have released it.
+        if end.is_unresolved and (is_new or end.volume in points[end.position].unresolved):
+            positions.add(end.position)
     return [points[each] for each in sorted(positions)]
 
 
@@ -182,10 +198,18 @@ def find_ends(points: Sequence[RecoveryPoint]) -> list[End]:
 
 
 def _find_ends(points: Sequence[_Branches]) -> Iterator[End]:
+    """Yield the last point of each branch of each volume, except for the newest of ``points``.
+
+    Such an end is resolved, and so is no sign of lost data, in these cases:
+
+    - No later point mentions the volume, so it has left the group.
+    - The volume was restored later, with a new WWID or with the same.
+    - The volume has only zeros in that point, or the same data in the next.
+    """
     last_positions: dict[str, int] = {}  # by branch, without ``restored_at``
-    ends: dict[tuple[str, int], int] = {}  # the same with it
-    last_mentions: dict[str, int] = {}  # by volume, like the next one
-    last_restores: dict[str, int] = {}
+    ends: dict[tuple[str, int], int] = {}  # by branch and ``restored_at``
+    last_mentions: dict[str, int] = {}  # by volume
+    last_restores: dict[str, int] = {}  # by volume
     wwids: set[str] = set()
     for position, (provenance, _) in enumerate(points):
         branches = _list_branches(provenance).values()
@@ -196,6 +220,7 @@ def _find_ends(points: Sequence[_Branches]) -> Iterator[End]:
             if wwid not in wwids and is_restored_wwid(wwid):
                 last_restores[volume] = position
         wwids.update(provenance.wwids.values(), provenance.first_wwids.values())
+
     for position in set(ends.values()) - {len(points) - 1}:
         provenance, contents = points[position]
         for volume, branch in _list_branches(provenance).items():
@@ -218,9 +243,14 @@ def choose_latest(points: Sequence[RecoveryPoint]) -> RecoveryPoint:
     ends = [point for point in points if any(each.name in point.unresolved for each in point.volumes)]
     if not ends:
         return points[-1]
-    if ends == [next(filter(_has_any_data, reversed(points)), None)]:
+
+    newest_with_data = next(filter(_has_any_data, reversed(points)), None)
+    if ends == [newest_with_data]:
         return ends[0]
-    candidates = [*ends[-_MAX_NAMED_CANDIDATES:], *([] if points[-1] is ends[-1] else points[-1:])]
+
+    candidates = ends[-_MAX_NAMED_CANDIDATES:]
+    if points[-1] is not ends[-1]:
+        candidates.append(points[-1])
     names = " or ".join(f"{each.point} from {each.site}" for each in candidates)
     raise UserError(
         f"latest is ambiguous, because the history of {points[-1].name} breaks after {ends[-1].point}, as after a new"

@@ -90,12 +90,15 @@ class Policy(Stored, frozen=True):
         """Return the policy with the facts that must outlive some of ``points``, and without obsolete ones."""
         names = {each.point for each in points}
         readable = _list_readable(points)
+
+        # An unreadable point may be the end of any branch, so no entry is dropped while there is one.
         resolved = dict(self.resolved) if len(readable) < len(points) else {}
         for end in find_ends(readable):
             if end.branch in self.resolved:
                 resolved[end.branch] = self.resolved[end.branch]
             elif not end.is_unresolved and end.volume in readable[-1].provenance.wwids:  # else it may return
                 resolved[end.branch] = _find_hold_start(end, readable, _list_steady_times(readable))
+
         return replace(
             self,
             shortest_seconds=self._find_shortest(readable),
@@ -143,22 +146,27 @@ class Policy(Stored, frozen=True):
         intact = [each for each in readable if not each.problem]
         indexes = {each.id: index for index, each in enumerate(points)}
         reasons = [(index, Reason("unreadable", None)) for index, each in enumerate(points) if not each.volumes]
+
+        # If some points are damaged, apply the rules a second time as if those did not exist.
         every_seconds = readable[-1].every_seconds if readable else 0
-        for subset in [readable] if len(intact) == len(readable) else [readable, intact]:
+        subsets = [readable] if len(intact) == len(readable) else [readable, intact]
+        for subset in subsets:
             steady = _list_steady_times(subset)
             retained = rules.keep.select([each.created_at for each in subset], every_seconds, steady).items()
             for position, reason in (*retained, *self._list_holds(subset, steady, rules.hold_seconds)):
                 reasons.append((indexes[subset[position].id], reason))
-        unresolved: dict[str, tuple[str, ...]] = {}
+
+        unresolved: dict[str, tuple[str, ...]] = {}  # the volumes whose history breaks after a point, by its ID
         for end in filter(self._is_unresolved, find_ends(readable)):
-            key = readable[end.position].id
-            unresolved[key] = *unresolved.get(key, ()), end.volume
+            point_id = readable[end.position].id
+            unresolved[point_id] = (*unresolved.get(point_id, ()), end.volume)
+
         longest = choose_longest(reasons)
-        return [
-            replace(each, kept=text, kept_until=until, unresolved=unresolved.get(each.id, ()))
-            for index, each in enumerate(points)
-            for text, until in [longest.get(index, Reason("", None))]
-        ]
+        explained = []
+        for index, point in enumerate(points):
+            text, until = longest.get(index, Reason("", None))
+            explained.append(replace(point, kept=text, kept_until=until, unresolved=unresolved.get(point.id, ())))
+        return explained
 
     def _is_unresolved(self, end: End) -> bool:
         return end.is_unresolved and end.branch not in self.resolved
@@ -166,10 +174,15 @@ class Policy(Stored, frozen=True):
     def _list_holds(
         self, points: Sequence[RecoveryPoint], steady: Sequence[float], hold_seconds: int
     ) -> Iterator[tuple[int, Reason]]:
+        """Yield the index and the reason of each hold on ``points`` that is in force.
+
+        ``steady`` has the times of the points without jumps of the clock.
+        """
         manual = {}
         unresolved = {}
         resolved = {}
         restored = {}
+
         restores = {each.point: each for each in self.restores.values()}  # the latest of each point
         for position, point in enumerate(points):
             if restore := restores.get(point.point):
@@ -178,6 +191,9 @@ class Policy(Stored, frozen=True):
                 yield position, Reason("held by the administrator", None)
             if point.provenance.is_manual and point.point not in self.released:
                 manual[position] = Reason("held as a manual point", steady[position] + hold_seconds)
+
+        # The last point of a branch is held until its break is resolved, and then for `hold_seconds`. It is
+        # not if it has only zeros, or if the administrator has released it (`since` is 0).
         for end in find_ends(points):
             since = self.resolved.get(end.branch, _find_hold_start(end, points, steady))
             if self._is_unresolved(end):
@@ -188,9 +204,11 @@ class Policy(Stored, frozen=True):
                     f"held as the last point before {end.volume} was restored, replaced or removed",
                     steady[end.position] + delay_seconds + hold_seconds,
                 )
+
+        # A source can cause these four kinds, so each is limited. The oldest win, so a flood displaces none.
         now = find_confirmed_time(steady) if points else 0
         for holds in (manual, unresolved, resolved, restored):
-            in_force = [each for each in holds.items() if each[1].until is None or each[1].until > now]
+            in_force = [(index, hold) for index, hold in holds.items() if hold.until is None or hold.until > now]
             yield from in_force[:MAX_HOLDS]
 
 

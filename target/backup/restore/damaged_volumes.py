@@ -80,6 +80,8 @@ async def plan_repair(context: Context, volumes: Sequence[VolumeConfig], request
     names = [each.name for each in volumes]
     repair = Repair()
     _check_groups_can_open(array, names)
+
+    # Find the reason why each volume needs a new store, if it does.
     problems = {each.name: await _find_store_problem(array, each, request) for each in volumes}
     if request.file is not None and len(volumes) == 1:
         problems[names[0]] = problems[names[0]] or "--file replaces it"
@@ -87,6 +89,7 @@ async def plan_repair(context: Context, volumes: Sequence[VolumeConfig], request
         raise UserError(
             "--file is the store of one volume", fix="restore one volume at a time, or give --directory instead"
         )
+
     for volume in volumes:
         if problems[volume.name]:
             await _plan_new_store(context, volume, problems[volume.name], request, repair)
@@ -94,6 +97,8 @@ async def plan_repair(context: Context, volumes: Sequence[VolumeConfig], request
             repair.plan += Plan(losses=tuple(list_snapshot_losses(cause.error.records, context.site)))
         if volume.name not in repair.stores and _has_lost_writes(array, volume.name):
             repair.rewritten.append(volume.name)
+
+    # Replicas that cannot be restored as they are need a takeover, which is safe only without the peer.
     members = [array.volumes.groups.members[name] for name in names]
     replicas = [each for each in members if _is_replica(array, each)]
     failed = {*repair.stores, *repair.rewritten, *(each for each in names if each not in array.volumes)}
@@ -161,6 +166,15 @@ async def _is_readable(volume: ServedVolume) -> bool:
 async def _plan_new_store(
     context: Context, volume: VolumeConfig, problem: str, request: BackupRestoreRequest, repair: Repair
 ) -> None:
+    """Add a new store for ``volume`` to ``repair``, because its present one has ``problem``. Raises UserError.
+
+    The store is the first of these that applies:
+
+    - The old one, if it was only emptied and no option names another.
+    - The old path, for a volume of a hand-written configuration.
+    - That of ``--file``.
+    - A new one in ``--directory``, or in the site's default store.
+    """
     array = context.array
     name = volume.name
     site_volume = open_volume(context, name)
@@ -169,6 +183,7 @@ async def _plan_new_store(
     cause = _find_cause(array, name)
     found = cause.error.found if cause is not None and isinstance(cause.error, StoreRefused) else None
     is_emptied = found is not None and found.verdict is StoreVerdict.EMPTY and found.store_id
+
     if is_emptied and old is not None and request.file is None and request.directory is None:
         store = old  # it is the volume's own, and has nothing to lose
     elif not volume.is_managed:  # only its operator may give it another path
@@ -181,12 +196,14 @@ async def _plan_new_store(
     else:
         place = context.record.default_store if request.directory is None else DefaultStore(request.directory)
         store = await choose_new_store(site_volume, place, size_bytes)
+
     if store == old and name in array.volumes:
         if await is_store_intact(array.volumes[name].store):
             return
         raise UserError(f"volume {name} still has {store.location} open", fix="give another --file")
     if (owner := site_volume.list_locations().get(store.location, name)) != name:
         raise UserError(f"{store.location} is the file of volume {owner}", fix="choose another file")
+
     losses = list(list_snapshot_losses(array.snapshots.table.list_records(volume=name), context.site))
     if store.file is not None:
         content = await check_new_file(context, volume, Path(store.file), size_bytes)
@@ -195,6 +212,7 @@ async def _plan_new_store(
         losses += list_overwrite_losses(content, store.location)
     if old is not None and old != store:
         losses.append(Loss(LossKind.DATA, name, f"volume {name} no longer uses {old.location}, which stays as it is"))
+
     action = f"put volume {name} into {store.location} (its present store: {problem})"
     repair.plan += Plan((action,), tuple(losses))
     repair.stores[name] = store
@@ -209,6 +227,8 @@ async def bring_online(context: Context, names: Sequence[str], stores: Mapping[s
         cause = _find_cause(array, name)
         is_failed = cause is not None and cause.kind is not CauseKind.GROUP
         old = find_store(volume, site_volume.base)
+
+        # Skip a store to which an earlier attempt has switched.
         if name in stores and (is_failed or stores[name] != old):
             size_bytes = get_size(array, volume)
             error = None if cause is None else cause.error
@@ -222,6 +242,8 @@ async def bring_online(context: Context, names: Sequence[str], stores: Mapping[s
         elif cause is not None and isinstance(cause.error, SnapshotsUnavailable):
             await array.snapshots.table.abandon(cause.error.records, f"abandoned, because {cause.error.problem}")
             await context.reloader.reapply()
+
+    # Check only at the end, because a volume stays offline until the rest of its group is back.
     for name in names:
         if (cause := _find_cause(array, name)) is not None:
             raise cause.error.within(f"volume {name} stays offline")
@@ -274,6 +296,8 @@ async def _check_peer_is_lost(
     site = context.array.config.peer_site_name
     if peer is None:
         return
+
+    # A disconnected peer is lost if the operator confirms that, or if the witness shows it.
     if not peer.link.is_up:
         if not request.takeover and (doubt := await _watch_peer(context, peer)):
             raise UserError(
@@ -281,8 +305,11 @@ async def _check_peer_is_lost(
                 fix=f"restore the link, or make sure that {site} serves no host and add --takeover",
             )
         return
+
     if not await context.peer.run(_has_replicas, request_at_peer):
         return
+
+    # The peer is connected and has replicas, so the takeover is refused. The rest selects the advice.
     volumes = context.array.volumes
     scope = replicas[0].group if replicas[0].group in volumes.groups.by_name else replicas[0].pair
     resync = f"pairvol pair resync {scope} --from {context.site} --wait"
@@ -344,6 +371,7 @@ async def _has_replicas(context: Context, request: _PairsRequest) -> bool:
 
 
 def _plan_takeover(context: Context, replicas: Sequence[Member]) -> Plan:
+    """Plan the forced takeover of ``replicas``, with the other pairs of their group that must follow them."""
     array = context.array
     peer = array.config.peer_site_name
     others = list(_list_followers(array, replicas))
@@ -351,6 +379,8 @@ def _plan_takeover(context: Context, replicas: Sequence[Member]) -> Plan:
     names = list_names(pairs)
     risk = f"{context.site} takes over {names}: if {peer} still serves hosts, both sites accept writes (split brain)"
     losses = [Loss(LossKind.DATA, peer, risk)]
+
+    # The followers are not restored, so hosts get the data that this site has of them.
     for other in others:
         record = array.metadata.load_pair(other.pair)
         serial = array.config.serial
@@ -363,6 +393,7 @@ def _plan_takeover(context: Context, replicas: Sequence[Member]) -> Plan:
         losses.append(
             Loss(LossKind.HOST_DISK, other.pair, f"pair {other.pair} may get a new WWID, and its hosts must rescan")
         )
+
     imaged = (each for each in pairs if array.metadata.load_pair(each).image)
     losses += (Loss(LossKind.SNAPSHOTS, each, f"the resync image of {each} is discarded") for each in imaged)
     return Plan((f"serve {names} at {context.site} without {peer}",), tuple(losses))

@@ -129,11 +129,14 @@ async def restore_in_place(
     else:
         order, plan = await _plan(context, vault, point, volumes, request)
     await context.present(plan.for_group(request.name, names))
+
     if not request.keep_wwid:
         await _presume_forgotten_hosts(context, vault, point, names)
     outcome = RestoreOutcome(context, names, plan)
     source = PointSource(array.volumes, vault, order.point, order.restore)
     pairs = array.restores.find_pairs([] if order.takeover_epochs else names)  # a takeover is not undone
+
+    # After an interruption of this block, the intent completes the restore. The hold keeps the point until then.
     async with (
         returning_pairs(context, pairs, outcome.notes),
         context.intending(resume_in_place, order.subject, order),
@@ -143,6 +146,7 @@ async def restore_in_place(
             await _prepare(context, source, order)
         outcome.restored_bytes = await _run(context, source, order)
         await release_after_restore(vault, point, order.restore.record.id)
+
     outcome.notes += _list_notes(context, order, source)
     return BackupRestoreResult(source.point, restored=outcome.describe(_describe(context, source.point, source)))
 
@@ -161,19 +165,23 @@ async def _presume_forgotten_hosts(
 
 
 async def abort_in_place(context: Context, request: BackupRestoreRequest) -> BackupRestoreResult:
-    """Give up the unfinished restore of the volumes ``request.name``. This needs no vault."""
+    """Give up the unfinished restore of the volumes ``request.name``. This needs no vault. Raises UserError."""
     array = context.array
     names = {each.volume for each in array.volumes.groups.select(request.name)}
     unfinished = (each for each in list_unfinished(array.volumes) if isinstance(each, UnfinishedPoint))
     subject = next((each for each in unfinished if each.record.scope == request.name or names & {*each.volumes}), None)
     if subject is None:
         raise UserError(f"no recovery point of {request.name} is being restored", fix="see pairvol health")
+
     record = subject.record
     plan = plan_abort(context, subject, keeps_wwids=request.keep_wwid)
     await context.present(plan.for_group(request.name, subject.volumes))
+
     outcome = RestoreOutcome(context, subject.volumes, plan, is_aborted=True)
     async with returning_pairs(context, array.restores.find_pairs(subject.volumes), outcome.notes):
         await run_abort(context, subject)
+
+    # Without the vault, only the names of the point are known.
     point = RecoveryPoint(record.scope, record.point, "", context.site, 0, 0, (), "")
     return BackupRestoreResult(point, restored=outcome.describe(_describe(context, point, subject)))
 
@@ -194,6 +202,7 @@ def _describe(context: Context, point: RecoveryPoint, subject: UnfinishedPoint) 
 
 
 def _list_notes(context: Context, order: _Order, source: PointSource) -> list[str]:
+    """Return the side effects of a finished restore: zeroed damage, new stores, a takeover, and the snapshot."""
     restore = order.restore
     peer = context.array.config.peer_site_name
     notes = [loss.text for loss in plan_damage(source.point).losses]
@@ -202,6 +211,7 @@ def _list_notes(context: Context, order: _Order, source: PointSource) -> list[st
         notes.append(
             f"{context.site} has taken over; keep hosts away from {peer}, and see pairvol health if it returns"
         )
+
     records = [each for each in context.array.snapshots.table.list_records() if each.volume in restore.snapshot_volumes]
     if kept := [each for each in records if each.name == restore.snapshot]:
         problem = next((each.problem for each in kept if each.problem), "")
@@ -215,6 +225,7 @@ def _list_notes(context: Context, order: _Order, source: PointSource) -> list[st
 
 
 def _require_volume(context: Context, point: RecoveryPoint, shape: VolumeShape) -> VolumeConfig:
+    """Return the local volume that ``shape`` of ``point`` overwrites. Raises UserError if there is no suitable one."""
     array = context.array
     config = array.config
     label = describe_point(point)
@@ -222,6 +233,8 @@ def _require_volume(context: Context, point: RecoveryPoint, shape: VolumeShape) 
     name = find_volume(context, shape)
     if name is None:
         raise UserError(f"{label} includes volume {shape.name}, which no longer exists", fix=fix)
+
+    # An equal name does not prove that it is the volume that was backed up.
     member = array.volumes.groups.members[name]
     volume = open_volume(context, name).require()
     backup_name = point.name.partition("@")[0]
@@ -230,6 +243,7 @@ def _require_volume(context: Context, point: RecoveryPoint, shape: VolumeShape) 
     backup = context.catalog.version.catalog.backups.get(backup_name)
     if not member.pair and backup is not None and backup.site != config.serial:
         raise UserError(f"{label} belongs to another volume {name}, at {config.peer_site_name}", fix=fix)
+
     if volume.encrypted:
         raise UserError(f"volume {name} is encrypted, and {label} is not", fix=fix)
     if config.is_shared_image(volume):  # another gateway would serve it half restored
@@ -248,6 +262,8 @@ async def _find_continuation(
     order = context.find_intent(resume_in_place, _name_subject(names))
     if order is None or (order.point.id, order.point.damaged) != (point.id, point.damaged):
         return None
+
+    # A restore that is not running can continue only on the same stores, if they are intact and have its marker.
     source = PointSource(array.volumes, vault, order.point, order.restore)
     can_continue = source.key in array.restores.running
     with suppress(UserError, VolumeError):  # a new plan replaces the store
@@ -266,7 +282,10 @@ async def _plan(
     volumes: Mapping[str, VolumeConfig],
     request: BackupRestoreRequest,
 ) -> tuple[_Order, Plan]:
-    """Plan the restore of ``volumes``, which are by their names in ``point``."""
+    """Plan the restore of ``volumes``, which are by their names in ``point``. This changes no volume.
+
+    Return the order to execute and to store as the intent, and the plan for the operator. Raises UserError.
+    """
     array = context.array
     names = [each.name for each in volumes.values()]
     array.volumes.check_no_operation(each for each in names if each in array.volumes)
@@ -276,9 +295,13 @@ async def _plan(
         raise UserError(
             "--directory applies only to new volumes and lost stores", fix="add --as NAME, or omit the option"
         )
+
+    # Find all damage before anything is overwritten. The operator can accept it only if its ranges are known.
     point = select_volumes(await verify_with_progress(context, vault, point), volumes)
     if point.problem and not point.damaged:
         raise explain_damage(point, point.problem)
+
+    # Measure the changes, and check that the stores which replace lost ones fit.
     sizes: dict[str, RestoreSize] = {}
     space: list[SpaceNeed] = []
     for shape in point.volumes:
@@ -290,19 +313,22 @@ async def _plan(
     if not await context.has_space(space):
         needs = ", ".join(f"{each.format_size()} for {each.path}" for each in space)
         raise UserError(f"not enough space: the command needs {needs}", fix="give another --directory or --file")
-    record = PointRestore(uuid.uuid4().hex, request.name, point.point)
+
+    kept_wwids = None
+    if request.keep_wwid:
+        kept_wwids = {volume.name: array.units[volume.lun].identity.serial for volume in volumes.values()}
     restore = PointOrder(
-        record,
+        PointRestore(uuid.uuid4().hex, request.name, point.point),
         {volume.name: name for name, volume in volumes.items()},
         rewritten=tuple(repair.rewritten),
-        kept_wwids={each.name: array.units[each.lun].identity.serial for each in volumes.values()}
-        if request.keep_wwid
-        else None,
+        kept_wwids=kept_wwids,
         accepts_damage=bool(point.damaged),
     )
     restore, snapshots = await _plan_snapshots(context, restore, sizes, repair, tuple(space))
     pairs = array.restores.find_pairs(names)
     rollback = await plan_rollback(context, describe_point(point), sizes, pairs, keeps_wwids=request.keep_wwid)
+
+    # After an interruption, these epochs show whether the takeover has happened.
     epochs = {name: array.metadata.load_pair(pair).committed.epoch for name, pair in repair.taken_over.items()}
     order = _Order(restore, point, request.token, repair.stores, epochs)
     promotion = await plan_beside_promotion(context, vault, point)
@@ -318,6 +344,7 @@ async def _measure(
         scan = measure_data(VaultImage(vault, point.name, point.id, shape.name), shape.size_bytes)
         data_bytes = await report_while(context, scan, lambda: f"measuring {describe_point(point)}")
         return RestoreSize(changed_bytes=data_bytes, growth_bytes=data_bytes, is_compared=False)
+
     await served.check_responds()
     copier = Copier()
     is_compared = volume.name not in repair.rewritten
@@ -347,9 +374,11 @@ async def _plan_snapshots(
     copies = {each.volume: sizes[each.volume].copied_bytes for each in records}
 
     async def list_needs(copies: Mapping[str, int]) -> tuple[SpaceNeed, ...]:
+        # `copies` has the bytes that copy-before-write preserves for snapshots, by volume.
         needs = {name: size_bytes + copies.get(name, 0) for name, size_bytes in growth.items()}
         return space + await list_space_needs(context, needs, leaves_reserve=bool(copies))
 
+    # First choice: also keep the overwritten data, as a new snapshot of each volume that can have one.
     name = _choose_snapshot_name(array)
     obstacles = {
         each: _find_snapshot_obstacle(array, each, name, repair) for each in sizes if each not in repair.stores
@@ -362,17 +391,21 @@ async def _plan_snapshots(
         restore = replace(restore, snapshot=name, snapshot_volumes=tuple(overwritten))
         plan = Plan((f"keep the present data of {list_names(list(overwritten))} as the snapshot {name}",))
     else:
+        # Second choice: keep only the existing snapshots.
         obstacles |= dict.fromkeys(overwritten, "there is not enough space")
         needs = await list_needs(copies)
+
+    # Last choice: let the existing snapshots be evicted.
     if records and all(map(_is_expendable, records)) and not await context.has_space(needs):
         scopes = list_names(sorted({each.scope for each in records}))
         text = f"the scheduled snapshots of {scopes} are deleted for space, after any older ones in their file system"
         plan += Plan(losses=(Loss(LossKind.SNAPSHOTS, records[0].scope, text),))
         needs = await list_needs({})
+
     unsaved = (
-        Loss(LossKind.DATA, each, f"no snapshot keeps the present data of {each}, because {why}")
-        for each, why in obstacles.items()
-        if why
+        Loss(LossKind.DATA, volume, f"no snapshot keeps the present data of {volume}, because {obstacle}")
+        for volume, obstacle in obstacles.items()
+        if obstacle
     )
     return restore, plan + Plan(losses=tuple(unsaved), space=needs)
 
@@ -414,6 +447,8 @@ async def _prepare(context: Context, source: PointSource, order: _Order) -> None
     is_damaged = order.stores or order.takeover_epochs or order.restore.rewritten
     if not is_damaged and all(each in array.volumes and not array.restores.find(each) for each in names):
         return
+
+    # The hold comes first, so that no host sees an empty store or stale data.
     async with context.this_site():
         with context.job.protected():
             await array.restores.hold(source, may_lapse=order.takeover_epochs.keys())
@@ -429,22 +464,30 @@ async def _run(context: Context, source: PointSource, order: _Order) -> int:
 
 @intent("backup restore in place")
 async def resume_in_place(context: Context, request: _Order) -> None:
-    """Complete a restore for the volumes that have stored it. Those that still need a takeover are left out."""
+    """Complete a restore for the volumes that have stored it. Those that still need a takeover are left out.
+
+    Raises UserError if the rest must wait.
+    """
     array = context.array
     subject = UnfinishedPoint(array.volumes, request.restore.record, list(request.restore.volumes))
     if (running := array.restores.running.get(subject.key)) is not None:  # its command was cancelled
         await report_while(context, running.wait(), lambda: running.progress)
+
+    # Only the command takes over, after its check that the peer is lost. Without that, the restore lapses.
     names = list(subject.list_stored())
-    if untaken := [each for each in names if each in request.takeover_epochs and not _was_taken(array, request, each)]:
+    untaken = [name for name in names if name in request.takeover_epochs and not _was_taken(array, request, name)]
+    if untaken:
         text = "%s: not restored to %s, because the takeover did not happen; see pairvol health"
         log.warning(text, list_names(untaken), subject.label)
         await array.restores.release(untaken)
     names = [each for each in names if each not in untaken]
+
     for other in filter(None, map(array.restores.find, names)):
         if isinstance(other, SnapshotSource):
             raise UserError(f"the restore of {other.label} is replacing it", fix="see pairvol health")
     if names:
         await _resume(context, replace(request, restore=request.restore.select(names)))
+
     with suppress(UserError):  # the backup has been removed
         for connection in connect(context, request.point.name, request.token):
             with connection as vault:
@@ -457,6 +500,7 @@ def _was_taken(array: Array, order: _Order, name: str) -> bool:
 
 
 async def _resume(context: Context, order: _Order) -> None:
+    """Continue an interrupted restore from the first vault that can hold its point. Raises UserError."""
     array = context.array
     point = order.point
     errors = []
@@ -467,9 +511,12 @@ async def _resume(context: Context, order: _Order) -> None:
             except UserError as error:
                 errors.append(error)
                 continue
+
+            # The operator has accepted only the damage that the plan showed.
             held = select_volumes(held, order.restore.volumes.values())
             if any(ranges != point.damaged.get(name) for name, ranges in held.damaged.items()):
                 raise UserError(f"{describe_point(point)} has new damage: {held.problem}", fix="see pairvol health")
+
             source = PointSource(array.volumes, vault, held, order.restore)
             if not source.has_begun:
                 async with context.this_site():
@@ -477,6 +524,7 @@ async def _resume(context: Context, order: _Order) -> None:
                         await bring_online(context, list(source.list_stored()), order.stores)
             if list(source.list_stored()) != list(source.volumes):
                 raise UserError("another command has changed the restore", fix="see pairvol health")
+
             await _run(context, source, order)
             for loss in plan_damage(source.point).losses:
                 log.warning("%s", loss.text)

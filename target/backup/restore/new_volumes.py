@@ -134,12 +134,15 @@ async def plan_new_volumes(
     needs: dict[str, tuple[SpaceNeed, ...]] = {}
     notes: list[str] = []
     newest_id = await _find_newest_id(vault, point) if use is PointUse.BACKING else ""
+
+    # Each volume is first planned as thin. It stays hidden from hosts until it has the point's data.
     for name, shape in shapes.items():
         group = _choose_group(context, point, shape, request.new_name, notes)
         if shape.is_quorum and group not in ("", name) and _has_quorum_disk(context, group, records):
             notes.append(f"volume {name} is in no group, because {group} already has a quorum disk")
             group = ""
         _check_name_is_free(context, name, group)
+
         settings = replace(shape.settings.without_pair(group), is_thin=True)  # until _try_provision finds the space
         store = await _choose_store(context, name, settings, request.directory)
         source = SourcePoint(point.name, point.id, point.point, shape.name, shape.size_bytes, use, restore_id)
@@ -154,9 +157,12 @@ async def plan_new_volumes(
         )
         check_volume(name, records[name])  # its settings come from another machine
         needs[name] = () if source.is_backing else await _list_copy_needs(context, vault, point, shape, store)
+
+    # Only now is the space known that all data needs. Full provisioning gets what is left.
     for name, shape in shapes.items():
         if not shape.is_thin and (reason := await _try_provision(context, name, records, needs)):
             notes.append(f"volume {name} is thin, and not fully provisioned, because {reason}")
+
     plan = Plan(space=tuple(need for each in needs.values() for need in each))
     for name, record in records.items():
         plan += await _plan_volume(context, point, name, record, is_renamed=request.new_name is not None)
@@ -183,6 +189,7 @@ def _choose_group(
         is_alone = shape.group == shape.name and not point.volumes[1:] and shape.group not in groups.by_name
         group = "" if is_alone else shape.group or ""
         is_taken = group in groups.names and group not in groups.by_name
+
     if is_taken:
         notes.append(f"the new volumes are in no group, because {context.site} already has a volume or group {group}")
     return "" if is_taken else group
@@ -231,6 +238,7 @@ async def _try_provision(
         return "a Ceph pool reserves no space"
     if record.source_point is not None and record.source_point.use is PointUse.DRILL:
         return "a drill must not fill the vault"
+
     full = {**needs, name: await list_store_needs(context.array, Path(record.store.file), size_bytes)}
     if not await context.has_space(need for each in full.values() for need in each):
         return f"its file system does not have {format_bytes(size_bytes)} free"
@@ -352,6 +360,7 @@ async def _complete(context: Context, vault: VaultAccess, order: _Order) -> Reco
             for name in _list_volumes(context, order, Pending.RESTORE):  # so that their backups continue the history
                 await context.array.volumes[name].set_wwid(make_restored_wwid(generate_volume_id()))
             await show_restored(_open_hidden(context, order))
+
     await release_after_restore(vault, point, order.restore_id)
     if order.ends_backup:
         await require_vault(context).vault.retire(point.name)
@@ -360,6 +369,7 @@ async def _complete(context: Context, vault: VaultAccess, order: _Order) -> Reco
 
 
 async def _fill_or_give_up(context: Context, vault: VaultAccess, order: _Order) -> RecoveryPoint:
+    """Fill the hidden volumes. After an error, erase them if a retry cannot succeed, or else leave it to the intent."""
     try:
         return await _fill(context, vault, order)
     except (UserError, VolumeError) as error:
@@ -368,6 +378,7 @@ async def _fill_or_give_up(context: Context, vault: VaultAccess, order: _Order) 
         if isinstance(error, SpaceExhausted) or await _is_point_lost(vault, order):
             await _give_up(context, order, failure.problem)
             raise failure from None
+
         names = ", ".join(_list_volumes(context, order, Pending.RESTORE))
         fix = f"the restore continues by itself, and pairvol health shows its state; to give it up, remove {names}"
         raise UserError(failure.problem, fix=fix if names else failure.fix) from None
@@ -404,12 +415,14 @@ class _HiddenImage(VolumeImage):
 
 async def _fill(context: Context, vault: VaultAccess, order: _Order) -> RecoveryPoint:
     """Make the hidden volumes durably equal to the point, and return that with its damage."""
-    if order.token is None:  # the volumes pin the point, but it may have expired before that
+    if order.token is None:  # at the vault itself, the volumes pin the point, but it may have expired before that
         await vault.call(LEASE, PointRequest(order.point.name, order.point.id))
     else:
         hidden = _list_volumes(context, order, Pending.RESTORE)
         is_copy = not any(context.record.volumes[name].needs_backup for name in hidden)
         await hold_for_restore(context, vault, order.point, order.restore_id, is_copy=is_copy)
+
+    # A promoted volume reads from the point, and needs no copy.
     targets: dict[str, _HiddenImage] = {}
     for name, source in _list_volumes(context, order, Pending.RESTORE).items():
         if (served := context.array.volumes.get(name)) is None:
@@ -419,6 +432,7 @@ async def _fill(context: Context, vault: VaultAccess, order: _Order) -> Recovery
     _set_problem(context, order, "")
     if not targets:
         return order.point
+
     point = await download_point(context, vault, order.point, targets, accepts_damage=order.accepts_damage)
     for target in targets.values():
         flush = target.served.flush_and_stamp(should_flush=True)
@@ -467,6 +481,8 @@ async def join_restore(
             f"{context.site} is still restoring {source.describe()} as {', '.join(shapes)}",
             fix=f"give {source.point} to wait for that, or first remove those volumes",
         )
+
+    # Give the stored intent this command's vault and consent. The intent does the work.
     earlier = context.find_intent(resume_restore, _name_subject(point, source.restore_id))
     ends_backup = earlier is not None and earlier.ends_backup
     order = _Order(source.restore_id, point, _find_token(vault), is_damage_accepted(context, point), ends_backup)
@@ -474,12 +490,15 @@ async def join_restore(
     plan = Plan((f"complete the restore of {source.describe()}",)) + plan_damage(point)
     await context.present(plan + (rest or Plan()))
     await context.amend_intent(resume_restore, order.subject, order)
+
     wait = Wait(context)
     while hidden := _list_volumes(context, order, Pending.RESTORE):
         problems = (each.point_problem for name, each in context.array.volumes.items() if name in hidden)
-        if (problem := max(problems, default="its volumes are offline")) and wait.idle_seconds > STUCK_SECONDS:
+        problem = max(problems, default="its volumes are offline")  # "" if none has one
+        if problem and wait.idle_seconds > STUCK_SECONDS:
             raise UserError(f"the restore cannot continue: {problem}", fix="see pairvol health")
         await wait.pause("waiting for the restore; pairvol job list shows its progress", has_advanced=not problem)
+
     if any(name not in context.record.volumes or context.record.volumes[name].pending for name in names):
         raise UserError("the restore was given up", fix="see pairvol events")
     point = await vault.call(LEASE, PointRequest(point.name, point.id))

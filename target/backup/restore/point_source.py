@@ -88,24 +88,33 @@ class PointSource(UnfinishedPoint, RemoteSource):
         return replace(self._order.record, volume_id=self._stored.by_volume.get(name, self._order.record).volume_id)
 
     async def begin(self, mark_changes: Callable[[ListChanges], Awaitable[None]], wwids: Mapping[str, str]) -> None:
+        """Durably store the restore, save the present data as a snapshot if ordered, and mark the volumes."""
+
         async def list_all(name: str) -> list[tuple[int, int]]:
             return [(0, _get_size(self._volumes[name]))]  # the resync compares them, and sends only the differences
 
         order = self._order
         was_stored = bool(self.list_stored())
-        for name in () if was_stored else self.volumes:
-            await _check_writable(self._volumes[name])
+        if not was_stored:
+            for name in self.volumes:
+                await _check_writable(self._volumes[name])
         await mark_changes(list_all)
+
+        # With --keep-wwid, return to any WWID that a takeover or a new store has changed since the plan.
         kept = (order.kept_wwids or {}).items()
         wwids = wwids or {name: wwid for name, wwid in kept if wwid != self._volumes[name].unit.identity.serial}
         records = {name: replace(self._make_record(name), wwid=wwids.get(name, "")) for name in self.volumes}
         await self._stored.save(records)
+
         try:
             await self._take_snapshot()
         except (UserError, VolumeError):
             if not was_stored:  # nothing has changed, so the volumes can serve again
                 await self.end()
             raise
+
+        # A marker in the last block shows that a volume is half restored. It follows the snapshot, which must not have
+        # it. Storing its offset makes `has_begun` true.
         offsets = {name: _get_size(self._volumes[name]) - self._volumes[name].config.block_length for name in records}
         for name, offset_bytes in offsets.items():
             await self._make_marker(offset_bytes).write(self._volumes[name].filter)
@@ -133,6 +142,10 @@ class PointSource(UnfinishedPoint, RemoteSource):
         return Marker(offset_bytes, sha256(f"pairvol restore {self._order.record.id}".encode()).digest())
 
     async def write_back(self, progress: RestoreProgress) -> None:
+        """Copy the differing regions of the point to the volumes, and overwrite their markers last.
+
+        If no volume has its marker, they are either restored already or have other data. They are then only compared.
+        """
         may_write = await self.is_half_restored()
         targets: dict[str, RestoredImage] = {}
         for name, marker in self._list_markers().items():
@@ -142,6 +155,7 @@ class PointSource(UnfinishedPoint, RemoteSource):
             is_compared = name not in self._order.rewritten or not may_write
             writes = RestoreWrites(marker.offset_bytes // REGION_BYTES, may_write)
             targets[self._order.volumes[name]] = RestoredImage(_get_size(volume), volume.filter, is_compared, writes)
+
         try:
             await self._download(targets, progress)
         except UnexpectedData:
@@ -149,6 +163,8 @@ class PointSource(UnfinishedPoint, RemoteSource):
                 "a volume was replaced or written since the restore was interrupted",
                 fix=f"to overwrite it, run pairvol {self.command}",
             ) from None
+
+        # The markers may disappear only when all other data of all volumes is durable.
         await self._flush()
         for target in targets.values():
             await target.write_marker_region()
@@ -169,6 +185,7 @@ class PointSource(UnfinishedPoint, RemoteSource):
         finally:
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
+            # The writes are shielded from that cancellation.
             writes = [write for target in targets.values() for write in target.writes.running]
             await asyncio.gather(*writes, return_exceptions=True)
         self.point = task.result()

@@ -44,12 +44,12 @@ async def _list_parts(vault: VaultAccess, name: str, after: float) -> list[Recov
     parts: list[RecoveryPoint] = []
     for newest in (await vault.call(LIST, ListRequest())).points:
         if newest.name != name and newest.name.partition("@")[2] == source and newest.created_at > after:
-            points = [
-                each for each in (await vault.call(LIST, ListRequest(newest.name))).points if each.created_at > after
-            ]
-            found = [part for each in points if (part := select_volumes(each, [volume])).volumes]
+            inventory = await vault.call(LIST, ListRequest(newest.name))
+            points = [each for each in inventory.points if each.created_at > after]
+            with_volume = [part for each in points if (part := select_volumes(each, [volume])).volumes]
             unreadable = [each for each in points if not each.volumes]  # they may have the volume too
-            parts += found and found + unreadable
+            if with_volume:
+                parts += with_volume + unreadable
     return sorted(parts, key=lambda each: each.created_at)
 
 
@@ -95,11 +95,14 @@ async def find_point(
             listed.append((vault, await list_named(vault, name)))
         except UserError as error:
             errors.append(error)
-    candidates = [FoundPoint(vault, each.site, point) for vault, each in listed for point in each.points]
-    if errors and not any(each.point.point == request.point for each in candidates):
+
+    candidates = [FoundPoint(vault, inventory.site, point) for vault, inventory in listed for point in inventory.points]
+    has_exact_match = any(candidate.point.point == request.point for candidate in candidates)
+    if errors and not has_exact_match:
         raise errors[0]
     if not candidates:
         return None
+
     if request.point == LATEST:
         latest = [FoundPoint(vault, each.site, _choose_latest(each, name)) for vault, each in listed if each.points]
         found = _choose_vault(latest, name, destinations)
@@ -107,7 +110,8 @@ async def find_point(
     else:
         point = select_point([each.point for each in candidates], name, request.point)
         found = next(each for each in candidates if each.point is point)
-    if not found.point.volumes:
+
+    if not found.point.volumes:  # its manifest is unreadable
         raise explain_damage(found.point, found.point.problem)
     return found
 
@@ -155,9 +159,11 @@ def select_point(points: Sequence[RecoveryPoint], name: str, wanted: str) -> Rec
             f"latest is ambiguous, because the history of {name} breaks after {ends[-1].point}",
             fix=f"give a point from pairvol backup list {name}, such as {ends[-1].point} or {points[-1].point}",
         )
+
     wanted = wanted.replace(" ", "T", 1) if wanted[:1].isdigit() else wanted  # as other output shows a time
     found = [points[-1]] if wanted == LATEST else [each for each in points if each.point == wanted]
     found = found or [each for each in points if wanted and each.point.startswith(wanted)]
+
     if len(found) > 1 and len({each.point for each in found}) == 1:
         problem = f"several vaults or backups have a recovery point {found[0].point} of {name}"
         raise UserError(problem, fix="give the name of the backup, and its vault with --vault TOKEN")

@@ -103,6 +103,7 @@ class BackupJob(ScheduledJob[BackupSchedule]):
         self.slots = slots
         self._marks = marks
         self._peer_trackers = peer_trackers
+
         self._copier: Copier | None = None
         self._is_requested = False
         self._newest: RecoveryPoint | None = None
@@ -118,15 +119,21 @@ class BackupJob(ScheduledJob[BackupSchedule]):
         self._marks.set(self.name, observe(self._marks.get(self.name), members))
         for volume in members:
             volume.has_foreign_writes = False
-        if (identities := [(each.wwid, each.unit.is_restoring) for each in members]) != self._identities:
+
+        # A new WWID, or the start or end of a restore, makes the earlier results obsolete.
+        identities = [(volume.wwid, volume.unit.is_restoring) for volume in members]
+        if identities != self._identities:
             self._identities = identities
             self._error = None  # like the comparison, it concerns other data
             self._status = replace(self._status, newer=self._find_reported_newer())
             self._look_again()
+
+        # This waits for a running attempt, which would mark the period as done when it ends.
         observed = [(each.wwid, each.control.replica.current.data if each.control else None) for each in members]
         if observed != self._observed and not self._is_running:
             self._observed = observed
             self._look_again()
+
         if self._is_comparison_due(members):
             self._done_period = None
         super().tick(members)
@@ -159,6 +166,7 @@ class BackupJob(ScheduledJob[BackupSchedule]):
             await asyncio.wait([attempt := self._attempt])
             if attempt.cancelled():
                 raise interrupted
+
         self._is_requested = True
         self._newest = None
         await asyncio.wait([self._start()])
@@ -212,6 +220,8 @@ class BackupJob(ScheduledJob[BackupSchedule]):
             self._done_period = None  # only a new point shows the vault that the backup is not overdue
         self.inventory = inventory
         self._compared_at = time.monotonic()
+
+        # Find the line of points that the local data continues. Only the site that sends them records that.
         points = inventory.points
         self._note_damage(points)
         provenance, mark = self._place(points)
@@ -221,12 +231,16 @@ class BackupJob(ScheduledJob[BackupSchedule]):
             if has_sent_last and not provenance.continues:
                 for volume in find_served(self._array, self.name):
                     self._array.server.presume_attached(volume.unit)  # a rollback has lost the later logins
+
         intact = [each for each in points if each.satisfies_schedule]
         if self._status.is_active and provenance.continues:  # the points of a superseded peer do not count
             intact = [each for each in intact if each.provenance.line == provenance.line]
+        newest_at = None
+        if intact:  # convert by its age, because the vault's clock may differ
+            newest_at = time.time() - (inventory.now - intact[-1].created_at)
         self._status = replace(
             self._status,
-            newest_at=time.time() - (inventory.now - intact[-1].created_at) if intact else None,
+            newest_at=newest_at,
             newer=self._find_reported_newer(),
             promotion=inventory.as_promotion() if inventory.promoted else None,
         )
@@ -261,15 +275,18 @@ class BackupJob(ScheduledJob[BackupSchedule]):
         points = [each for each in inventory.points if each.volumes]
         if not points or not (members := find_served(self._array, self.name)):
             return None
+
         provenance, mark = self._place(points)
         states = {each.control.replica.current.data for each in members if each.control}
         is_stale = DataState.STALE in states and not points[-1].provenance.sender.is_mirrored
         if not self._status.is_active and (is_stale or any(is_damaged(each, mark) for each in members)):
             provenance = replace(provenance, line="")  # a takeover would change the WWIDs
+
         newer = list_newer(points, replace(provenance, lacks=()))
         return newer[-1].as_newer(inventory.site, inventory.suffix) if newer else None
 
     async def _transfer(self, vault: VaultClient, *, is_manual: bool) -> None:
+        """Send one recovery point to ``vault``, and update the status. The caller holds one of ``slots``."""
         array = self._array
         schedule = self.schedule
         started_at = time.time()
@@ -277,10 +294,13 @@ class BackupJob(ScheduledJob[BackupSchedule]):
             await volume.check_responds()
             await end_line_if_emptied(self._marks, self.name, volume)
         provenance = replace(await self._compare(vault), is_manual=is_manual)  # again, after the wait for a slot
-        self._list_volumes(provenance)
+        self._list_volumes(provenance)  # raises if they cannot be backed up now
+
+        # The mark is durable before the vault has the point, so an older mark later proves a rollback of this site.
         self._marks.set(self.name, replace(self._marks.get(self.name), line=provenance.line, number=provenance.number))
         await self._marks.flush()
         get_priority = partial(_find_priority, array, list_members(array, self.name))
+
         pacing = PacedJob(array.volumes.pacer, get_round_trip=vault.get_round_trip, get_priority=get_priority)
         self._copier = copier = Copier(make_throttle(schedule.bytes_per_second), pacing)
         site = array.config.site_name
@@ -302,6 +322,7 @@ class BackupJob(ScheduledJob[BackupSchedule]):
             self._newest = point = await upload.run(time.time())
         finally:
             self._copier = None
+
         self._transferred_at = time.monotonic()
         if self._status.has_vault_finding:
             with suppress(UserError):  # the next attempt repeats it
@@ -325,7 +346,9 @@ class BackupJob(ScheduledJob[BackupSchedule]):
         if not self._is_active(members):
             raise UserError(f"this is no longer the primary site of {self.name}", fix="see pairvol status")
         check_consistent(self._array, [each.name for each in members])
+
         present = describe_data(self._array, self.name, members)
-        if present.wwids != provenance.wwids or present.sender.is_mirrored < provenance.sender.is_mirrored:
+        has_lost_mirror = provenance.sender.is_mirrored and not present.sender.is_mirrored
+        if present.wwids != provenance.wwids or has_lost_mirror:
             raise UserError(f"the state of {self.name} has just changed", fix="try again")
         return {each.name: describe_source(each) for each in members}

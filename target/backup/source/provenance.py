@@ -104,12 +104,14 @@ def observe(mark: Mark, members: Sequence[ServedVolume]) -> Mark:
     for volume in members:
         replica = None if volume.control is None else volume.control.replica
         if replica is None or replica.role is PairRole.SMPL:
-            mark = replace(mark, line="", accepted="") if volume.has_foreign_writes else mark
+            if volume.has_foreign_writes:  # no replica can repair them, so the next point starts a new line
+                mark = replace(mark, line="", accepted="")
         elif is_damaged(volume, mark):
             doubted.add(shorten_wwid(volume.wwid))
             continue
         elif replica.record.state is PairState.PAIR:
             doubted.discard(shorten_wwid(volume.wwid))
+
         if replica is not None and not (volume.has_foreign_writes or volume.unit.is_restoring):
             intact[volume.backend.volume_id] = _follow_wwid(mark.intact.get(volume.backend.volume_id), replica)
     return replace(mark, doubted=frozenset(doubted), intact=intact)
@@ -134,6 +136,7 @@ def is_damaged(volume: ServedVolume, mark: Mark) -> bool:
     """
     if volume.control is None:
         return False
+
     replica = volume.control.replica
     data = replica.current.data
     has_taken_over = replica.record.committed.superseded == replica.identity.peer_serial

@@ -117,12 +117,13 @@ class Archive:
 
     async def load(self, max_volumes: int = MAX_STORED_VOLUMES) -> None:
         """Read the records that were unreadable, and new manifests, such as one whose write has reported an error."""
-        found: dict[str, set[str]] = {}  # the suffixes of each manifest
+        suffixes: dict[str, set[str]] = {}  # by the file name of each manifest
         for match in filter(None, map(_FILE_NAME.fullmatch, await self.files.list_names(self._directory))):
-            found.setdefault(match[1], set()).add(match[2])
+            suffixes.setdefault(match[1], set()).add(match[2])
+
         known = {each.file_name: each for each in (*self.manifests, *self._tombstones)}
         count = 0
-        for name in sorted(found):
+        for name in sorted(suffixes):
             if (point := known.get(name) or parse_file_name(self.name, name)) is None:
                 continue
             if point.manifest is None:
@@ -131,14 +132,18 @@ class Archive:
             count += len(point.roots) + 1
             if count > max_volumes:
                 raise MediumFailure(f"the manifests of {self.name} exceed the limit of {MAX_STORED_VOLUMES} volumes")
-        last_deleted = max((name for name, suffixes in found.items() if _ALL_DELETED in suffixes), default="")
-        deleted = {name for name, suffixes in found.items() if _DELETED in suffixes or name <= last_deleted}
+
+        # A tombstone overrides any remaining copy of its manifest. One with _ALL_DELETED covers all earlier ones.
+        last_deleted = max((name for name in suffixes if _ALL_DELETED in suffixes[name]), default="")
+        deleted = {name for name in suffixes if _DELETED in suffixes[name] or name <= last_deleted}
         deleted.update(each.file_name for each in self._tombstones)
         manifests = [known[name] for name in sorted(known) if name not in deleted]
+
         if not self._is_loaded:
             await self._load_records(known.values(), has_points=not all(each.is_checkpoint for each in manifests))
         elif self.policy is None:
             self.policy = await self._load_record(Policy, _POLICY, list_copies(_POLICY))
+
         self._is_loaded = True
         self.manifests = manifests
         self._tombstones = [known[name] for name in sorted(known) if name in deleted]
@@ -246,6 +251,7 @@ class Archive:
             await self.save_damage(point)
         if not (point.is_checkpoint or self.points):  # from now on, a missing policy is a lost one
             await self.save_policy(self.effective_policy)
+
         await save_record(self.files, self._path(point), point.manifest)
         self.manifests.append(point)
         self.abandon_pack()
@@ -330,14 +336,20 @@ class Archive:
         await self.run(lambda: self._remove_tombstone(tombstone))
 
     async def _free_volume(self, tombstone: StoredPoint, volume: str) -> None:
+        """Free the regions and tree nodes of ``volume`` that only the deleted manifest ``tombstone`` has.
+
+        Those are the ones that were written after the previous manifest, and that no later one (an heir) shares.
+        """
         earlier = (each for each in reversed(self.manifests) if each.number < tombstone.number)
         previous = self._find_first(earlier, volume)
         previous_number = previous.number if previous else 0
         if previous_number == self._newest_number:
             return  # all of its packs are orphans
+
         heirs = [each.roots.get(volume, LOST) for each in self._list_heirs(tombstone, volume)]
 
         def is_owned(reference: Reference, rivals: Sequence[Reference]) -> bool:
+            # Below an unreadable node, an heir may share anything.
             return Slot.of(reference).pack > previous_number and LOST not in (reference, *rivals)
 
         # The nodes lead to the regions, so they are freed in a second pass.
@@ -351,12 +363,15 @@ class Archive:
             await free(owned)
 
     async def _remove_tombstone(self, tombstone: StoredPoint) -> None:
+        """Remove the files of a manifest whose data is free, and with the last one the backup. Needs the lock."""
         if tombstone.number > self._newest_number:
             await self.load()
             await self.remove_orphans()
+
         path = self._path(tombstone)
         await self.files.remove(list_copies(path))
         await self.files.sync(self._directory)  # without the tombstone, a remaining copy would be a point again
+
         is_last = self._tombstones == [tombstone] and not (self.manifests or self._open_number)
         if is_last:
             records = f"{self.name}/{_POLICY}", f"{self.name}/{_DAMAGE}"
@@ -365,6 +380,8 @@ class Archive:
             await self.files.sync(self.name)  # a later backup of this name must not find the policy
             self.policy = Policy()
             self.scrubbed_at = 0.0
+
+        # The tombstone goes last, so that a crash repeats the steps above.
         await self.files.remove([f"{path}.{_DELETED}", f"{path}.{_ALL_DELETED}"])
         self._tombstones.remove(tombstone)
         if is_last:

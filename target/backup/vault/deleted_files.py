@@ -51,6 +51,7 @@ class DeletedFiles:
             return
         self._names.extend(name for name in names if not os.path.isabs(name) and ".." not in Path(name).parts)
 
+        # A copy that preserves the mtime gets a later ctime.
         is_copy = status.st_ctime_ns != status.st_mtime_ns
         if is_copy and (count := sum(self._try_delete(name, status.st_mtime_ns) for name in self._names)):
             log.info("vault: removed %d files that were deleted between two passes of a copy", count)

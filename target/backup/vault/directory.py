@@ -205,6 +205,7 @@ def _free(path: Path, ranges: Sequence[tuple[int, int]]) -> None:
         if status.st_nlink > 1:  # another link is a copy of the vault, as from cp -l, which must keep its data
             _unshare(path, descriptor, _list_gaps(ranges, status.st_size), status.st_size)
             return
+
         _locate_temporary(path).unlink(missing_ok=True)
         for offset, length in ranges:
             end = min(offset + length, status.st_size)
@@ -212,6 +213,7 @@ def _free(path: Path, ranges: Sequence[tuple[int, int]]) -> None:
                 for at in range(offset, end, _CHUNK_BYTES):
                     _write_all(descriptor, bytes(min(_CHUNK_BYTES, end - at)), at)
         os.fsync(descriptor)
+
         if not any(_read_data(descriptor, [(0, status.st_size)])):
             path.unlink()
             sync_parent_directory(path)

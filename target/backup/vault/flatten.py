@@ -114,6 +114,7 @@ class _Flattening:
         holes = self._backed.list_missing()
         holes.subtract(self._data)
         holes.subtract(self.damaged)
+
         for regions, limit in ((self._data, _MAX_DATA_REGIONS), (holes, _MAX_HOLE_REGIONS)):
             run = range(0)
             while run := regions.next_run(run.stop, limit):
@@ -182,12 +183,14 @@ async def flatten_volume(context: Context, request: VolumeFlattenRequest) -> Vol
     if (flattening := _Flattening.find(context, context.array.volumes.require(name))) is None:
         await context.present(Plan())
         return VolumeFlattenResult(name)
+
     point = flattening.point
     await report_while(context, flattening.survey(), lambda: f"measuring {point.describe()}")
     flattening.check_can_zero()
     action = f"copy {format_bytes(flattening.total_bytes)} of {point.describe()} to volume {name}"
     losses = (Loss(LossKind.DATA, name, f"zeros replace {flattening.describe_damage()}"),) if flattening.damaged else ()
     await context.present(Plan((action,), losses))
+
     async with context.this_site():
         if volume.require().source_point == point and point.use is PointUse.DRILL:  # so that the array continues it
             await volume.set_source_point(replace(point, use=PointUse.BACKING))

@@ -85,24 +85,35 @@ class IncomingTransfers:
             raise explain_shortage() from None
 
     async def _start_transfer(self, backup: VaultBackup, request: BeginRequest) -> Begun:
+        """Replace the transfer of ``backup``, and return the regions that differ from its source's bases.
+
+        The caller holds the lock of the archive.
+        """
         archive = backup.archive
         self._check_precedence(backup, request)
         await backup.suspend_transfer()
         await archive.load()
         check_continues(self._vault.list_points_of(request.name), request.provenance)
         self._vault.unreadable.pop(request.name, None)
+
+        # Delete first, so that obsolete data does not count against the limits.
         await archive.delete([each for each in archive.manifests if each.is_checkpoint and each.manifest is None])
         await self._vault.expire_locked(backup)
         await archive.remove_orphans()
         self._vault.check_limits(backup, request)
+
+        # Soon after a transfer that did not fit, require the space that it needed.
         shortage = backup.shortage
         is_short = shortage is not None and self._clock() < shortage.until
         await self._files.check_space(shortage.length_bytes if shortage and is_short else REGION_BYTES)
+
         transfer = Receiver(archive, request, self._new_id(), await archive.open_pack(), self._clock)
         bases = {}
         for volume in transfer.region_counts:
-            if (tracked := backup.find_point(request.tracked.get(volume, ""))) and volume in tracked.roots:
+            tracked = backup.find_point(request.tracked.get(volume, ""))
+            if tracked and volume in tracked.roots:
                 bases[volume] = await transfer.compare(volume, tracked)
+
         backup.transfer = transfer
         backup.shortage = None
         backup.used_at = transfer.started_at
@@ -110,13 +121,12 @@ class IncomingTransfers:
 
     def _check_precedence(self, backup: VaultBackup, request: BeginRequest) -> None:
         """Raise UserError if the other site of a split brain is sending, or each would keep interrupting the other."""
-        if (
-            not backup.archive.points
-            or backup.transfer is None
-            or (rival := backup.transfer.request).site == request.site
-        ):
+        if not backup.archive.points or backup.transfer is None:
             return
-        if rival.provenance.line != request.provenance.line and abs(self._clock() - backup.used_at) < RIVAL_SECONDS:
+
+        rival = backup.transfer.request
+        has_other_data = rival.site != request.site and rival.provenance.line != request.provenance.line
+        if has_other_data and abs(self._clock() - backup.used_at) < RIVAL_SECONDS:
             raise UserError(f"{rival.site} is sending other data of {request.name}", fix="see pairvol health there")
 
     async def use(self, request: PointRequest, work: Callable[[Receiver], Awaitable[ResultT]]) -> ResultT:
@@ -128,6 +138,7 @@ class IncomingTransfers:
             backup.used_at = self._clock()
             if isinstance(request, ScanRequest | RegionsRequest) and request.volume not in transfer.region_counts:
                 raise _explain_malformed()
+
             try:
                 with _dropped_on_error(backup):
                     return await work(transfer)
@@ -152,6 +163,8 @@ class IncomingTransfers:
         is_outside = max(request.regions, default=0) >= transfer.region_counts.get(request.volume, 0)
         if is_outside or (request.data is not None and len(data) != len(request.regions) * REGION_BYTES):
             raise _explain_malformed()
+
+        # Hash before taking the archive's lock, so that several requests can do so at once.
         pieces = [data[index * REGION_BYTES :][:REGION_BYTES] for index in range(len(request.regions))]
         digests = await self._files.compute(partial(hash_regions, pieces)) if data else [ZEROS] * len(pieces)
 
@@ -160,9 +173,8 @@ class IncomingTransfers:
             if request.is_missing:
                 await transfer.mark_missing(request.volume, request.regions)
                 return Done()
-            await transfer.write(
-                request.volume, dict(zip(request.regions, zip(pieces, digests, strict=True), strict=True))
-            )
+            contents = zip(pieces, digests, strict=True)
+            await transfer.write(request.volume, dict(zip(request.regions, contents, strict=True)))
             return Done()
 
         return await self.use(request, write)
@@ -178,6 +190,8 @@ class IncomingTransfers:
             backup.transfer = None
             point = (await transfer.commit()).describe()
             log.info("recovery point %s of %s: received %s", point.point, point.name, format_bytes(point.sent_bytes))
+
+            # The point is durable, so a failed expiry must not fail the request.
             try:
                 await self._vault.expire_locked(backup)
             except VolumeError as error:

@@ -40,14 +40,18 @@ class Receiver:
         self._pack = pack
         self._clock = clock
         self.started_at = self._checkpoint_at = clock()
+
         self.region_counts = {each.name: count_regions(each.size_bytes) for each in request.volumes}
         self._changes: dict[str, dict[int, Reference]] = {name: {} for name in self.region_counts}
         self._missing = {each.name: DirtyBitmap(each.size_bytes) for each in request.volumes}
+
+        # Each volume starts with its newest stored data, unless it has become smaller.
         self._bases: dict[str, StoredVolume] = {}
         for shape in request.volumes:
             base = archive.find_base(shape.name)
             if base is not None and len(base.regions[shape.name]) <= self.region_counts[shape.name]:
                 self._bases[shape.name] = StoredVolume(archive, base, shape.name)
+
         resumed = [each.manifest for each in archive.manifests[-1:] if each.is_checkpoint and each.manifest]
         self.received_bytes = resumed[0].sent_bytes if resumed else 0
         """The data that has arrived since the newest point."""
@@ -58,6 +62,7 @@ class Receiver:
         regions = range(self.region_counts[volume])
         differing = DirtyBitmap(len(regions) * REGION_BYTES)
         roots = tracked.roots[volume], base.root if base else HOLE
+        # A walk omits the holes of its own tree, so walk each tree against the other.
         for root, other in (roots, roots[::-1]):
             for run in await self._archive.trees.list_data(root, regions, [other]):
                 differing.set_range(run)
@@ -84,6 +89,7 @@ class Receiver:
                 await base.record_lost(lost)
             marked = base.lost
             digests = {key: UNREADABLE if key in marked else Slot.of(each).digest for key, each in references.items()}
+
         changes = self._changes[volume]
         digests.update({each: Slot.of(changes[each]).digest for each in regions if each in changes})
         return {region: each for region, each in digests.items() if each != ZEROS}
@@ -94,13 +100,16 @@ class Receiver:
         self.received_bytes += sum(len(data) for data, _ in regions.values())
         if base is not None:
             await base.repair({region: each for region, each in regions.items() if each[1] != ZEROS})
+
         present = await self.hash(volume, list(regions))
         new = {region: each for region, each in regions.items() if each[1] != present.get(region, ZEROS)}
         if not new.keys().isdisjoint(self._changes[volume]):
             await self.checkpoint()  # so that a manifest owns the data that is overwritten
+
         stored = {region: each for region, each in new.items() if each[1] != ZEROS}
         references = await self._archive.packs.append(self._pack, list(stored.values()))
         self._changes[volume] |= dict.fromkeys(new, HOLE) | dict(zip(stored, references, strict=True))
+
         is_due = abs(self._clock() - self._checkpoint_at) > CHECKPOINT_SECONDS
         if is_due or sum(map(len, self._changes.values())) >= CHECKPOINT_REGIONS:
             await self.checkpoint()
@@ -141,15 +150,18 @@ class Receiver:
         for name, changes in self._changes.items():
             base = self._bases.get(name)
             count = self.region_counts[name]
-            roots[name], runs = await self._archive.trees.update(
-                base.root if base else HOLE, count, changes, self._pack
-            )
+            base_root = base.root if base else HOLE
+            roots[name], runs = await self._archive.trees.update(base_root, count, changes, self._pack)
+
+            # The regions below unreadable nodes, and the base's lost ones, stay lost unless they were sent again.
             damage[name] = lost = DirtyBitmap(count * REGION_BYTES)
             for run in (*runs, *(list_marked(base.lost) if base else ())):
                 lost.set_range(run)
             for region in changes if lost else ():
                 lost.clear(region)
             lost.union(self._missing[name])
+
+        # A recovery point may lack only what its source could not read.
         missing_regions = sum(map(len, self._missing.values()))
         is_damaged = sum(map(len, damage.values())) > missing_regions
         point = StoredPoint(self._archive.name, self._pack.number, "" if is_damaged else label)
@@ -158,5 +170,6 @@ class Receiver:
         for name, lost in damage.items():
             for run in list_marked(lost):
                 point.mark(name, run, is_lost=True)
+
         await self._archive.add(point, self._pack)
         return point

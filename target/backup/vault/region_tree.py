@@ -70,13 +70,16 @@ class RegionTrees:
             return reference != HOLE and reference not in rivals and is_wanted(reference, rivals)
 
         async def visit(own: Reference, rivals: Sequence[Reference], height: int, first: int) -> AsyncIterator[Visit]:
+            """Walk the subtree ``own``, which starts at the region ``first``. ``rivals`` are those of ``others``."""
             await asyncio.sleep(0)  # cached nodes must not keep the event loop
-            step = FAN_OUT ** (height - 1)
+            step = FAN_OUT ** (height - 1)  # the regions below one child
             covered = range(max(first, regions.start), min(first + step * FAN_OUT, regions.stop))
             node = await self._load(own)
             rival_nodes = [await self._load(each) for each in dict.fromkeys(rivals)]
+
             data = {}
-            for start in range(covered.start - covered.start % step, covered.stop, step) if node else ():
+            child_starts = range(covered.start - covered.start % step, covered.stop, step) if node else ()
+            for start in child_starts:
                 index = (start - first) // step
                 child = _get_child(node, index)
                 rival_children = [_get_child(each, index) for each in rival_nodes]
@@ -111,16 +114,21 @@ class RegionTrees:
         lost: list[range] = []
 
         async def rebuild(reference: Reference, height: int, first: int, regions: Sequence[int]) -> Reference:
+            """Copy the subtree that starts at the region ``first``, with the changes of ``regions``."""
             if not height:
                 return changes[first]
-            step = FAN_OUT ** (height - 1)
+
+            step = FAN_OUT ** (height - 1)  # the regions below one child
             if (old := await self._load(reference)) is None:
                 lost.append(range(first, min(first + step * FAN_OUT, region_count)))
-                old = (LOST * len(lost[-1][::step])).ljust(NODE_BYTES, b"\0")
+                child_count = len(lost[-1][::step])  # the others are beyond the volume's end, and become holes
+                old = (LOST * child_count).ljust(NODE_BYTES, b"\0")
+
             node = bytearray(old)
             for index, below in groupby(regions, lambda region: (region - first) // step):
                 child = await rebuild(_get_child(old, index), height - 1, first + index * step, list(below))
                 node[index * REFERENCE_BYTES : (index + 1) * REFERENCE_BYTES] = child
             return HOLE if node == _EMPTY_NODE else pack.add_node(bytes(node))
 
-        return await rebuild(root, HEIGHT, 0, sorted(changes)) if changes else root, lost
+        new_root = await rebuild(root, HEIGHT, 0, sorted(changes)) if changes else root
+        return new_root, lost

@@ -157,8 +157,11 @@ class VaultService:
         for name in sorted({*stored, *transfers}):
             points = stored.get(name, [])
             first_interval, received_bytes = transfers.get(name, (0, 0))
-            if every_seconds := self.vault.find_interval(name) if points else first_interval:
-                intact = (each.created_at for each in reversed(points) if each.satisfies_schedule)
+            every_seconds = self.vault.find_interval(name) if points else first_interval
+
+            if every_seconds:  # otherwise the backup is retired
+                intact = (point.created_at for point in reversed(points) if point.satisfies_schedule)
+                before_breaks = (point.as_newer(self._site) for point in reversed(points) if point.unresolved)
                 inventory = self.vault.get_inventory(name)
                 yield ScheduleStatus(
                     ScheduleKind.VAULT,
@@ -168,7 +171,7 @@ class VaultService:
                     newest_at=next(intact, None),
                     done_bytes=received_bytes,
                     announced_seconds=points[-1].every_seconds if points else 0,
-                    newer=next((each.as_newer(self._site) for each in reversed(points) if each.unresolved), None),
+                    newer=next(before_breaks, None),
                     promotion=inventory.as_promotion() if inventory.has_outlived_promotion else None,
                 )
 

@@ -86,11 +86,13 @@ def set_up_vault(
     if old is not None and keep is not None and retention != old.rules.keep:
         fix = f"to change that, run pairvol backup vault --keep {keep}"
         raise UserError(f"the vault keeps {old.rules.keep}", fix=fix)
+
     new = old or VaultSettings(host, VAULT_PORT, Rules(retention), b"", {FIRST_SOURCE: Source().with_new_secret()})
     listen_port = new.listen_port if listen_port is None else listen_port
     new = replace(new, host=host, port=port or new.port, listen_host=setup.listen_host, listen_port=listen_port)
     if new == old:
         return new
+
     if not is_stopped:
         raise UserError(f"an array is running on {files.state_dir}", fix="stop it, and repeat the command")
     if old is None:

@@ -31,17 +31,20 @@ def init_vault(state_dir: Path, options: SiteOptions, port: int | None, keep: st
     check_options(state_dir, options)
     listen_port = None if options.listen is None else options.listen.port  # that of the vault, and not of the link
     options = replace(options, listen=options.listen and Address(options.listen.host, 0))
+
     directory = SiteDirectory(state_dir)
     with directory.try_lock() as is_stopped:
         site = PlannedSite(directory, options, None, is_stopped=is_stopped)
         local_port = listen_port or port or VAULT_PORT
         if local_port in (site.setup.link_address.port, site.setup.portals[0].port):
             raise UserError(f"the site already uses port {local_port}", fix="choose another --vault-port")
+
         old_settings = load_settings(directory)
         settings = set_up_vault(directory, site.setup, port, listen_port, keep, is_stopped=is_stopped)
         site.is_changed |= settings != old_settings
         if is_stopped:
             site.save()
+
         token = settings.format_token(FIRST_SOURCE)
         keep = str(settings.rules.keep)
         return site.describe(peer_site=None, vault=str(settings.address), keep=keep, vault_token=token)

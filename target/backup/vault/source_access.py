@@ -29,15 +29,18 @@ class SourceAccess:
         self._written_bytes = 0  # since that measurement
 
     async def call(self, spec: CommandSpec[RequestT, ResultT], request: RequestT) -> ResultT:
+        """Execute a request with the source's suffix on its name, and hide all other sources in the result."""
         named: Any = request  # each request to a vault has a name
         if named.name is not None:
             if "@" in named.name:
                 raise UserError("only its administrator names a source with @", fix="give the name of the group")
             named = replace(named, name=named.name + self._suffix)
+
         if isinstance(named, BeginRequest):
             await self._admit_transfer(named)
         elif isinstance(named, WriteRequest):
             self._admit_data(named.needed_bytes)
+
         result: Any = await self._vault.call(spec, named)
         if isinstance(result, Inventory):
             points = tuple(self._rename(each) for each in result.points if self._owns(each.name))

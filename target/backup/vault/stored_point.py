@@ -86,9 +86,11 @@ class StoredPoint:
         return self._description
 
     def _make_description(self) -> RecoveryPoint:
+        """Build the ``RecoveryPoint`` with its known damage. That of an unreadable manifest has no volumes."""
         if (manifest := self.manifest) is None:
             problem = f"its manifest {self.file_name} is unreadable: {self._reason}"
             return RecoveryPoint(self._name, self.label, self.id, "unknown", _parse_time(self.label), 0, (), problem)
+
         request = manifest.request
         point = RecoveryPoint(
             name=self._name,
@@ -103,8 +105,10 @@ class StoredPoint:
             every_seconds=request.every_seconds,
             contents={name: "" if root == HOLE else root.hex() for name, root in manifest.roots.items()},
         )
+
         point = with_damage(point, self._lost)
-        if manifest.missing_regions and manifest.missing_regions == sum(map(len, self._lost.values())):
+        lost_regions = sum(map(len, self._lost.values()))
+        if lost_regions and lost_regions == manifest.missing_regions:  # the vault itself has lost nothing
             return replace(point, problem=f"{point.problem}, which {request.site} could not read", is_as_sent=True)
         return point
 

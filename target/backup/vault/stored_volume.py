@@ -82,13 +82,17 @@ class StoredVolume:
         count = 0
         if not first:
             await self.archive.run(partial(self._try, partial(self.archive.repair_manifest, self.point)))
+
         async for visit in self.archive.trees.walk(self.root, regions, [verified.root] if verified else []):
+            # Stop only before a leaf, because an inner node is visited after the regions that it covers.
             if count >= VERIFIED_TOGETHER and visit.height == 1:
                 regions = range(regions.start, visit.regions.start)
                 break
             count += 1 + len(visit.data)
             await self._verify_node(visit)
             await self._verify_data(visit.data)
+
+        # Regions that this walk has skipped may still be marked as lost, although their node is readable again.
         if self.lost.next_dirty(regions.start, regions.stop) is not None:
             await self.archive.run(partial(self._clear_unread, regions, None))
             if verified is not None:
@@ -107,6 +111,7 @@ class StoredVolume:
             await self.archive.run(partial(repair, visit.node))
 
     async def _verify_data(self, data: Mapping[int, Reference]) -> None:
+        """Read the regions ``data`` from the disk, and record those that are lost, or are intact again."""
         lost = {}
         recovered = {}
         entries = list(data.items())
@@ -117,6 +122,7 @@ class StoredVolume:
                     lost[region] = reference
                 elif region in self.lost:  # an operator has put the file back
                     recovered[region] = reference
+
         for references, is_lost in ((lost, True), (recovered, False)):
             if references:
                 await self.archive.run(partial(self._record, references, 0, is_lost=is_lost))
@@ -131,6 +137,7 @@ class StoredVolume:
             self.lost.copy().move_range(regions, intact)
         if verified is not None:
             intact.subtract(verified.lost)
+
         for run in list_marked(intact):
             for data in await self.archive.trees.list_data(self.root, run, [verified.root] if verified else []):
                 intact.clear_range(data)
@@ -165,6 +172,7 @@ class StoredVolume:
             runs = (range(first, first + FAN_OUT**height) for first in shared)
             if sum(point.mark(self.volume, each, is_lost=is_lost) for each in runs):
                 changed.append(point.label or "the unfinished transfer")
+
         if changed:
             event = "is damaged" if is_lost else "is intact again"
             text = "vault: data of volume %s of %s %s, in %s; see pairvol backup list"

@@ -73,12 +73,14 @@ class Vault:
         self._transfers = IncomingTransfers(self, files, clock, new_id)
         self.list_pins = list_pins
         self._list_promoted = list_promoted
+
         self._backups: dict[str, VaultBackup] = {}
         self._cache = NodeCache()
         self._loading = Lock()
         self._is_loaded = False
         self.unreadable: dict[str, str] = {}
         """The error for each backup whose directory could not be read, by its name."""
+
         self.handlers: dict[CommandSpec[Any, Any], Callable[[Any], Awaitable[Any]]] = {
             protocol.LIST: self._list,
             protocol.BEGIN: self._transfers.begin,
@@ -356,11 +358,14 @@ class Vault:
         archive = backup.archive
         if (point := backup.find_point(id)) is None:
             return
+
         later = [each for each in archive.points if each.number > point.number]
         sent = {*(backup.transfer.region_counts if backup.transfer else ())}
         sent.update(*(each.roots for each in archive.manifests if each.is_checkpoint))
-        if not later or sent.intersection(point.roots).difference(*(each.roots for each in later)):
+        bases_of_transfer = sent.intersection(point.roots).difference(*(each.roots for each in later))
+        if not later or bases_of_transfer:
             await backup.discard_transfer()  # it builds on this point
+
         self.check_unpinned([point.describe()])
         await archive.delete([point])
         backup.leased_at.pop(id, None)

@@ -54,10 +54,12 @@ async def schedule_snapshots(context: Context, request: ScheduleRequest) -> Sche
             old = change.catalog.schedules.get(name)
             schedule = keep_site(context, name, _parse_schedule(context, request, old), old)
             check_can_schedule(context, name, change.catalog.schedules, change.catalog.with_schedule(name, schedule))
+
             plan = await _plan_schedule(context, name, schedule, old)
             if old is not None and request.keep is not None:
                 plan += Plan(losses=list_interval_losses(LossKind.SNAPSHOTS, SCHEDULE, name, old, schedule))
             await context.present(plan)
+
         await change.commit(lambda catalog: catalog.with_schedule(name, schedule), entry)
     return describe_change(change, ScheduleKind.SNAPSHOT, name)
 
@@ -83,6 +85,7 @@ def _parse_schedule(context: Context, request: ScheduleRequest, old: SnapshotSch
     keep = (old.keep if old else None) if request.keep is None else parse_retention(str(request.keep), "--keep")
     if not every_seconds or keep is None:
         raise UserError("a new schedule needs --every and --keep", fix="add both, such as --every 1h --keep 24")
+
     if (count := keep.count_most(every_seconds)) > MAX_RETAINED_SNAPSHOTS:
         raise UserError(
             f"--keep {keep} keeps {count} snapshots at this interval, and the limit is {MAX_RETAINED_SNAPSHOTS}",
@@ -92,22 +95,27 @@ def _parse_schedule(context: Context, request: ScheduleRequest, old: SnapshotSch
 
 
 async def _plan_schedule(context: Context, name: str, new: SnapshotSchedule, old: SnapshotSchedule | None) -> Plan:
+    """Plan to replace the schedule ``old`` with ``new``. Its losses are the snapshots that only ``old`` keeps."""
     is_held = name_entry(SCHEDULE, name) in context.catalog.version.catalog.overridden  # this command ends that
     if new == old and not is_held:
         return Plan()
+
     listed = await list_snapshots.function(context, SnapshotListRequest(name))
     scheduled = (each for each in listed.snapshots if (each.name, each.kind) == (name, SnapshotKind.SCHEDULED.value))
     times = sorted(each.created_at for each in scheduled)
     kept_now = range(len(times)) if old is None or is_held else old.keep.select(times, old.every_seconds)
+
+    kept = new.keep.select(times, new.every_seconds)
     is_replicated = any(each.pair for each in context.array.volumes.groups.select(name))
     losses = []
-    if set(kept_now).difference(kept := new.keep.select(times, new.every_seconds)):
+    if set(kept_now).difference(kept):
         losses.append(f"all but {len(kept)} of the {len(times)} scheduled snapshots of {name} are deleted")
     elif old is None and is_replicated and listed.notes:  # the peer's snapshots cannot be counted
         peer = context.array.config.peer_site_name
         losses.append(f"any snapshots that an earlier schedule has left at {peer} expire")
     if old and (coverage := old.keep.describe_lost_coverage(old.every_seconds, new.keep, new.every_seconds)):
         losses.append(f"the only schedule of {name} no longer keeps {coverage} (--keep takes several rules: 24,7d)")
+
     action = f"take a snapshot of {name} {format_timing(new.every_seconds, new.at_seconds)}, and keep {new.keep}"
     return Plan((action,), tuple(Loss(LossKind.SNAPSHOTS, name, text) for text in losses))
 
@@ -150,10 +158,13 @@ def check_can_schedule(
     array = context.array
     find_volumes(array, name)  # for its advice on an unknown name
     members = list_members(array, name)
+
+    # The catalog has one schedule per name, but each site can have a local volume of that name.
     is_local = array.peer is not None and all(each.pair is None for each in members)
     if is_local and name in schedules and schedules[name].site != array.config.serial:
         problem = f"a volume {name} at {array.config.peer_site_name} has this schedule"
         raise UserError(problem, fix="end that schedule first")
+
     inventory = array.remote.inventory
     check_change(context.catalog.version.catalog, inventory, after, inventory)
     return members

@@ -148,12 +148,14 @@ class ScheduledJob(ABC, Generic[_ScheduleT]):
         return self._attempt is not None and not self._attempt.done()
 
     def _is_active(self, members: Sequence[ServedVolume]) -> bool:
+        """Return True if this site runs the schedule: it is the primary site of ``members``, or they are local."""
         array = self._array
         control = _find_leading(members).control if members else None
         if control is not None and control.replica.role is PairRole.SMPL and control.replica.record.committed.epoch:
             return False  # the pair was deleted, and nothing says which of its two volumes the hosts use
         if control is None or control.replica.role is PairRole.SMPL:
             return self.schedule.site == array.config.serial or array.peer is None
+
         is_primary = classify_access(control.replica) in (AccessCase.P_VOL, AccessCase.P_VOL_FENCE_LEVEL)
         may_be_stale = control.replica.is_failover_ready and not control.replica.is_connected  # until the tiebreak ends
         return is_primary and not may_be_stale and members[0].unit.offline is None
@@ -172,21 +174,26 @@ class ScheduledJob(ABC, Generic[_ScheduleT]):
         return self._attempt
 
     async def _run(self) -> None:
+        """Make one attempt, record its outcome, and set the pause before the next."""
         period = self._find_period(time.time())
         every_seconds = self.schedule.every_seconds
         try:
             await self._work()
         except Exception as error:  # a bug must not end the schedule
             self._on_failed(error)
-            self._pause_seconds = min(2 * self._pause_seconds or TICK_SECONDS, MAX_RETRY_SECONDS, every_seconds)
+            backoff_seconds = 2 * self._pause_seconds or TICK_SECONDS
+            self._pause_seconds = min(backoff_seconds, MAX_RETRY_SECONDS, every_seconds)
         else:
             if self._error is not None:
                 log.info("%s schedule of %s: failing -> working", self.kind, self.name)
             self._error = None
             self._done_period = period
+
+            # An inactive site polls for its peer's results, and any site for the end of a finding at the vault.
             self._pause_seconds = 0 if self._status.is_active else min(REFRESH_SECONDS, every_seconds / 4)
             if self._status.has_vault_finding:
                 self._pause_seconds = min(MAX_RETRY_SECONDS, every_seconds / 4)
+
         self._paused_until = time.monotonic() + self._pause_seconds
 
     def _on_failed(self, error: Exception) -> None:

@@ -99,13 +99,15 @@ class _SnapshotJob(ScheduledJob[SnapshotSchedule]):
         """
         snapshots = self._array.snapshots
         listed = snapshots.table.list_snapshots(SnapshotKind.SCHEDULED).get(self.name, [])
-        own = [(each[0].created_at, each[0].number) for each in listed if all(part.is_usable for part in each)]
+        usable = [records[0] for records in listed if all(record.is_usable for record in records)]
+        own = [(record.created_at, record.number) for record in usable]
 
-        # A snapshot from the future would otherwise outlast all that the peer takes.
+        # The retention applies to both sites' snapshots, as (time, number). The peer's get the number 0. A snapshot
+        # from the future sorts first, because it would otherwise outlast all that the peer takes.
         now = max([time.time(), *peer_times])
-        at_peer = [(each, 0) for each in sorted(peer_times)]
+        at_peer = [(created_at, 0) for created_at in sorted(peer_times)]
         valid = list(heapq.merge(own, at_peer, key=lambda each: each[0] if each[0] <= now else 0))
-        selected = self.schedule.keep.select([each for each, _ in valid], self.schedule.every_seconds)
+        selected = self.schedule.keep.select([created_at for created_at, _ in valid], self.schedule.every_seconds)
         kept = {valid[index][1] for index in selected}
         newest_at = valid[-1][0] if valid else None
         self._status = replace(self._status, count=len(kept - {0}), newest_at=newest_at)
