@@ -501,7 +501,7 @@ def errors_have_a_fix(source: SourceFile) -> Iterator[Violation]:
 
 
 _Function = ast.FunctionDef | ast.AsyncFunctionDef
-_COMMAND_HANDLERS = ("target/scsi/commands/", "target/management/commands/")
+_COMMAND_HANDLERS = ("target/scsi/commands/", "target/management/commands/", "target/backup/commands/")
 _NOT_ERRORS = frozenset({"AssertionError", "NotImplementedError", "asyncio.CancelledError"})
 
 

@@ -12,13 +12,22 @@ from tests.support.architecture_rules import SourceFile, Violation
 
 CHECKED = (
     "target/array/",
+    "target/backup/",
     "target/management/",
     "target/configuration/volume_files.py",
     "target/state/closed_volumes.py",
     "target/state/served_files.py",
 )
-EXEMPT = ("target/management/setup/", "target/volumes/bitmap_file.py")
-"""``pairvol init`` and ``join`` run outside the array. Bitmaps are in the state directory, which has a watchdog."""
+EXEMPT = (
+    "target/backup/vault/directory.py",
+    "target/backup/vault/deleted_files.py",
+    "target/management/setup/",
+    "target/volumes/bitmap_file.py",
+)
+"""``pairvol init`` and ``join`` run outside the array.
+
+Bitmaps and the vault are in the state directory, which has a watchdog. The vault also has its own threads.
+"""
 LIBRARIES = ("target/volumes/", "target/snapshots/file_store.py")
 """The files whose blocking functions the checked ones import."""
 _SYSTEM_CALLS = frozenset(
