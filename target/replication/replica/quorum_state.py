@@ -1,4 +1,4 @@
-"""The state of a quorum volume's replica: its owner, whether it is armed, and who decides the next race."""
+"""The state of a quorum volume's replica: its owner, whether it is armed, and who decides the next race. [C]"""
 
 import logging
 from typing import TYPE_CHECKING

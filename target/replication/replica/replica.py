@@ -37,9 +37,8 @@ from storage_model.protocol.pair_status import ImageStatus
 from storage_model.site_names import SiteNames
 from storage_model.volume import Buffer, Volume
 from target.replication.link.interface import ReplicationLink
-from target.replication.replica import local_disk
 from target.replication.replica.dirty_regions import DirtyRegions
-from target.replication.replica.disk_health import DiskHealth, DiskWatchdog
+from target.replication.replica.disk_health import DiskHealth, DiskStalled, DiskWatchdog
 from target.replication.replica.extent_lock import ExtentLock
 from target.replication.replica.owner_nexus import OwnerNexus, UnitNexuses
 from target.replication.replica.peer_state import PeerState
@@ -132,6 +131,7 @@ class ConsistencyGroup(Protocol):
     async def handle_link_loss(self, replica: "Replica", reason: str) -> None: ...
     async def wait_for_tiebreak(self, *, inside: bool = False) -> None: ...
     def send_status(self) -> None: ...
+    async def on_disk_stalled(self, replica: "Replica", error: DiskStalled) -> None: ...
     def on_disk_recovered(self, replica: "Replica") -> None: ...
     def describe_image(self, replica: "Replica") -> ImageStatus | None: ...
     @property
@@ -184,7 +184,7 @@ class Replica:
             identity.sites,
             volume,
             may_fail=lambda: self.is_failover_ready or self.is_active_active_s_vol,
-            failed=lambda error: local_disk.handle_disk_error(self, error),
+            failed=lambda error: self.group.on_disk_stalled(self, error),
             on_recovered=lambda: self.group.on_disk_recovered(self),
             call_soon=link.call_soon,
             watched=identity.needs_arbiter,

@@ -18,6 +18,7 @@ from storage_model.pair.tiebreak import is_failover_ready, possible_arbiters
 from storage_model.protocol.pair_status import ImageStatus
 from storage_model.site_names import SiteNames
 from storage_model.volume import MediumFailure, VolumeError
+from target.replication.replica import local_disk
 from target.replication.replica.replica import Replica
 from target.replication.replica.write_gate import WriteGate
 from target.runtime.change_signal import ChangeSignal
@@ -317,6 +318,10 @@ class ReplicaGroup(dict[str, Replica]):
     def send_status(self) -> None:
         """Send the status of all pairs of the group to the peer, if the link is up."""
         self._listener.send_status()
+
+    async def on_disk_stalled(self, replica: Replica, error: VolumeError) -> None:
+        """Treat a timeout of the disk watchdog of ``replica`` as a disk error."""
+        await local_disk.handle_disk_error(replica, error)
 
     def on_disk_recovered(self, replica: Replica) -> None:
         """Clear the disk fault of ``replica``, whose stalled I/O has completed, and notify the control plane."""
