@@ -52,9 +52,12 @@ def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str
     split_brains = [view.volume for view in views if view.is_split_brain and not view.is_peer_missing]
     diverged = {name for volume in split_brains for name in (volume.pair, volume.group)}
 
+    # The problems of a whole site or of a schedule.
     found = [*check_link(local), *check_pair_lists(local, peer), *check_witness(sites), *check_certificates(sites, now)]
     found += (*check_conflicts(sites), *check_versions(local), *check_schedules(sites, diverged, now))
     found += (finding for site in sites for finding in (*check_site(site), *check_snapshots(site)))
+
+    # The problems of volumes, hosts and clusters. One cause often affects many volumes, so equal findings are merged.
     found += _merge(finding for view in (*views, *_peer_only_views(peer)) for finding in _check_volume(view))
     found += _merge(check_missing_backups(sites))
     found += check_addresses(sites)
@@ -64,8 +67,11 @@ def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str
 
     if (link := local.link) is not None and link.is_replacement_awaited:  # its replicas are empty, not rolled back
         found = [each for each in found if (each.kind, each.site) != (Kind.ROLLED_BACK, link.peer_name)]
+
+    # The progress differs between volumes, so it would have prevented the merge.
     findings = [_add_progress(each, views) if each.kind is Kind.COPYING else each for each in found]
     findings.sort(key=lambda finding: (-finding.level.number, _KIND_ORDER[finding.kind]))
+
     health = Health(
         findings=tuple(findings),
         sites=_summarize_sites(local, peer),
@@ -102,12 +108,16 @@ def _list_timed_verdicts(local: SiteFacts, peer: SiteFacts | None, now: float) -
 def _build_views(
     local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str, PairStatus], now: float
 ) -> list[VolumeView]:
+    """Return a view of each local volume, which joins its facts with its pair, its group and the peer's replica."""
     if (link := local.link) is None:
         return [VolumeView(local, volume) for volume in local.volumes]
+
     remote = {} if peer is None else {volume.pair: volume for volume in peer.volumes if volume.pair}
     named = [replace(status, site=local.site, peer_site=link.peer_site) for status in pairs.values()]
     pairs = dict(zip(pairs, mark_shared_names(named), strict=True))
     views = [VolumeView(local, each, pairs.get(each.pair), link, remote.get(each.pair)) for each in local.volumes]
+
+    # A second pass adds the groups, because a view refers to the view of its group's quorum disk.
     disks = {view.status.group_name: view for view in views if view.status and view.status.is_won_by_claim}
     groups: dict[str, list[PairStatus]] = {}
     for status in pairs.values():
@@ -140,13 +150,16 @@ def _merge(findings: Iterable[Finding]) -> Iterator[Finding]:
 
 
 def _add_progress(finding: Finding, views: Sequence[VolumeView]) -> Finding:
+    """Return a COPYING finding with the total progress of its volumes, or unchanged if that of any is unknown."""
     names = set(finding.volumes)
     statuses = [view.status for view in views if view.status is not None and view.volume.name in names]
     if not all(status.is_progress_known for status in statuses):
         return finding
+
     work = WorkBytes.add_up([each.work for each in statuses])
     seconds = max(seconds_left(status) or 0 for status in statuses)
     remaining = format_time_left(seconds)
+
     text = f"copying: {work.percent}% done, {format_bytes(work.left)} left{remaining}"
     if limits := [each.copy_rate for each in statuses if each.copy_rate and each.role is PairRole.P_VOL]:
         text += f"; throttled to {format_bytes(min(limits))}/s"  # the limit of an S-VOL has no effect
@@ -173,6 +186,7 @@ def _add_facts(summary: SiteSummary, site: SiteFacts) -> SiteSummary:
 
 
 def _summarize_volume(view: VolumeView) -> VolumeHealth:
+    """Return the volume's row in the table of ``pairvol status``."""
     volume = view.volume
     status = view.status
     if status is None:
@@ -180,6 +194,7 @@ def _summarize_volume(view: VolumeView) -> VolumeHealth:
         return VolumeHealth(
             volume.name, volume.lun, volume.size_bytes, "local", "", volume.group, (volume.service,), state
         )
+
     kind = "active/active" if status.is_active_active else "active/passive"
     return VolumeHealth(
         volume.name,
@@ -190,7 +205,7 @@ def _summarize_volume(view: VolumeView) -> VolumeHealth:
         status.group_name,
         (volume.service, view.peer_service),
         _describe_state(view, status),
-        {PairRole.P_VOL: view.site, PairRole.S_VOL: view.peer}.get(status.role, ""),
+        primary={PairRole.P_VOL: view.site, PairRole.S_VOL: view.peer}.get(status.role, ""),
         owner="" if status.owner is None else status.owner.initiator_name,
         owner_site="" if status.owner is None else status.sites.of(status.owner_serial),
         last_verify=volume.verification.last,

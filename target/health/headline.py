@@ -25,16 +25,20 @@ def add_headline(health: Health) -> Health:
     """
     if all(finding.level is Level.HEALTHY for finding in health.findings):
         return replace(health, summary=_describe_healthy(health))
+
+    # The findings are sorted, with the worst first.
     first = health.findings[0]
     worst = [finding for finding in health.findings if finding.level is first.level]
     title = first.level.label
     summary = f"{first.subject}: {first.text}"
     since = first.since
+
     if first.level is Level.NO_SERVICE:
         title += f" at {' and '.join(dict.fromkeys(finding.site for finding in worst))}"
         names = list_names(list(dict.fromkeys(name for finding in worst for name in finding.volumes)))
         summary = f"not served: {names}"
         since = find_start(worst)
+
     if cause := _describe_cause(health, first):
         summary = f"{cause}; {summary}"
     return replace(health, level=first.level, title=title, summary=summary, since=since)
@@ -48,6 +52,8 @@ def _describe_cause(health: Health, effect: Finding) -> str:
         return effect.text
     if effect.kind is not Kind.NOT_SERVED:
         return ""
+
+    # A cause in the volumes themselves comes first. The link or the peer can explain only the outage of a pair.
     names = set(effect.volumes)
     causes = [each for each in health.findings if each.kind in _VOLUME_CAUSES and names.intersection(each.volumes)]
     if any(volume.pair for volume in health.volumes if volume.name in names):

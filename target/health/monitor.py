@@ -46,6 +46,7 @@ from target.api.site_facts import (
     SnapshotFacts,
     UnfinishedPoint,
     VolumeFacts,
+    VolumeVerb,
     WitnessFacts,
     name_volume,
 )
@@ -123,7 +124,7 @@ def measure_file_systems(
     ``side_files`` has the name and the snapshot directory of each volume. Block devices are left out, and so are paths
     that cannot be examined.
     """
-    found: dict[int, FileSystemFacts] = {}
+    found: dict[int, FileSystemFacts] = {}  # by device number
     holes: Counter[int] = Counter()
     for path in (*filter(None, [state_dir]), *volume_files):
         try:
@@ -134,13 +135,18 @@ def measure_file_systems(
             facts = found.get(status.st_dev) or _measure(path if is_directory else path.resolve().parent)
         except OSError:
             continue
+
+        # The only directory among the paths is the state directory. The holes of a file are space that hosts can still
+        # use.
         found[status.st_dev] = replace(facts, has_state_directory=True) if is_directory else facts
         holes[status.st_dev] += 0 if is_directory else status.st_size - count_allocated_bytes(status)
+
     for volume, path in side_files:
         with suppress(OSError):
             device = path.stat().st_dev
             facts = found.get(device) or _measure(path)
             found[device] = replace(facts, snapshot_volumes=(*facts.snapshot_volumes, volume))
+
     return tuple(replace(facts, unallocated_bytes=holes[device]) for device, facts in found.items())
 
 
@@ -197,6 +203,8 @@ def list_snapshot_facts(snapshots: ArraySnapshots, exports: SnapshotExports) -> 
         for each in snapshots.table.list_records()
         if not each.state.is_deleted and each.kind is not SnapshotKind.TRANSFER
     )
+
+    # The snapshot of a group has one record for each volume, all with the same number.
     for _, group in groupby(existing, lambda record: record.number):
         records = list(group)
         yield SnapshotFacts(
@@ -234,13 +242,16 @@ class HealthMonitor:
         self._list_initiators = array.list_initiators
         self._list_quorum_hosts = partial(list_quorum_hosts, array.portal)
         self._events = array.history
+
         self._level_events = HealthEvents(array.history)
         self._evaluation = PeriodicEvaluation()
         self._has_check_failed = False
+
         self._history = History()
         self._decode = lru_cache(1)(SiteFacts.decode)  # the peer's report rarely changes
         self._observe_access(0.0)  # the rules at the start are no recent change
         self._file_systems: tuple[FileSystemFacts, ...] = ()
+
         self._tasks = BackgroundTasks("health")
         self._is_running = False
         self._pace = HealthPace()
@@ -330,10 +341,12 @@ class HealthMonitor:
             self.publish()
 
     async def _sample_forever(self) -> None:
+        """Watch the disks and the activity at each tick, and publish and evaluate the facts when the pace allows."""
         last_activity = None
         while True:
             blocked = {volume.name for volume in self._volumes.values() if _is_blocked(volume)}
             self._history.add_disk_sample(blocked)
+
             activity = self._observe_activity()
             if blocked or activity != last_activity:
                 self._pace.note_activity(time.monotonic())
@@ -386,11 +399,14 @@ class HealthMonitor:
             with suppress(OSError, StoreUnresponsive):
                 path = Path(self._volumes.config.state_dir)
                 state_dirs[(await access_store(path, path.stat)).st_dev] = path
+
         stores = self._volumes.usage.group_files_by_disk()
         side_files: dict[int, list[tuple[str, Path]]] = {}
         for name, each in self._volumes.snapshot_services.list_side_files().items():
             if each.device is not None:
                 side_files.setdefault(each.device, []).append((name, each.directory))
+
+        # One call per disk, so that a hung mount hides only its own space.
         found: list[FileSystemFacts] = []
         for disk in {**state_dirs, **stores, **side_files}:
             files = [store.path for store in stores.get(disk, {}).values() if not store.is_device]
@@ -422,6 +438,7 @@ class HealthMonitor:
             vault=remote.vault,
             unavailable_addresses=tuple(list_unavailable_addresses(remote.sockets, config)),
         )
+
         if (peer := remote.peer) is None:
             return facts
         return replace(
@@ -454,24 +471,31 @@ class HealthMonitor:
         now: float,
         has_snapshots: bool,
     ) -> VolumeFacts:
+        """Return the facts of one volume, from memory only. ``at_peer`` has the peer's volumes, by pair name.
+
+        An offline volume has only its placeholder ``unit``, which keeps the last stored status of its pair.
+        """
         name = config.name
         causes = self._volumes.offline.volumes
         offline = causes.get(config) if causes else None  # hashing a configuration is slow
         volume = self._volumes.get(config.name)
         store, control = (None, None) if volume is None else (volume.store, volume.control)
+
         service, cause, cause_kind = self._observe_service(name, unit, control, offline)
         disk = self._assess_disk(name, volume)
+        restore = find_unfinished(self._volumes, name) if unit.is_restoring else None
         stored = unit.offline and unit.offline.status
         pair = control.replica.identity.name if control else stored.pair_name if stored else ""
-        mismatch = "" if control is None else control.pair.handshake.difference
-        advertised = control and control.pair.handshake.peer_pair
-        restore = find_unfinished(self._volumes, name) if unit.is_restoring else None
-        serial = self._volumes.config.serial
-        has_catalog_problem = any(each.subject == name_volume(name) for each in self._remote.catalog_problems)
         is_won_by_claim = control is not None and control.replica.identity.is_won_by_claim
         group = self._volumes.groups.members[name].group
-        tiebreak = None if control is None else control.group.tiebreak
         hosts, single_site_hosts = self._observe_hosts(config, control, at_peer.get(pair), now)
+
+        # The facts that only a running pair has.
+        mismatch = "" if control is None else control.pair.handshake.difference
+        advertised = control and control.pair.handshake.peer_pair
+        tiebreak = None if control is None else control.group.tiebreak
+        serial = self._volumes.config.serial
+
         return VolumeFacts(
             name,
             config.lun,
@@ -489,9 +513,7 @@ class HealthMonitor:
             peer_size_bytes=advertised.size_bytes if advertised else None,
             growth_problem="" if control is None else control.growth.problem,
             stale_hosts=tuple(self._volumes.list_refused_hosts(unit)),
-            unfinished_command=None
-            if config.pending in (None, Pending.RESTORE) or has_catalog_problem
-            else config.pending.command,
+            unfinished_command=self._find_unfinished_command(config),
             is_half_copied=control is not None and divergence.is_half_copied(control.replica) and restore is None,
             image_problem="" if control is None else control.replica.record.image_problem,
             is_resync_held=control is not None and control.replica.peer.lacks_image_room,
@@ -515,6 +537,14 @@ class HealthMonitor:
             has_lost_power=control is not None and control.replica.record.restart is Restart.LOST_POWER,
             is_file_deleted=self._volumes.usage.is_file_deleted(name),
         )
+
+    def _find_unfinished_command(self, config: VolumeConfig) -> VolumeVerb | None:
+        """Return the command that hides the volume. A restore and a failed change have findings of their own."""
+        if config.pending is None or config.pending is Pending.RESTORE:
+            return None
+        if any(problem.subject == name_volume(config.name) for problem in self._remote.catalog_problems):
+            return None
+        return config.pending.command
 
     def _observe_service(
         self, name: str, unit: LogicalUnit, control: PairControl | None, offline: OfflineCause | None
@@ -580,10 +610,12 @@ class HealthMonitor:
             return _GATEWAY_SERVICES[unit.gateway.role]
         if control is None or self._remote.peer is None:
             return Service.READ_WRITE, ""
+
         if unit.offline is not None:
             if unit.offline.wait is not None:
                 return Service.HELD, "the array is waiting for the first contact with its peer"
             return Service.REFUSED, self._remote.peer.first_contact.problem
+
         service = _get_service(control.replica)
         if service is Service.READ_WRITE:
             return service, ""
@@ -612,10 +644,13 @@ class HealthMonitor:
             EndpointFacts(url, error, self._history.since(("endpoint", url), bool(error), now))
             for url, error in self._remote.witness.endpoint_errors.items()
         )
+
+        # Without a witness, only active/active pairs miss one, because it is optional for active/passive pairs.
         is_configured = bool(endpoints)
         is_needed = any(
             each.has_auto_failover if is_configured else each.identity.is_active_active for each in peer.replicas
         )
+
         since = self._history.since("witness", peer.is_witness_responding, now)
         reason = peer.witness_unusable_reason if is_needed or endpoints else ""
         return WitnessFacts(

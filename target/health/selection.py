@@ -26,14 +26,17 @@ def select_volumes(health: Health, selection: Iterable[str]) -> Health:
     wanted = set(selection)
     volumes = tuple(volume for volume in health.volumes if volume.name in wanted)
     names = {volume.name for volume in volumes}
+
     findings = []
     hidden = _command_names(health.volumes) - _command_names(volumes)
     for finding in health.findings:
         if selected := tuple(name for name in finding.volumes if name in names):
+            # Omit the commands for other volumes. The names follow "pairvol NOUN VERB".
             fixes = tuple(fix for fix in finding.fixes if hidden.isdisjoint(fix.command.split()[3:5]))
             findings.append(replace(finding, subject=list_names(selected), volumes=selected, fixes=fixes))
         elif not finding.volumes:
             findings.append(finding)
+
     schedules = tuple(each for each in health.schedules if each.status.name not in hidden)
     groups = {volume.group for volume in volumes}
     clusters = tuple(each for each in health.clusters if each.group in groups)

@@ -19,10 +19,12 @@ async def report_status(pairs: PairAccess, request: StatusRequest) -> Status:
     """Return the health, and the details that the request asks for."""
     report = await pairs.report_array()
     health = await confirm_advice(pairs, report.health, Selection(request.name, request.single))
+
     names = {volume.pair for volume in health.volumes if volume.pair}
     found = await pairs.find(names) if names and (request.verbose or request.progress) else []
     units = [unit for unit in found if unit.status.pair_name in names]
     details = format_owners(units) + format_copy_details(units) if request.verbose else ""
+
     return Status(
         **{name: getattr(health, name) for name in Health.__struct_fields__},
         progress=list_progress(unit.status for unit in units),

@@ -32,7 +32,11 @@ def list_unavailable_addresses(sockets: ListeningSockets, config: ArrayConfig) -
 def _suggest_changes(
     purpose: Purpose, address: Address, config: ArrayConfig, failed_portals: list[Address]
 ) -> Iterator[tuple[str, str]]:
-    """Yield conditions, each with its command."""
+    """Yield each command that changes an ``address`` on which the array cannot listen, after its condition.
+
+    The command depends on where the address was set: by ``site set``, in a hand-written file, or by ``init --listen``.
+    The link and a vault have no case of their own, because both follow the link address.
+    """
     setup = config.setup
     if purpose is Purpose.API:
         yield _IF_CHANGED, f"pairvol site set --api {_PLACEHOLDER}:{address.port}"

@@ -31,6 +31,7 @@ def _split(ahs: bytes, report: Report) -> dict[int, bytes] | None:
     """Return the bytes that follow the reserved byte of each AHS, by AHSType. None if the segments are unreadable."""
     contents = {}
     while ahs:
+        # AHSLength excludes itself and AHSType, and each AHS is padded to a multiple of 4 bytes.
         length = int.from_bytes(ahs[:2])
         kind = ahs[2]
         end = 3 + length
@@ -38,6 +39,7 @@ def _split(ahs: bytes, report: Report) -> dict[int, bytes] | None:
         if end > len(ahs):
             report(Rule.AHS, "AHSLength", f"is {length}, but TotalAHSLength leaves {len(ahs) - 3} bytes")
             return None
+
         if kind in (_EXTENDED_CDB, _BIDIRECTIONAL_LENGTH):
             contents[kind] = ahs[4:end]
             if ahs[3]:
@@ -45,6 +47,7 @@ def _split(ahs: bytes, report: Report) -> dict[int, bytes] | None:
         elif kind not in _EXTENSION_TYPES:
             report(Rule.AHS, "AHSType", f"{kind:02X}h is reserved")
             return None
+
         if any(ahs[end:padded_end]):
             report(Rule.PADDING, "the padding of an AHS", "is not zero")
         ahs = ahs[padded_end:]

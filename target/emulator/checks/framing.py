@@ -44,21 +44,26 @@ class Framer:
         buffer = self._buffer
         buffer += received
         while len(buffer) >= BHS_LENGTH:
+            # A PDU is the BHS, the AHS, the header digest, the data from ``start``, its padding, and the data digest.
             bhs = bytes(buffer[:BHS_LENGTH])
             ahs_end = BHS_LENGTH + 4 * buffer[4]
             start = ahs_end + DIGEST_LENGTH * self.header_digest
             length = int.from_bytes(bhs[5:8])
             if len(buffer) < start:
                 return
+
+            # The digest is checked first, because the length in a damaged header means nothing.
             if self.header_digest and crc32c(bytes(buffer[:ahs_end])) != buffer[ahs_end:start]:
                 raise FramingLost(bhs, (Rule.DIGEST, "the header digest", "does not match"))
             if length > self.max_segment_bytes:
                 problem = f"is {length}, but MaxRecvDataSegmentLength is {self.max_segment_bytes}"
                 raise FramingLost(bhs, (Rule.SEGMENT_LENGTH, "DataSegmentLength", problem))
+
             padded_end = start + length + -length % 4
             end = padded_end + DIGEST_LENGTH * (self.data_digest and length > 0)
             if len(buffer) < end:
                 return
+
             segment = bytes(memoryview(buffer)[start:padded_end])
             is_damaged = end > padded_end and crc32c(segment) != buffer[padded_end:end]
             raw = RawPdu(bhs, bytes(buffer[BHS_LENGTH:ahs_end]), segment[:length], is_damaged)
@@ -67,13 +72,15 @@ class Framer:
 
 
 def check_reserved_fields(pdu: Pdu, bhs: bytes, report: Report) -> None:
-    """Check the header ``bhs``, from which ``pdu`` was decoded."""
+    """Report the reserved bits and values, and the nonzero unused fields, in the header ``bhs`` of ``pdu``."""
     canonical = pdu.encode_bhs()  # decoding has dropped the reserved bits
     if canonical[4] != bhs[4]:
         report(Rule.AHS, "TotalAHSLength", f"is {bhs[4]}, but only a SCSI Command can have an AHS")
     elif canonical != bhs:
         at = next(at for at in range(BHS_LENGTH) if canonical[at] != bhs[at])
         report(Rule.RESERVED_FIELD, f"byte {at}", f"is {bhs[at]:02X}h instead of {canonical[at]:02X}h")
+
+    # Decoding keeps these fields, so the comparison above cannot find their mistakes.
     match pdu:
         case ScsiCommandPdu() if pdu.attribute > _LAST_ATTRIBUTE:
             report(Rule.RESERVED_FIELD, "ATTR", f"is {pdu.attribute}")

@@ -29,11 +29,13 @@ def find_name_mistake(name: str) -> str | None:
     """Return the rest of a sentence that explains why ``name`` is no iSCSI name, or None if it is valid."""
     if not is_valid_name_length(name):
         return f"is longer than {MAX_NAME_BYTES} bytes"
+
     designator = name[:4]
     if designator not in _NAME_FORMS:
         return "does not start with iqn., eui. or naa. in lower case"
     if designator == "iqn." and (found := _NOT_IN_IQN.search(name)):
         return f"has the character {found[0]!r}; use only lower-case letters, digits, '-', '.' and ':'"
+
     pattern, description = _NAME_FORMS[designator]
     if not re.fullmatch(pattern, name[4:]):
         return f"must continue after {designator} with {description}"

@@ -50,6 +50,7 @@ class NegotiationChecks:
         return self.negotiated["SessionType"] == "Discovery"
 
     def check_login(self, pdu: LoginRequestPdu) -> None:
+        """Check the stages and the header fields of a Login Request, and its keys once their text is complete."""
         if self._first is None:
             self._first = pdu
             self._stage = min(pdu.csg, _OPERATIONAL)
@@ -57,43 +58,54 @@ class NegotiationChecks:
             self._report(Rule.LOGIN_STAGE, "CSG", f"is {pdu.csg} instead of {self._stage}")
         elif pdu.transit and (pdu.csg, pdu.nsg) not in _TRANSITIONS:
             self._report(Rule.LOGIN_STAGE, "NSG", f"is {pdu.nsg} in stage {pdu.csg}")
+
         if pdu.isid[0] > 0x40 and pdu.isid[0] != 0x80:  # only the OUI format uses the field A
             self._report(Rule.RESERVED_FIELD, "ISID", f"{pdu.isid.hex()}h has a reserved T or A field (§11.12.5)")
         if not pdu.immediate:
             self._report(Rule.LOGIN_IMMEDIATE, "the I bit", "is 0")
+
         is_continuation = pdu.cont or self._request_text or self._response_text
         if self.offered and not (pdu.data or pdu.transit or is_continuation):
             self._report(Rule.EMPTY_REQUEST, "the request", "has neither text nor the T bit")
+
         if pdu.version_min or pdu.version_max:
             self._report(Rule.LOGIN_FIELDS, "the version range", f"is {pdu.version_min} to {pdu.version_max}")
+
+        # All requests of one login must repeat these fields of the first.
         for attribute, field in _CONSTANT_FIELDS.items():
             old = getattr(self._first, attribute)
             new = getattr(pdu, attribute)
             if old != new and not (pdu.tsih and field == "CmdSN"):  # other connections of a session advance CmdSN
                 self._report(Rule.LOGIN_FIELDS, field, f"changed from {old} to {new}")
+
         if (pairs := self._collect_text(pdu, pdu.transit)) is not None:
             self._check_login_keys(pairs)
 
     def record_login_response(self, pdu: LoginResponsePdu) -> None:
+        """Follow a Login Response: report the offers left unanswered at the end of a stage, and record the new keys."""
         if pdu.transit or pdu.status == LoginStatus.MISSING_PARAMETER:
             self._stage = pdu.nsg
             for key, value in self._target_offers.items():
                 if (KEYS[key].kind, value) not in _DECISIVE_OFFERS:
                     self._report(Rule.KEY_ANSWER, key, f"was offered as {value} and not answered")
             self._target_offers.clear()
+
         self._response_text += pdu.data
         if pdu.cont:
             return
         pairs = text.parse_pairs(self._response_text, _MAX_TEXT_BYTES)
         self._response_text = b""
         self._chap.record_response(dict(pairs))
+
         for key, value in pairs:
             if key in self.negotiated and value not in text.RESERVED_VALUES:
                 self.negotiated[key] = value
+                # A key that the initiator has not sent is the target's own offer, which needs an answer.
                 if key in _NEGOTIABLE and key not in self.offered and not pdu.transit:
                     self._target_offers[key] = value
 
     def check_text(self, pdu: TextRequestPdu) -> None:
+        """Check that a Text Request starts or continues an exchange correctly, and then check its keys."""
         last = self._text_response
         if pdu.ttt == RESERVED_TAG:  # starts a new exchange (§11.10.4)
             self._request_text = b""
@@ -104,6 +116,7 @@ class NegotiationChecks:
             self._report(Rule.TEXT_SEQUENCE, "TTT", f"{pdu.ttt:X}h with ITT {pdu.itt:X}h continues no Text Response")
         elif last.cont and pdu.data:
             self._report(Rule.TEXT_SEQUENCE, "the text", "interrupts a continued Text Response")
+
         pairs = self._collect_text(pdu, pdu.final) or []
         self._check_vendor_keys(pairs)
         for key, value in pairs:
@@ -121,6 +134,7 @@ class NegotiationChecks:
             self._report(Rule.TEXT_SEQUENCE, "the C bit", "is set together with T or F")
         if pdu.cont or len(data) == _MAX_TEXT_BYTES:
             return None
+
         if data and data[-1]:
             self._report(Rule.TEXT_FORMAT, "the last pair", "does not end with NUL")
         try:
@@ -130,6 +144,7 @@ class NegotiationChecks:
             return None
         if data.decode(errors="ignore").encode() != data:  # the parser tolerates this in one key
             self._report(Rule.TEXT_FORMAT, "InitiatorAlias", "is not UTF-8")
+
         valid = []
         for key, value in pairs:
             if mistake := find_key_mistake(key):
@@ -139,15 +154,20 @@ class NegotiationChecks:
         return valid
 
     def _check_login_keys(self, pairs: list[tuple[str, str]]) -> None:
-        if not self.offered:
+        """Check the keys of one complete Login Request, and add them to ``offered``.
+
+        A key is an answer if the target has offered it, and otherwise an offer of the initiator.
+        """
+        if not self.offered:  # only the first request must have the names
             self._check_names(dict(pairs))
         self._chap.check_request(dict(pairs))
+
         offers = {key: value for key, value in pairs if key not in self._target_offers}
-        first, maximum = (
-            text.parse_in_range(key, offers.get(key, "")) for key in ("FirstBurstLength", "MaxBurstLength")
-        )
+        first = text.parse_in_range("FirstBurstLength", offers.get("FirstBurstLength", ""))
+        maximum = text.parse_in_range("MaxBurstLength", offers.get("MaxBurstLength", ""))
         if first and maximum and first > maximum:
             self._report(Rule.KEY_VALUE, "FirstBurstLength", f"is {first}, but MaxBurstLength is {maximum}")
+
         for key, sent in pairs:
             value = _redact(key, sent)
             if key in self.offered:
@@ -159,6 +179,7 @@ class NegotiationChecks:
                 self._check_answer(key, value, self._target_offers.pop(key))
             else:
                 self._check_offer(key, value)
+
         self.negotiated["SessionType"] = self.offered.get("SessionType", "Normal")
         self._check_vendor_keys(pairs)
 

@@ -127,28 +127,34 @@ class ConnectionObserver:
         self._found.clear()
 
     def _check_pdu(self, raw: RawPdu, padding: bytes, now: float) -> None:
+        """Check one PDU of the initiator: its phase and opcode, the rules for all PDUs, and then those of its type."""
         is_login = raw.opcode == Opcode.LOGIN_REQUEST
+        # Until the session exists, the only legal PDU is one Login Request at a time.
         if self._session is None and not (is_login and self._state is _State.AWAITING_LOGIN_REQUEST):
             self._report(Rule.LOGIN_ORDER, "the PDU", self._explain_early_pdu())
             self._state = _State.STOPPED
             return
+
         if raw.opcode not in _REQUEST_NAMES:
             if raw.opcode in _VENDOR_OPCODES:  # its effect on CmdSN is unknown
                 self._state = _State.STOPPED
             else:
                 self._report(Rule.OPCODE, "the opcode", f"is {raw.opcode:02X}h")
             return
+
         if any(padding):
             self._report(Rule.PADDING, "the padding", "is not zero")
         if raw.data_digest_failed:
             self._report(Rule.DIGEST, "the data digest", "does not match")
             raw = replace(raw, data_digest_failed=False)
+
         pdu = pdus.decode_pdu(raw)
         check_reserved_fields(pdu, raw.bhs, self._report)
         if isinstance(pdu, Request | pdus.DataOutPdu) and serial_lt(self._next_stat_sn, pdu.exp_stat_sn):
             self._report(
                 Rule.EXP_STAT_SN, "ExpStatSN", f"is {pdu.exp_stat_sn}, but the next StatSN is {self._next_stat_sn}"
             )
+
         if isinstance(pdu, pdus.LoginRequestPdu):
             self._check_login(pdu, now)
         elif isinstance(pdu, pdus.DataOutPdu):
@@ -185,12 +191,15 @@ class ConnectionObserver:
             self._report(Rule.TIME2WAIT, "the login", problem)
 
     def _check_request(self, pdu: Request) -> None:
+        """Check a new request of the full feature phase: its CmdSN, its task, and whether the session permits it."""
         self._check_cmd_sn(pdu)
         if isinstance(pdu, pdus.NopOutPdu):
             self._check_nop(pdu)
+            # A NOP-Out with the reserved ITT gets no response, so it starts no task.
             if pdu.itt == RESERVED_TAG:
                 return
         self._tasks.begin(pdu)
+
         request = self._logout_request
         if self._state is _State.LOGGING_OUT:
             self._report(Rule.AFTER_LOGOUT, "the request", "follows a Logout Request")
@@ -239,9 +248,14 @@ class ConnectionObserver:
                 self._publish(pdu.encode_bhs())
 
     def _record_response(self, pdu: pdus.Pdu, now: float) -> None:
+        """Learn from a PDU of the target which CmdSNs, tags and transfers the initiator may use next.
+
+        The first three cases carry no status, so they neither advance StatSN nor end a task.
+        """
         assert not isinstance(pdu, _InitiatorPdu)
         if self._session is None or serial_lt(self._max_cmd_sn, pdu.max_cmd_sn):
             self._max_cmd_sn = pdu.max_cmd_sn
+
         match pdu:
             case pdus.DataInPdu() if not pdu.status_present:
                 return
@@ -268,16 +282,20 @@ class ConnectionObserver:
             case pdus.AsyncMessagePdu():
                 self._record_event(pdu)
             case pdus.RejectPdu():
+                # The data is the header of the rejected PDU, with its ITT at byte 16 and its CmdSN at byte 24.
                 self._tasks.end(int.from_bytes(pdu.data[16:20]), pdu.stat_sn)
                 self._rejected_cmd_sns.append(int.from_bytes(pdu.data[24:28]))
+
         self._next_stat_sn = serial_add(pdu.stat_sn, 1)
         self._tasks.end(pdu.itt, pdu.stat_sn)
 
     def _record_login(self, pdu: pdus.LoginResponsePdu) -> None:
+        """Follow a Login Response. The final one starts the session, and puts its digests and limits into effect."""
         login = self._negotiation
         self._state = _State.AWAITING_LOGIN_REQUEST
         login.record_login_response(pdu)
         self._publish(self._request_bhs)
+
         if pdu.status:
             self._state = _State.STOPPED
         elif pdu.transit and pdu.nsg == Stage.FULL_FEATURE_PHASE:
@@ -287,6 +305,7 @@ class ConnectionObserver:
             keys = dict(login.negotiated)
             self._session = SessionRecord(name, pdu.isid.hex(), self._port, login.is_discovery, login.offered, keys)
             self._results.add_session(self._session)
+
             self._requests.max_segment_bytes = int(keys["MaxRecvDataSegmentLength"])
             for framer in (self._requests, self._responses):
                 framer.header_digest = keys["HeaderDigest"] == "CRC32C"

@@ -79,15 +79,19 @@ def describe_disk(units: Mapping[int, LogicalUnit], faults: FaultInjector, lun: 
 
 
 def check_cdb(cdb: bytes, disk: DiskProperties, report: Report) -> None:
+    """Report the reserved bits of a CDB, and the fields that are invalid for ``disk``."""
     if cdb[0] >> 5 in GROUPS_WITHOUT_LENGTH:
         return
+
     name = identify_command(cdb).name
     control = cdb_length(cdb[0]) - 1
-    for at, mask in (*enumerate(bytes.fromhex(_RESERVED_BITS.get(cdb[0], "")), 1), (control, _CONTROL_RESERVED)):
+    masks = enumerate(bytes.fromhex(_RESERVED_BITS.get(cdb[0], "")), 1)
+    for at, mask in (*masks, (control, _CONTROL_RESERVED)):
         if at == 1 and disk.allows_lun_in_cdb:
             mask &= ~SCSI_2_LUN
         if cdb[at] & mask:
             report(Rule.CDB_RESERVED, f"byte {at} of {name}", f"has the reserved bits {cdb[at] & mask:02X}h")
+
     if cdb[control] & _NACA and not disk.allows_naca:
         report(Rule.ACA, name, "has NACA, but the LU does not support ACA")
     if cdb[0] == OperationCode.INQUIRY and cdb[2] and not cdb[1] & 3:  # EVPD, or the obsolete CMDDT
@@ -101,6 +105,7 @@ def check_blocks(pdu: ScsiCommandPdu, disk: DiskProperties, report: Report) -> N
     family = command.family
     if family not in _LIMITS:
         return
+
     _, lba, blocks = decode_block_cdb(pdu.cdb)
     if family == "WRITE ATOMIC":
         blocks &= 0xFFFF  # without ATOMIC BOUNDARY
@@ -108,9 +113,13 @@ def check_blocks(pdu: ScsiCommandPdu, disk: DiskProperties, report: Report) -> N
         if disk.limits.wsnz:
             report(Rule.WRITE_SAME_LIMIT, name, "has 0 blocks, but WSNZ is set")
             return
+        # 0 stands for all blocks up to the end of the LU.
         blocks = max((disk.block_count or 0) - lba, 0)
+
     _check_range(name, lba, blocks, disk, report)
     _check_limit(*_LIMITS[family], name, blocks, disk, report)
+
+    # The iSCSI header must agree with the CDB on the length and the direction.
     if family in _TRANSFERS and disk.block_length is not None:
         length = blocks * disk.block_length
         expected = pdu.expected_data_transfer_length

@@ -115,8 +115,10 @@ class TaskChecks:
                 return
 
     def begin(self, pdu: Request) -> None:
+        """Check a new request and its Initiator Task Tag (ITT), and start to track it as a task."""
         task = _Task(pdu.cmd_sn, pdu.immediate, pdu.encode_bhs())
         previous = self._tasks.pop(pdu.itt, None)
+
         if isinstance(pdu, ScsiCommandPdu):
             self._check_command(pdu, task)
         elif isinstance(pdu, TaskManagementRequestPdu):
@@ -128,12 +130,14 @@ class TaskChecks:
                 self._report(Rule.TEXT_OVERLAP, "the request", "was sent before the response to the previous one")
                 self._last_text.state = _State.ENDED  # so that its tag causes no second report
             self._last_text = task
+
         if pdu.itt == RESERVED_TAG:
             self._report(Rule.TASK_TAG, "ITT", "is the reserved value FFFFFFFFh")
         elif previous is not None and previous.state is not _State.ENDED:
             self._report_tag_in_use(pdu.itt, previous)
             previous.state = _State.ENDED  # its response can no longer be recognized
             task.bursts = None
+
         self._tasks[pdu.itt] = task
         if len(self._tasks) > MAX_TASKS:
             _, oldest = self._tasks.popitem(last=False)
@@ -196,26 +200,33 @@ class TaskChecks:
                 self._report(Rule.TASK_REFERENCE, "RefCmdSN", f"is {pdu.ref_cmd_sn} instead of {expected}")
 
     def _check_command(self, pdu: ScsiCommandPdu, task: _Task) -> None:
+        """Check the flags, unsolicited data and CDB of a SCSI Command, and prepare ``task`` for its Data-Out."""
         length = len(pdu.data)
         expected = pdu.expected_data_transfer_length
         if (expected and not (pdu.read or pdu.write)) or (length and not pdu.write):
             self._report(Rule.COMMAND_FLAGS, "the direction", f"is missing for {length or expected} bytes")
         check_ahs(pdu, self._report)
+
+        # Immediate data and unsolicited Data-Out PDUs together must fit into the first burst.
         if length and self._keys["ImmediateData"] == NO:
             self._report(Rule.UNSOLICITED_DATA, "immediate data", f"has {length} bytes, but ImmediateData is No")
         limit = min(expected, int(self._keys["FirstBurstLength"]))
         if length > limit:
             self._report_first_burst(length, limit)
+
+        # Without the F bit, unsolicited Data-Out PDUs follow. They have the reserved TTT.
         if not pdu.final:
             task.bursts = {RESERVED_TAG: _Burst(length, limit)}
             if not pdu.write or length == expected:
                 self._report(Rule.COMMAND_FLAGS, "the F bit", "is 0, but no data can follow")
             elif self._keys["InitialR2T"] == YES:
                 self._report(Rule.UNSOLICITED_DATA, "the F bit", "announces Data-Out, but InitialR2T is Yes")
+
         task.lun = lun_from_bytes(pdu.lun)
         disk = self._find_disk(task.lun)
         check_cdb(pdu.cdb, disk, self._report)
         check_blocks(pdu, disk, self._report)
+
         if pdu.cdb[0] == OperationCode.UNMAP:
             task.unmap_cdb = pdu.cdb
             self._collect_unmap(task, 0, pdu.data)
@@ -227,25 +238,32 @@ class TaskChecks:
         self._report(Rule.FIRST_BURST, "unsolicited data", f"has {length} bytes, but {name} is {limit}")
 
     def check_data_out(self, pdu: DataOutPdu) -> None:
+        """Check that a Data-Out belongs to an open burst of a known command, and continues it in order."""
         if len(pdu.data) % 4 and not pdu.final:
             self._report(Rule.DATA_ALIGNMENT, "DataSegmentLength", f"is {len(pdu.data)} without the F bit")
+
         task = self._tasks.get(pdu.itt)
+        # Once the table is full, an unknown tag may belong to a task that was evicted.
         if task is None and len(self._tasks) < MAX_TASKS:
             self._report(Rule.DATA_TAGS, "ITT", f"{pdu.itt:X}h belongs to no command")
         if task is None or task.bursts is None:
             return
+
         if (burst := task.bursts.get(pdu.ttt)) is None:
             if pdu.ttt == RESERVED_TAG:
                 self._report(Rule.UNSOLICITED_DATA, "unsolicited data", "follows a PDU with the F bit")
             else:
                 self._report(Rule.DATA_TAGS, "TTT", f"{pdu.ttt:X}h belongs to no outstanding R2T")
             return
+
+        # Unsolicited data must follow the order of the commands, and solicited data that of the R2Ts.
         if burst.r2t is None:
             self._check_command_order(task)
         elif lun_from_bytes(pdu.lun) != task.lun:
             self._report(Rule.DATA_TAGS, "LUN", f"is {pdu.lun.hex()}h instead of {burst.r2t.lun.hex()}h")
         elif task.is_open and burst is not next(each for each in task.bursts.values() if each.r2t):
             self._report(Rule.DATA_ORDER, "R2TSN", f"{burst.r2t.r2t_sn} is answered before an earlier R2T")
+
         self._check_burst(pdu, burst, may_end_early=not task.is_open)
         self._collect_unmap(task, pdu.buffer_offset, pdu.data)
         if pdu.final:

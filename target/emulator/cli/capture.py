@@ -58,11 +58,13 @@ def _run(args: argparse.Namespace) -> int:
     notes: list[str] = []
     values = asyncio.run(_read_iscsi(args, notes) if "://" in args.disk else _read_device(args.disk, notes))
     profile = read_table(DeviceProfile, values | {"keep_identifiers": args.keep_identifiers}, Origin(args.disk))
+
     if not args.keep_identifiers:
         original = profile
         profile = anonymize(profile)
         if omitted := sorted(_name_pages(original) - _name_pages(profile)):
             notes.append(f"Omitted without --keep-identifiers: {', '.join(omitted)}.")
+
     print(format_device_profile(profile, notes))
     for note in notes:
         print_error(note)
@@ -128,11 +130,14 @@ async def _read_iscsi(args: argparse.Namespace, notes: list[str]) -> Document:
         max_outstanding_r2t=KEYS["MaxOutstandingR2T"].maximum,
         chap=load_chap_credentials(args),
     )
+
     if url.lun is None or url.lun > MAX_LUN:
         raise UserError(
             f"capture {args.disk}: needs a target and a LUN up to {MAX_LUN}",
             fix=await _advise_on_url(url.address, offer),
         )
+
+    # A target that accepts both digests follows the order of the offer, so only a result that stays is its setting.
     values = Document()
     results = []
     for digests in ("None,CRC32C", "CRC32C,None"):

@@ -66,6 +66,8 @@ class DiskReader:
                 return data
         if pages == _CURRENT_PAGES:
             self._rejected |= {"MODE_SENSE_10", "MODE_SELECT_10"}
+
+        # Fall back to MODE SENSE(6), and widen its header to 8 bytes.
         data = (await self._send(f"1a 00 {pages} 00 {{:02x}} 00", 255)).ljust(4, b"\0")
         return bytes(3) + data[2:3] + bytes(3) + data[3:4] + data[4 : data[0] + 1]
 

@@ -59,14 +59,17 @@ def _encode_faults(args: argparse.Namespace, lun: int = 0) -> bytes:
 
 
 async def _run_fault(session: IscsiSession, args: argparse.Namespace) -> int:
+    """List the faults of a volume, or replace them with the vendor command SET FAULTS. Raises UserError."""
     unit = find_volume(await ScsiPairs(session, args.timeout_seconds).report_array(), args.volume)
     if not args.faults:
         return _list_faults(unit, args)
+
     faults = _encode_faults(args, unit.lun)
     command = PairControlOut(PairOut.SET_FAULTS, parameter_list_length=len(faults))
     try:
         await send_pair_control(session, unit.lun, command, faults, args.timeout_seconds)
     except PairCommandFailed as refused:
+        # The array can return only a sense code, so the explanations are added here.
         if refused.sense is not None and refused.sense.asc_ascq == AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS:
             raise UserError("fault: fault injection is disabled", fix="start the array with --allow-faults") from None
         if refused.sense is not None and refused.sense.asc_ascq == AscAscq.INVALID_FIELD_IN_PARAMETER_LIST:
@@ -75,6 +78,7 @@ async def _run_fault(session: IscsiSession, args: argparse.Namespace) -> int:
                 fix="check lba and port, and do not use power-cut with pairs. The array's log has the reason",
             ) from None
         raise UserError(f"fault {args.volume}: {refused}{general_hint(refused.refusal)}") from None
+
     if args.json:
         result = {"lun": unit.lun, "faults": faults.decode().splitlines(), IS_CHANGED: not _plan(unit, args).is_empty}
         print(json.dumps(result, indent=2))

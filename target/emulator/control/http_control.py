@@ -69,9 +69,12 @@ async def serving_http_control(
         middlewares=[authenticate, _check_and_explain], client_max_size=MAX_BLOCK_IO_BYTES + 1
     )
     application.add_routes(routes)
+
+    # Handlers are cancelled with their clients, because a wait for the hits of a fault has no timeout of its own.
     runner = web.AppRunner(application, access_log=None, handler_cancellation=True, shutdown_timeout=0.1)
     await runner.setup()
     assert runner.server is not None
+
     try:
         try:
             listener = await listen(limit_http_connections(runner.server), *address)
@@ -89,7 +92,8 @@ async def serving_http_control(
 def _check_client(request: web.Request, token: Secret | None) -> None:
     """Reject a browser, and a client without the token. If there is no token, reject DNS rebinding instead."""
     host = request.host.rpartition(":")[0] if request.host[-1:].isdigit() and ":" in request.host else request.host
-    if "Origin" in request.headers or not (token is not None or host == "localhost" or is_loopback(host.strip("[]"))):
+    is_local_name = host == "localhost" or is_loopback(host.strip("[]"))
+    if "Origin" in request.headers or (token is None and not is_local_name):
         raise web.HTTPForbidden(text="requests from web pages and for other host names are not accepted\n")
     if token is not None and not has_token(request.headers.get("Authorization", ""), token):
         text = "the token is missing or wrong; send the header Authorization: Bearer TOKEN\n"
@@ -102,6 +106,7 @@ async def _check_and_explain(request: web.Request, handler: Handler) -> web.Stre
     if request.match_info.http_exception is not None:
         text = f"{request.method} {request.path} is not supported; {_suggest_routes(request)}\n"
         return web.Response(status=request.match_info.http_exception.status, text=text)
+
     try:
         _check_query(request)
         if request.method != "POST":
@@ -149,6 +154,7 @@ class ArrayResources:
         self._faults = testbed.faults
 
     def list_routes(self) -> list[web.RouteDef]:
+        """Return all routes. Those of faults and unit attentions exist both for the whole array and for one LUN."""
         routes = [web.get("/", self._describe_array)]
         for prefix in ("", _LUN):
             routes += [
@@ -157,8 +163,10 @@ class ArrayResources:
                 web.delete(f"{prefix}/faults", self._remove_faults),
                 web.post(f"{prefix}/unit-attention", self._establish_unit_attention),
             ]
+
         for path, kinds in (("/commands", {RequestKind.COMMAND}), ("/requests", set(RequestKind))):
             routes += [web.get(path, partial(self._list_records, kinds)), web.delete(path, self._clear_history)]
+
         return [
             *routes,
             web.get(_FAULT, self._get_fault),
@@ -325,9 +333,9 @@ class ArrayResources:
         return web.Response(status=204)
 
     def _find_lun(self, request: web.Request) -> int | None:
-        return (
-            find_unit(self._testbed.array, int(request.match_info["lun"])).lun if "lun" in request.match_info else None
-        )
+        if "lun" not in request.match_info:
+            return None
+        return find_unit(self._testbed.array, int(request.match_info["lun"])).lun
 
     def _select_faults(self, request: web.Request) -> list[SetFault]:
         lun = self._find_lun(request)

@@ -61,17 +61,20 @@ class PortalControl:
         number = parse_unit_attention(code)
         # The queues only compare and report a condition, so a code without a name can be a plain number.
         condition = next((each for each in AscAscq if each == number), cast(AscAscq, number))
+
         receivers = [
             (unit, nexus)
             for unit in select_units(self._array, lun)
             for nexus in unit.unit_attentions.nexuses
             if host is None or matches_host(host, nexus.initiator_name)
         ]
+
         if not receivers:
             raise UserError(
                 f"unit attention {code}: {_describe_no_host(host)}",
                 fix=f"log in first, or set the fault fail,on=any,sense=6/{number >> 8:02X}/{number & 0xFF:02X},times=1",
             )
+
         for unit, nexus in receivers:
             unit.unit_attentions.establish(condition, only=nexus)
 

@@ -237,8 +237,11 @@ class Testbed:
         await wait_closed(connections)
         for unit in [unit for unit in self.array.units.values() if unit.coordinator is None]:
             await self.array.server.reset(unit, AscAscq.POWER_ON_OCCURRED)
+
+            # Persistent reservations survive only with APTPL, and their generation restarts in any case.
             kept = unit.reservation.persistent
             unit.reservation.apply(replace(kept, generation=0) if kept.aptpl else PersistentReservation())
+
             try:
                 # A SANITIZE or FORMAT UNIT continues, so the blocks that it has already erased must stay erased.
                 if loses_cache and isinstance(unit.volume, WriteCache) and unit.operation is None:

@@ -52,11 +52,13 @@ class VolumeControl:
         """Return ``config`` with the results of :meth:`add_volume`, :meth:`remove_volume` and :meth:`resize`."""
         if not (self._added_volumes or self._removed_names or self._grown_bytes):
             return config
+
         retained = (each for each in config.volumes if each.name not in self._removed_names)
         volumes = tuple(
             replace(each, size_bytes=each.size_bytes and max(each.size_bytes, self._grown_bytes.get(each.name, 0)))
             for each in (*retained, *self._added_volumes)
         )
+
         config = assign_default_files(replace(config, volumes=volumes))
         check_unique(config.volumes, "name", "lun", "file")
         return config
@@ -76,6 +78,7 @@ class VolumeControl:
                 f"size {size}: a volume can only grow",
                 fix=f"give a multiple of {unit.block_length} bytes that is larger than {unit.volume.size_bytes}",
             )
+
         volume = self._find_volume(lun)
         await volume.grow(size_bytes)
         self._grown_bytes[volume.name] = size_bytes
@@ -91,10 +94,12 @@ class VolumeControl:
             used = {*self._testbed.array.units, *self._testbed.array.server.logical_units}
             if len(used) >= MAX_VOLUMES:
                 raise UserError(f"an array can have at most {MAX_VOLUMES} volumes")
+
             free_lun = first_free(used, 0, 0)
             volume = self._load_volume(text, free_lun)
             if volume.lun in used:
                 raise UserError(f"LUN {volume.lun} is in use", fix=f"remove its volume first, or use LUN {free_lun}")
+
             with self._testbed.array.server.attachments.forgetting(volume.lun):
                 await self._change_volumes((*self._added_volumes, volume), self._removed_names)
             return volume.lun
@@ -119,6 +124,8 @@ class VolumeControl:
                 raise UserError(f"LUN {lun} is from pairvol volume add", fix=f"use pairvol volume remove {volume.name}")
             if find_unit(self._testbed.array, lun).coordinator is not None:
                 raise UserError(f"LUN {lun} is shared with another array", fix="choose a local volume")
+
+            # A volume of the array's own configuration would return with each reload, so its name must be remembered.
             added = tuple(each for each in self._added_volumes if each.name != volume.name)
             was_added = len(added) < len(self._added_volumes)
             await self._change_volumes(added, self._removed_names if was_added else self._removed_names | {volume.name})

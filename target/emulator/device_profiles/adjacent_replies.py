@@ -27,6 +27,7 @@ def separate_replies(reading: Reading) -> list[Reading]:
         return [reading]
     if any(_is_complete(split(reading)) for split in (split_capacity, split_vpd, split_mode, split_commands)):
         return [reading]
+
     replies = []
     start = 0
     for index, row in enumerate(bounds[1:-1], start=1):

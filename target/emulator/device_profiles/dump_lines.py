@@ -98,10 +98,12 @@ class Line:
 
         Without this comparison, that character would end the line's data, or turn the whole line into text.
         """
+        # Every digit becomes 0, so that only the layouts are compared.
         span = slice(neighbour.words[0].start, neighbour.words[-1].end)
         layout = _DIGIT.sub("0", neighbour.text[span])
         has_only_ascii_left = self.has_ascii and len(self.original[len(self.text) :].strip()) <= len(self.words)
         own = _DIGIT.sub("0", (self.text if has_only_ascii_left else self.original)[span])
+
         pairs = list(takewhile(lambda pair: pair != ("0", " "), zip(layout, own, strict=False)))  # a row may be shorter
         wrong = [at for at, (expected, found) in enumerate(pairs) if expected != found]
         if len(wrong) != 1 or pairs.count(("0", "0")) < _MIN_ALIGNED_DIGITS:
@@ -140,6 +142,7 @@ class Line:
             is_like_data = not self.rest.strip() and len(self.words[-1].digits) <= len(words[-1].digits)
             if not column.strip() or (is_like_data and not is_expected and not column.startswith("   ")):
                 continue
+
             shown = sorted(re.sub("[^0-9A-Za-z]", "", column))
             if any(sorted(_render(words[skipped:])) == shown for skipped in (0, 1) if words[skipped:]):
                 return replace(self, text=self.text[: words[-1].end], words=words, has_ascii=True)
@@ -213,6 +216,7 @@ def _find_runs(text: str) -> list[list[Word]]:
         follows_offset = is_adjacent and len(run[-1].digits) >= 4
         words = _parse_token(token, may_be_time=not follows_offset and token.end() < len(text))
         follows_bar = is_adjacent and "|" in text[max(run[0].end + 3, token.start() - 3) : token.start()]
+
         if words and is_adjacent and not words[0].has_colon and not follows_bar:
             run += words
         elif words:

@@ -85,24 +85,31 @@ class _Block:
         return label is not None and ("cdb" in label[0].lower() or length == cdb_length(int(first.cells[0], 16)))
 
     def extend_table(self, line: Line, heading: str, max_repeated_bytes: int) -> bool:
-        """Add ``line`` if its offset follows the last row's. A lone offset gives the length of the dump."""
+        """Add ``line`` and return True if its offset follows the last row's. A lone offset is the dump's length."""
         last = self.rows[-1]
         length = _count_bytes(last.cells)
         cells = line.list_cells()
+
+        # The base of the offsets is unknown, so keep each one in which the step from the last row is possible.
         steps = {radix: _subtract(line, last.line, radix) for radix in self.radixes}
         if self.is_repeating:
+            # A * stands for whole copies of the last row.
             steps = {radix: step for radix, step in steps.items() if 0 <= step - length <= max_repeated_bytes}
             steps = {radix: step for radix, step in steps.items() if not (cells and step % length)}
         else:
+            # The final offset may end inside the last word, which the program has padded.
             shortest = length if cells else length - _count_bytes(last.cells[-1:]) + 1
             steps = {radix: step for radix, step in steps.items() if shortest <= step <= length}
         if not steps or (not cells and len(line.words[0].digits) < len(last.line.words[0].digits)):
             return False
+
         step, *others = set(steps.values())
         if others and self.is_repeating:
             self.problem = f"line {line.number}: the offset after * may be octal, decimal or hexadecimal"
         if len(self.rows) * length + step > MAX_DUMP_BYTES:
             return False
+
+        # Append the rows that a * stands for, and then the line itself.
         self.radixes = list(steps)
         self.rows += [_Row(last.line, last.cells, "")] * ((step - 1) // length)
         self.repeated_bytes = max(step - length, 0)
@@ -140,23 +147,31 @@ class _Block:
         return ""
 
     def _list_readings(self) -> Iterator[Reading]:
+        """Yield each way to read the words of this dump as bytes: octal, or else hexadecimal and decimal."""
         rows = [row.cells for row in self.rows]
         cells = [cell for row in rows for cell in row]
         width = len(cells[0])
         is_uniform = all(len(cell) == width for cell in cells[:-1]) and len(cells[-1]) <= width
         suffix = " with offsets" if self.radixes else ""
+
+        # Words of 3 or 6 octal digits are od's formats, and get no other reading.
         if is_uniform and width in _OCTAL_BYTES and len(cells) > 1 and re.fullmatch("[0-7]+", "".join(cells)):
             size = _OCTAL_BYTES[width]
             if all(int(cell, 8) < 256**size for cell in cells):
                 rows = [[f"{int(cell, 8):0{2 * size}x}" for cell in row] for row in rows]
                 yield from self._read_words(rows, f"octal {{}}{suffix}", size)
                 return
+
         if all(len(cell) == 1 or not len(cell) % 2 for cell in cells):
+            # xxd groups the bytes in pairs, but never swaps them.
             is_xxd = width == 4 and self.rows[0].line.words[0].has_colon
             size = width // 2 if is_uniform and width in (4, 8, 16) and len(cells) > 1 and not is_xxd else 1
             yield from self._read_words(rows, f"hexadecimal {{}}{suffix}", size)
+            # In a single row, a leading 00 may be a byte or an offset.
             if not self.radixes and len(rows) == 1 and cells[0] == "00" and 1 < len(cells) <= 17:
                 yield from self._read_words([cells[1:]], "hexadecimal {} with an offset", 1)
+
+        # Programs do not pad decimal bytes, and every reply has a zero in its header.
         is_decimal = all(re.fullmatch("0|[1-9][0-9]{0,2}", cell) and int(cell) < 256 for cell in cells)
         if is_decimal and "0" in cells and "0x" not in self.rows[0].line.text:
             rows = [[f"{int(cell):02x}" for cell in row] for row in rows]
@@ -194,6 +209,7 @@ class _Scanner:
             self._run = None
 
     def add_data(self, line: Line, following: Line | None) -> None:
+        """Add a line of data to the open table if its offset fits, or else to a new table or to a plain run."""
         heading = "\n".join(self._heading)
         if self._table and self._table.extend_table(line, heading, _MAX_REPEATED_BYTES - self._repeated_bytes):
             self._repeated_bytes += self._table.repeated_bytes
@@ -233,6 +249,7 @@ class _Scanner:
 
 def find_dumps(text: str) -> list[Dump]:
     """Return the dumps in ``text``, in their order."""
+    # Separate the lines of data from prose. The previous one helps, because a log repeats its label in each line.
     lines: list[Line] = []
     data: dict[int, Line] = {}
     previous = None
@@ -244,6 +261,8 @@ def find_dumps(text: str) -> list[Dump]:
         lines.append(line)
         if line.is_data(previous) or (line.words and line.is_damaged):
             data[number] = previous = line
+
+    # Group the lines into blocks. The following line of data shows whether a first word is an offset.
     following = dict(zip(data, list(data.values())[1:], strict=False))
     scanner = _Scanner()
     for line in lines:
@@ -251,11 +270,14 @@ def find_dumps(text: str) -> list[Dump]:
             scanner.add_data(line, following.get(line.number))
         else:
             scanner.add_text(line)
+
+    # A typing error can make a row pass for prose, which would shorten a dump silently. So its neighbour is marked too.
     typos = {number: _describe_typo(line) for number, line in data.items() if line.has_hash_in_byte}
     for pair in pairwise(lines):
         for line, neighbour in (pair, pair[::-1]):
             if neighbour.number in data and line.is_mistyped_row(neighbour):
                 typos[line.number] = typos[neighbour.number] = _describe_typo(line)
+
     return [block.finish(typos) for block in scanner.blocks]
 
 
@@ -268,8 +290,10 @@ def _starts_table(line: Line, following: Line | None, *, is_in_run: bool) -> boo
     first = line.words[0].digits
     if len(line.words) < 2 or "x" in first:
         return False
+
     if line.has_offset and (not is_in_run or line.words[0].has_colon or line.rest or not int(first, 16)):
         return not is_in_run or len(first) > 2 or len(line.words) > 4
+
     if following is None or int(first, 16) % 8:
         return False
     length = _count_bytes(line.list_cells())

@@ -96,16 +96,22 @@ class ProfiledDisk:
         profile = self.profile
         if not profile.keep_identifiers or wwid != volume_id:
             profile = replace_identifiers(profile, wwid)
+
+        # The volume's vendor, product and revision take precedence over the profile's.
         inquiry = bytearray(profile.inquiry)
         for name, text in config.inquiry_fields.items() if inquiry else ():
             start, length = _INQUIRY_FIELDS[name]
             inquiry[start : start + length] = pages.ascii_field(text, length)
+
+        # Page 00h lists only the pages that can be served. A configured max_transfer needs the Block Limits page.
         codes = profile.vpd_codes & {*VpdPage, *profile.vpd}
         if config.max_transfer_bytes:
             codes |= {VpdPage.SUPPORTED_PAGES, VpdPage.BLOCK_LIMITS}
         designators = profile.designators
+
         # The first designator is the WWID.
         designators.sort(key=lambda each: (each.designator_type != DesignatorType.NAA, -len(each.value)))
+
         vpd = {**profile.vpd, VpdPage.SUPPORTED_PAGES: bytes(sorted(codes))}
         if config.is_thin and not profile.has_unmap:
             vpd.setdefault(VpdPage.LOGICAL_BLOCK_PROVISIONING, _PROVISIONING_WITHOUT_UNMAP)
@@ -117,6 +123,8 @@ class ProfiledDisk:
         """Return the features of an unpaired volume."""
         features = UnitFeatures(max_transfer_bytes=config.max_transfer_bytes)
         profile = self.profile
+
+        # pairvol's own limits remain only if the disk has the page, but the profile lacks its contents.
         if VpdPage.BLOCK_LIMITS in profile.vpd or VpdPage.BLOCK_LIMITS not in profile.vpd_codes:
             features = replace(features, limits=BlockLimits.decode(profile.vpd.get(VpdPage.BLOCK_LIMITS, b"")))
         if profile.capacity:
@@ -124,6 +132,7 @@ class ProfiledDisk:
         if profile.mode:
             layouts = tuple(_list_layouts(profile.mode, profile.changeable))
             features = replace(features, mode_layouts=layouts, device_specific=_get_device_specific(profile.mode))
+
         if profile.commands:
             # Some disks list an operation code without its service actions.
             keys = set(map(_find_key, profile.commands))
@@ -187,6 +196,7 @@ def _list_missing_features(profile: DeviceProfile, lu: LogicalUnit) -> list[str]
     control = mode.get(ModePage.CONTROL, b"")
     extended = profile.vpd.get(VpdPage.EXTENDED_INQUIRY, b"")
     provisioning = profile.vpd.get(VpdPage.LOGICAL_BLOCK_PROVISIONING, b"")
+
     # A fully provisioned disk that lists UNMAP rejects it too.
     works = {key for key, row in _STANDARD_ROWS.items() if is_supported(row, lu) or key[0] == OperationCode.UNMAP}
     works |= {(code, None) for code, _ in works}
@@ -196,6 +206,8 @@ def _list_missing_features(profile: DeviceProfile, lu: LogicalUnit) -> list[str]
         if _find_key(each) not in works
     )
     absent = [f"{code:02X}h" for code in sorted(profile.vpd_codes - {*VpdPage, *profile.vpd})]
+
+    # The offsets of VPD pages are those in the body, after the header of 4 bytes.
     promises = {
         "ACA": has(profile.inquiry, 3, 0x20),
         "enclosure services": has(profile.inquiry, 6, 0x40),

@@ -26,6 +26,8 @@ def load_device_profile(name: str, where: str) -> DeviceProfile:
         raise explain_toml_error(error, text, name, fix) from None
     if not values:  # as a failed capture leaves it
         raise UserError(f"{where}: {path} is empty", fix="write it with pairvol capture, or name a dump in it")
+
+    # Reduce each dump, pasted or in its own file, to plain hexadecimal. A note reports every interpretation.
     labels = {}
     notes = []
     for key in KINDS:
@@ -35,11 +37,13 @@ def load_device_profile(name: str, where: str) -> DeviceProfile:
             if key in values:
                 raise UserError(f"{label} and {key} are both set", fix="omit one of them")
             values[key] = _read_text(path.parent / str(file), label, "give a file, relative to the device profile")
+
         if isinstance(values.get(key), str):
             reply = read_reply(key, values[key], label)
             values[key] = reply.data.hex()
             if file is not None or reply.repairs or not reply.is_plain:
                 notes.append(f"{key}: {'; '.join((reply.summary, *reply.repairs))}")
+
     if notes and (omitted := [key for key in KINDS if key not in values and key != "changeable"]):
         notes.append(f"{', '.join(omitted)}: not given; filled in with pairvol's own replies")
     profile = read_table(DeviceProfile, values, Origin(name, labels=labels))

@@ -55,6 +55,7 @@ def anonymize(profile: DeviceProfile) -> DeviceProfile:
     vpd = {code: b"" if code in _ADDRESS_LISTS else profile.vpd[code] for code in profile.vpd.keys() & _KNOWN_VPD_PAGES}
     vpd[VpdPage.SUPPORTED_PAGES] = bytes(sorted(profile.vpd_codes & _KNOWN_VPD_PAGES))
     data = profile.inquiry
+    # Bytes 36 to 55, and those after the version descriptors, are vendor specific or reserved.
     inquiry = (data[:36] + bytes(len(data[36:56])) + data[56:74]).ljust(len(data), b"\0")
     return replace(
         profile, inquiry=inquiry, vpd=vpd, mode=_keep_known(profile.mode), changeable=_keep_known(profile.changeable)
@@ -101,8 +102,10 @@ class _Replacer:
         self._new_serial = self._make_serial(identification)
 
     def page(self, code: int, body: bytes) -> bytes:
+        """Return the ``body`` of the VPD page ``code`` with new identifiers, if it is known to have any."""
         if code == VpdPage.UNIT_SERIAL_NUMBER:
             return body.replace(self._serial, self.text(self._serial))
+
         if code == VpdPage.DEVICE_IDENTIFICATION:
             descriptors, rest = split_identification(body)
             if is_bare_identifier(body):
@@ -110,9 +113,11 @@ class _Replacer:
             if len(rest) > 4:  # a descriptor that is cut off
                 rest = rest[:4] + self._descriptors([rest])[4:].ljust(len(rest), b"\0")[: len(rest) - 4]
             return self._descriptors(descriptors) + rest
+
         if code == VpdPage.SCSI_PORTS:
             ports = ((start, self._descriptors(designators)) for start, designators in split_ports(body))
             return b"".join(start + bytes(6) + len(names).to_bytes(2) + names for start, names in ports)
+
         if code == VpdPage.LOGICAL_BLOCK_PROVISIONING and any(body[8:]):  # the provisioning group
             return body[:4] + self._descriptors([body[4 : 8 + body[7]]]).ljust(len(body) - 4, b"\0")
         if code == ATA_INFORMATION:
@@ -126,6 +131,7 @@ class _Replacer:
         """Return a new serial number, with the digits that the old one shares with the vendor prefix of a WWID."""
         if not self._serial:
             return b""
+
         serial = bytearray(self._random_text(self._serial))
         values = [(each[1] & 0x0F, each[4:]) for each in split_identification(identification)[0]]
         for kind, value in [(DesignatorType.NAA, identification)] if is_bare_identifier(identification) else values:
@@ -163,21 +169,30 @@ class _Replacer:
         return b"".join(old[:3] + bytes((len(new),)) + new for old, new in zip(descriptors, values, strict=True))
 
     def _designator(self, kind: int, old: bytes, *, is_binary: bool = True) -> bytes:
-        """Replace one designator (SPC-4 7.8.6)."""
+        """Return a new value for one designator of type ``kind``, in the format of the ``old`` one (SPC-4 7.8.6).
+
+        Port and group numbers and all-zero values identify no disk, so they are kept.
+        """
         if kind in _NUMBERS or not any(old):
             return old
         if kind in (DesignatorType.NAA, DesignatorType.EUI_64) and is_binary:
             return self._embed_serial(old, self._binary(old, _get_prefix_mask(kind, old)))
         if kind == DesignatorType.SCSI_NAME_STRING:
             return self._name(old)
+
         if kind == DesignatorType.T10_VENDOR_ID:
-            start = 8 + len(self._product) if old[8:].rstrip(_PUNCTUATION)[:-1].startswith(self._product) else 8
+            # Keep the 8 bytes of the vendor, and a product name after them unless that contains the serial number.
+            has_product = old[8:].rstrip(_PUNCTUATION)[:-1].startswith(self._product)
+            start = 8 + len(self._product) if has_product else 8
             if self._serial and self._serial in self._product:
                 start = 8
             parts = old[start:].partition(self._serial) if self._serial else (old[start:],)
             return old[:start] + b"".join(map(self.text, parts))
+
         if kind == _UUID:
             return self._binary(old, "ffff 000000000000 f000 c0")  # the type, version and variant
+
+        # The other types have no structure, but may contain the serial number.
         if is_binary:
             return self._embed_serial(old, self._random(old))
         if len(self._serial) >= _MIN_DISTINCTIVE_SERIAL and self._serial in old:
@@ -203,9 +218,10 @@ class _Replacer:
         data[20:40] = self.text(bytes(data[20:40]))  # the serial number
         if any(data[216:224]):
             data[216:224] = self._binary(bytes(data[216:224]), "fffff0ff")  # the world wide name
-        # its extension, vendor, medium
+
+        # Clear the extension of that name, the vendor-specific words and the medium's serial number.
         data[224:232] = bytes(8)
         data[258:320] = bytes(62)
         data[352:412] = bytes(60)
-        data[511] = -sum(data[:511]) & 0xFF
+        data[511] = -sum(data[:511]) & 0xFF  # the checksum
         return bytes(data)

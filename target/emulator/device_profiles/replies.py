@@ -70,12 +70,16 @@ def read_reply(key: str, text: str, where: str) -> Reply:
         found = _select_page_control(found, "current" if key == "mode" else key)
     if not found:
         raise _explain_absence(key, text, dumps, where)
+
+    # Keep one copy of each part, such as a page. READ CAPACITY(16) has all that READ CAPACITY(10) has.
     chosen = _merge(found, where)
     parts = {name: each.part for name, each in chosen.items()}
     if CAPACITY_16 in parts:
         parts.pop(CAPACITY_10, None)
     if MODE_HEADER in parts and len({each.dump.place for each in chosen.values()}) > 1:  # the pages follow separately
         parts[MODE_HEADER] = replace(parts[MODE_HEADER], repairs=())
+
+    # Collect the notes for the user, who must learn where the reply differs from the pasted text.
     repairs = [repair for part in parts.values() for repair in part.repairs]
     if any(each.dump.has_masked_bytes for each in chosen.values()):
         repairs.append('filled in the masked bytes with "0" (30h)')
@@ -84,6 +88,7 @@ def read_reply(key: str, text: str, where: str) -> Reply:
         repairs.append(f"ignored the other data in {_join(unused)}")
     places = _join([each.dump.place for each in chosen.values()])
     summary = f"read {', '.join(parts)} from {places}, as {_join([each.form for each in chosen.values()])}"
+
     header = _make_mode_header(parts.pop(MODE_HEADER, None), text, repairs) if KINDS[key] is _MODE else b""
     data = header + b"".join(part.data for part in parts.values())
     return Reply(data, summary, tuple(repairs), all(each.form in PLAIN_FORMS for each in chosen.values()))
@@ -98,9 +103,10 @@ def _find_parts(kind: _Kind, dumps: list[Dump], where: str) -> Iterator[_Found]:
             continue
         if COMMAND_LINE.search(dump.heading):
             cdb = b""
-        is_other = _OTHER_DATA.search(dump.heading.strip().rpartition("\n")[2]) or (
-            cdb and cdb[0] not in kind.operation_codes
-        )
+
+        line_above = dump.heading.strip().rpartition("\n")[2]
+        answers_other_command = cdb and cdb[0] not in kind.operation_codes
+        is_other = _OTHER_DATA.search(line_above) or answers_other_command
         for found in () if is_other else _read_dump(kind, dump, where):
             if kind is _MODE and cdb and not found.part.page_control:
                 found = replace(found, part=replace(found.part, page_control=PAGE_CONTROLS[cdb[2] >> 6]))
@@ -127,6 +133,7 @@ def _read_dump(kind: _Kind, dump: Dump, where: str) -> list[_Found]:
                 f"{where}: {dump.place} can be {reading.form} or {other.form}",
                 fix="write the bytes in their order, each as two hexadecimal digits after 0x, and without offsets",
             )
+
     return [_Found(dump, reading.form, part) for part in parts]
 
 
@@ -168,28 +175,33 @@ def _make_mode_header(part: Part | None, text: str, repairs: list[str]) -> bytes
 
 
 def _explain_absence(key: str, text: str, dumps: list[Dump], where: str) -> UserError:
+    """Return the error for a pasted ``text`` that has no reply for ``key``, with the most likely mistake."""
     if re.fullmatch(r"\S{0,255}[./]\S{1,255}", text):
         return UserError(f"{where}: {text!r} is not hexadecimal", fix="to name a file, append _file to the key")
+
     has_reply = any(kind.split(reading) for kind in KINDS.values() for dump in dumps for reading in dump.readings)
     if not has_reply and find_character_rows(text.splitlines()):
         return UserError(
             f"{where} shows bytes as characters, as od -c does; that form is not supported",
             fix="write each byte as two hexadecimal digits, or omit the key",
         )
+
     if problem := next((each.problem for each in dumps if each.problem), ""):
         return UserError(f"{where}: {problem}", fix="correct that line, or omit the key")
+
     readings = [reading for dump in dumps if not dump.is_cdb for reading in dump.readings]
     if not readings:
         fix = "give the bytes of the reply, because decoded text lacks some of them, or omit the key"
         return UserError(f"{where} has no hexadecimal dump", fix=fix)
+
+    # The dump is readable, so it may have been pasted under the wrong key.
     longest = max(readings, key=lambda each: len(each.data))
     other_keys = [name for name, kind in KINDS.items() if kind is not KINDS[key] and kind.split(longest)]
     values = {"mode": " with current values", "changeable": " with changeable values"}.get(key, "")
+    fix = f"use it for the key {other_keys[0]}" if other_keys else "give the reply from its first byte, or omit the key"
     return UserError(
         f"{where} has no {KINDS[key].name}{values}; its longest dump starts with {longest.data[:8].hex(' ')}",
-        fix=f"use it for the key {other_keys[0]}"
-        if other_keys
-        else "give the reply from its first byte, or omit the key",
+        fix=fix,
     )
 
 

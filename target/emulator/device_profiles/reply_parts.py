@@ -64,12 +64,14 @@ def split_inquiry(reading: Reading) -> list[Part]:
     data = reading.data
     if not _is_inquiry(data):
         return []
+
     name = "the INQUIRY data"
     length = data[4] + 5
     part = _fit(name, data, max(length, _MIN_INQUIRY_BYTES))
     if len(data) < _MIN_INQUIRY_BYTES:
         repair = f"filled in {name} from byte {len(data)} on, with spaces up to the revision and zeros after it"
         part = Part(name, data.ljust(_MIN_INQUIRY_BYTES).ljust(length, b"\0"), data, (repair,))
+
     if data[0] != PERIPHERAL_DISK:  # so that a disk is preferred among the readings
         part = part.with_repair(f"kept the device type {data[0]:02X}h")
     return [part.with_repair(f"kept the ADDITIONAL LENGTH of {data[4]}") if length < _MIN_INQUIRY_BYTES else part]
@@ -102,9 +104,11 @@ def _measure_vpd_page(data: bytes, listed: bytes) -> int:
 
 
 def split_vpd(reading: Reading) -> list[Part]:
+    """Split consecutive VPD pages. A page with a code below 80h counts only if page 00h has listed it."""
     data = reading.data
     if _is_inquiry(data):
         return []
+
     parts: list[Part] = []
     listed = b""
     start = 0
@@ -155,30 +159,43 @@ def split_mode(reading: Reading) -> list[Part]:
         pages = list(_split_mode_pages(reading, 0, _MAX_MODE_PAGE_BYTES))
         is_page = sum(len(each.shown) for each in pages) == len(data) and (len(pages) == 1 or data[0] != NO_PAGE)
         return pages if is_page else []
+
+    # Pages without a header: they must fill the dump exactly, and start with a standard page code.
     pages = list(_split_mode_pages(reading, 0, len(data)))
     is_exact = sum(len(each.data) for each in pages) == len(data)
     if is_exact and 0 < data[0] & 0x3F < 0x20 and all(len(each.data) >= 8 for each in pages):
         return pages
+
     if len(data) == 4 and not data[0]:  # Linux logs only the first half of the long header
         data += bytes(4)
+
+    # MODE SENSE(10) has an 8-byte header. A disk's MEDIUM TYPE is 0, and block descriptors are multiples of 8 bytes.
     is_long = len(data) >= 8 and data[0] < 0x10 and not data[2] and data[4] <= 1 and not any((*data[5:7], data[7] % 8))
     if is_long and (parts := _split_mode_reply(reading, data[3:4], 8 + data[7], 2 + int.from_bytes(data[:2]))):
         return parts
+
+    # MODE SENSE(6) has the same fields in 4 bytes.
     if len(data) >= 4 and data[0] >= 3 and not data[1] and not data[3] % 8:
         return _split_mode_reply(reading, data[2:3], 4 + data[3], 1 + data[0])
     return []
 
 
 def _split_mode_reply(reading: Reading, device_specific: bytes, start: int, length: int) -> list[Part]:
+    """Return the header and the pages of a MODE SENSE reply, or [] if the data contradicts that header.
+
+    According to the header, the pages begin at byte ``start``, and the reply has ``length`` bytes.
+    """
     data = reading.data
     if (device_specific[0] & 0x6F and length != len(data)) or (length < start and not any(data[start:])):
         return []
+
     header = Part(MODE_HEADER, device_specific, device_specific, (), find_page_control(reading.headings[0]))
     pages = list(_split_mode_pages(reading, start, length))
     end = start + sum(len(each.data) for each in pages)
     has_pages = any(len(each.data) > 2 for each in pages)
     if (any(data[start:]) and not has_pages) or (end < length and any(data[end + 1 :])):
         return []
+
     if end < length:
         header = header.with_repair(f"omitted the mode pages in the last {length - end} of {length} bytes")
     if any(data[end:]):
@@ -193,10 +210,13 @@ def _split_mode_pages(reading: Reading, start: int, length: int) -> Iterator[Par
     while len(data) - start >= 2:
         rest = data[start:]
         size = measure_mode_page(rest)
-        if start >= length and (size > len(rest) or size <= 2 or rest[0] & 0x3F == NO_PAGE):
+        is_cut_off = size > len(rest)
+        is_vendor_page = rest[0] & 0x3F == NO_PAGE
+        if start >= length and (is_cut_off or size <= 2 or is_vendor_page):
             return
-        if size > len(rest) and (start + size > length or rest[0] & 0x3F == NO_PAGE):
+        if is_cut_off and (start + size > length or is_vendor_page):
             return
+
         control = find_page_control(reading.headings.get(start, "")) or control
         subpage = f"/{rest[1]:02X}h" if rest[0] & 0x40 else ""
         page = _fit(f"page {rest[0] & 0x3F:02X}h{subpage}", rest[:size], size)
@@ -209,13 +229,17 @@ def _split_mode_pages(reading: Reading, start: int, length: int) -> Iterator[Par
 
 
 def split_commands(reading: Reading) -> list[Part]:
+    """Return the complete descriptors in a reply to REPORT SUPPORTED OPERATION CODES, as one part."""
     data = reading.data
     length = 4 + int.from_bytes(data[:4])
+
+    # Advance over the descriptors whose CDB LENGTH and flags are plausible.
     end = 4
     while end + 8 <= len(data) and 6 <= int.from_bytes(data[end + 6 : end + 8]) <= 260 and data[end + 5] < 0x80:
         if end + measure_command(data[end:]) > len(data):
             break
         end += measure_command(data[end:])
+
     if end == 4 or length > 0x10000 or length % 4 or (end < length and len(data) - end >= 20):
         return []
     part = _fit("the command list", data if end >= length else data[:end], end)

@@ -27,6 +27,7 @@ def format_device_profile(profile: DeviceProfile, notes: list[str]) -> str:
     fields = profile.volume_fields
     names = f"vendor {_quote(inquiry[8:16])}, product {_quote(inquiry[16:32])}, revision {_quote(inquiry[32:36])}"
     blocks = f"blocks of {fields['block_length']} bytes, physical blocks of {fields['physical_block_length']}"
+
     replies = {
         "inquiry": _dump(inquiry, names, f"VERSION {inquiry[2]}, TPGS {inquiry[5] >> 4 & 3}"),
         "capacity": _dump(profile.capacity, f"{blocks}, {'thin' if fields['is_thin'] else 'full'} provisioning"),
@@ -35,6 +36,7 @@ def format_device_profile(profile: DeviceProfile, notes: list[str]) -> str:
         "changeable": list(_dump_mode(profile.changeable)) if profile.changeable else [],
         "commands": [(8 * len(profile.commands)).to_bytes(4).hex(" "), *map(_dump_command, profile.commands)],
     }
+
     lines = ["# A device profile for pairvol (see device-profiles.md). To change it, edit the bytes, not the comments."]
     lines += [*(f"# {note}" for note in notes), f"keep_identifiers = {json.dumps(profile.keep_identifiers)}"]
     for key, dump in replies.items():
@@ -58,6 +60,7 @@ def _name(kind: type[IntEnum], code: int, default: str = "") -> str:
 
 
 def _dump_vpd_page(code: int, body: bytes) -> Iterator[str]:
+    """Yield the lines of a VPD page in hexadecimal, with comments that decode designators, limits and serial number."""
     yield from _dump(vpd_page(code, body)[:4], f"page {code:02X}h {_name(VpdPage, code)}".strip())
     if code == VpdPage.DEVICE_IDENTIFICATION:
         descriptors, rest = split_identification(body)

@@ -162,11 +162,14 @@ class FaultInjector:
 
     def add(self, faults: Sequence[Fault], *, replacing: Sequence[SetFault] = ()) -> list[SetFault]:
         """Append all of ``faults`` and remove ``replacing``, or change nothing. Raises UserError."""
+        # A full list makes room by dropping its oldest faults that can no longer fire and hold no request.
         spent = [each for each in self.faults if not (each.is_active or each.paused or each in replacing)]
         excess = len(self.faults) - len(replacing) + len(faults) - MAX_FAULTS
         if excess > len(spent):
             raise UserError(f"an array can have at most {MAX_FAULTS} active faults", fix="remove some first")
         self.environment.prepare(faults)
+
+        # Nothing below can fail.
         self.remove([*replacing, *spent[: max(excess, 0)]])
         added = [SetFault(next(self._numbers), fault) for fault in faults]
         for each in added:

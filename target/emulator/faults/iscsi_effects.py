@@ -42,6 +42,7 @@ class RequestFaults:
         if self._is_login_unanswered:  # this PDU would overtake the first one, and so evade the fault
             self._connection.end("PDU received before the Login Response")
             return True
+
         faults = self._faults
         request = None
         if faults.active or faults.history is not None:
@@ -49,9 +50,12 @@ class RequestFaults:
         self._has_seen_login = True
         if request is None:
             return False
+
         if faults.history is not None:
             self.on_ended(raw.itt, None)  # an earlier request with this ITT will not be answered
             self._unanswered[raw.itt] = faults.history.begin(request)
+
+        # Delays and hangs come first. The other effects are matched when those have ended.
         if len(self._paused) >= MAX_PAUSED_REQUESTS:
             return False
         if waits := faults.select_waits(request):
@@ -76,11 +80,14 @@ class RequestFaults:
         """Return the request that a PDU begins, or None if faults do not apply to the PDU."""
         port = self._driver.portal_group_tag
         lun = None
+
+        # A login counts once, at its first PDU. The connection has not parsed the initiator's name yet.
         if raw.opcode == Opcode.LOGIN_REQUEST and not self._has_seen_login:
             keys = _parse_leniently(bytes(raw.data))
             name = keys.get("InitiatorName", "")
             kind = requests.DISCOVERY if keys.get("SessionType") == "Discovery" else requests.LOGIN
             return ReceivedRequest(kind, normalise_name(name) if is_valid_name_length(name) else "", port)
+
         if self._connection.phase is not Phase.FULL_FEATURE:
             return None
         if raw.itt == RESERVED_TAG:
@@ -94,6 +101,7 @@ class RequestFaults:
         return found and ReceivedRequest(found, normalise_name(self._connection.initiator_name), port, lun)
 
     async def _pause_and_apply(self, raw: RawPdu, request: ReceivedRequest, waits: Sequence[SetFault]) -> None:
+        """Hold a request for each of its delays and hangs, and then apply another fault to it or process it."""
         connection = self._connection
         self._stall_login(raw)
         for hit in waits:
@@ -103,6 +111,7 @@ class RequestFaults:
                     await self._faults.pause(hit, wake)
                 finally:
                     self._paused.discard(wake)
+
         if connection.phase is not Phase.ENDED:
             self._is_login_unanswered = False
             if not self._apply_effect(raw, request):
@@ -135,6 +144,7 @@ class RequestFaults:
         return parameters.header_digest if fault.argument == "header" else parameters.data_digest
 
     def _apply(self, raw: RawPdu, fault: Fault) -> None:
+        """Apply the effect of ``fault`` to a request that is not a SCSI command, in place of its normal processing."""
         connection = self._connection
         match fault.effect:
             case Effect.FAIL if raw.opcode == Opcode.LOGIN_REQUEST:
@@ -143,6 +153,7 @@ class RequestFaults:
             case Effect.FAIL if raw.opcode == Opcode.TEXT_REQUEST:
                 connection.reject_text(raw, RejectReason(fault.status or RejectReason.LONG_OPERATION_REJECT))
             case Effect.FAIL:
+                # The parser permits no other kind of request than task management here.
                 response = TaskFunctionResponse(fault.status or TaskFunctionResponse.REJECTED)
                 connection.complete_task_management(raw.itt, response)
             case Effect.REDIRECT:

@@ -155,6 +155,7 @@ class LinkProxy:
                 await asyncio.sleep(busy_until - clock())
             if self.delay:
                 await asyncio.sleep(self.delay)
+
             await self._forwarding[direction].wait()
             writer.write(data)
             await writer.drain()

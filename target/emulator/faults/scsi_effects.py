@@ -42,6 +42,7 @@ def make_row_for_reply(faults: FaultInjector, task: ScsiTask, rejection: CheckCo
     replies = (each.fault for each in faults.active if each.fault.effect is Effect.REPLY)
     if not any(fault.match.includes(describe_command(task)) for fault in replies):
         raise rejection
+
     bits = b"\xff" * cdb_length(task.cdb[0])
     rule = ReservationRule.READ if task.data_in_length else ReservationRule.WRITE
     return CommandRow(
@@ -67,6 +68,7 @@ def inject_faults(faults: FaultInjector, context: CommandContext, execute: Execu
     task.faults = ()
     if request.type == _SET_FAULTS and not task.data_out:  # the command that removes the faults
         return None
+
     command = _FaultyCommand(faults, context, request, execute)
     if waits := faults.select_waits(request, command.can_apply):
         task.faults = tuple(str(hit.fault) for hit in waits)
@@ -126,6 +128,7 @@ class _FaultyCommand:
         return await (self._execute() if fault is None else self._apply(fault))
 
     async def _apply(self, fault: Fault) -> TaskOutcome:
+        """Apply the effect of ``fault`` to the command, and return its outcome. The waits have already ended."""
         environment = self._faults.environment
         match fault.effect:
             case Effect.FAIL:
@@ -151,6 +154,8 @@ class _FaultyCommand:
                     await self._execute()
                 if not self._task.is_aborted:  # otherwise the nexus may have a new connection
                     environment.reset_connection(self._task.nexus)
+
+        # The remaining effects, and IGNORE, send no status. The task stays until an abort or the end of its session.
         await self._wait(None)
         return TaskOutcome(ScsiStatus.BUSY)  # never sent to the initiator
 

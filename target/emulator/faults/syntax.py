@@ -64,7 +64,8 @@ def parse_fault(text: str, where: str, lun: int | None = None) -> Fault:
     """Parse one fault. ``lun`` is the LUN that it was set for, if any. Raises UserError, prefixed with ``where``."""
     first, *fields = (field.strip() for field in text.split(","))
     try:
-        fault = _parse_effect(",".join((first, *fields)), first, options := _split_options(fields))
+        options = _split_options(fields)
+        fault = _parse_effect(",".join((first, *fields)), first, options)
         fault = replace(fault, match=_parse_match(fault, options, lun), schedule=_parse_schedule(fault, options))
         return _parse_error(fault, options)
     except UserError as error:
@@ -110,7 +111,11 @@ def _split_options(fields: list[str]) -> dict[str, str]:
 
 
 def _parse_effect(text: str, field: str, options: Mapping[str, str]) -> Fault:
-    """Return the fault with its effect, and with the requests that the effect can apply to as its match."""
+    """Return the fault with its effect, and with the requests that the effect can apply to as its match.
+
+    ``field`` is the leading ``EFFECT[=VALUE]`` of the fault's ``text``. ``full`` and ``busy`` are shorthands for a
+    ``fail`` with a fixed error. Raises UserError.
+    """
     name, has_value, value = (part.strip() for part in field.partition("="))
     if name not in _EFFECT_USAGE:
         raise UserError(f"invalid fault kind {field!r}", fix=f"use {', '.join(_EFFECT_USAGE.values())}")
@@ -179,6 +184,8 @@ def _parse_match(fault: Fault, options: Mapping[str, str], lun: int | None) -> M
     if "lba" in options:
         first = _parse_int("lba", options["lba"], 0, _MAX_LBA)
         blocks = range(first, first + _parse_int("blocks", options.get("blocks", "1"), 1, _MAX_LBA))
+
+    # Each name in on=A+B is narrowed separately, so that one that could never fire is rejected instead of ignored.
     types = frozenset[RequestType]()
     for name in (options.get("on") or _default_on(fault)).split("+"):
         selected = _select_for_effect(fault, name.strip())
@@ -189,14 +196,17 @@ def _parse_match(fault: Fault, options: Mapping[str, str], lun: int | None) -> M
         if "lun" in options:
             selected = _narrow(selected, (requests.ALL_REQUESTS | selected) - requests.WITHOUT_LUN, "lun", name)
         types |= selected
+
     if "lun" in options:
         named = _parse_int("lun", options["lun"], 0, 0x3FFF)
         if lun not in (None, named):
             raise UserError(f"lun={named} contradicts LUN {lun}, for which the fault is set", fix="omit lun")
         lun = named
+
     port = _parse_int("port", options["port"], 1, 0xFFFF) if "port" in options else None
     page = _parse_page(options["page"], types) if "page" in options else None
-    return Match(types, blocks, _parse_host(options["host"]) if "host" in options else None, port, lun, page)
+    host = _parse_host(options["host"]) if "host" in options else None
+    return Match(types, blocks, host, port, lun, page)
 
 
 def _select_for_effect(fault: Fault, name: str) -> frozenset[RequestType]:
@@ -210,6 +220,8 @@ def _select_for_effect(fault: Fault, name: str) -> frozenset[RequestType]:
                 fix="use another operation code, or an unused service action (CDB byte 1), as in on=0xC0/0x1E",
             )
         return _narrow(selected, fault.match.types, "reply" if is_reply else fault.text.partition(",")[0], name)
+
+    # Only a reply can stand in for a command that the array does not implement.
     if not is_reply:
         raise UserError(
             f"on={name}: the array does not implement this command, and always rejects it",
@@ -264,6 +276,7 @@ def _narrow(
 def _parse_schedule(fault: Fault, options: Mapping[str, str]) -> FaultSchedule:
     if "seed" in options and "probability" not in options and fault.effect is not Effect.POWER_CUT:
         raise UserError("seed requires probability, or the fault kind power-cut")
+
     minimums = {"times": 1, "after": 0, "every": 1, "seed": 0}
     counts = {key: _parse_int(key, options[key], low, _MAX_LBA) for key, low in minimums.items() if key in options}
     duration = parse_seconds("duration", options["duration"]) if "duration" in options else None
@@ -272,13 +285,14 @@ def _parse_schedule(fault: Fault, options: Mapping[str, str]) -> FaultSchedule:
         raise UserError(
             f"{'duration' if duration == 0 else 'probability'}=0 would never fire", fix="use a larger value"
         )
+
     after = counts.get("after", 0)
     every = counts.get("every", 1)
     return FaultSchedule(counts.get("times"), after, every, duration, probability, counts.get("seed"))
 
 
 def _parse_error(fault: Fault, options: Mapping[str, str]) -> Fault:
-    """Add the ``sense`` and ``status`` options to a FAIL."""
+    """Add the ``sense`` and ``status`` options to a FAIL. Raises UserError unless they fit all of its requests."""
     kinds = {each.kind for each in fault.match.types}
     if "sense" in options:
         if kinds != {RequestKind.COMMAND}:
@@ -287,6 +301,7 @@ def _parse_error(fault: Fault, options: Mapping[str, str]) -> Fault:
                 fix="omit sense",
             )
         fault = replace(fault, sense=parse_sense(options["sense"]))
+
     if "status" not in options:
         return fault
     if len(kinds) > 1:
@@ -295,6 +310,8 @@ def _parse_error(fault: Fault, options: Mapping[str, str]) -> Fault:
         )
     kind = kinds.pop()
     status = _parse_status(options["status"], kind)
+
+    # CHECK CONDITION is the default. As an explicit status, it would be sent without sense data.
     if kind is RequestKind.COMMAND and status == ScsiStatus.CHECK_CONDITION:
         return fault
     if fault.sense is not None:

@@ -82,14 +82,19 @@ class WriteCache:
             lost = 0
             # The blocks that no newer, surviving write has overwritten.
             exposed = {block for write in self._writes if write.old_data is not None for block in write.blocks}
+
+            # Newest first, so that a block that several lost writes have changed ends with its oldest data.
             for age, (blocks, old_data) in enumerate(reversed(self._writes)):
-                if old_data is None or (seed is not None and lost and draw(seed, age) < 0.5):
+                survives = seed is not None and lost and draw(seed, age) < 0.5
+                if old_data is None or survives:
+                    # Iterate over the smaller collection, because an UNMAP can cover the whole volume.
                     exposed -= (
                         {block for block in exposed if block in blocks} if len(blocks) > len(exposed) else {*blocks}
                     )
                 else:
                     await self._restore(blocks, old_data, exposed)
                     lost += 1
+
             await self._volume.flush()
             self._clear()
             return lost

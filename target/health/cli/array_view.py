@@ -18,10 +18,12 @@ def format_array_report(report: ArrayReport, before: ArrayReport | None = None) 
     earlier = {} if before is None else {unit.lun: unit for unit in before.units}
     seconds = 0.0 if before is None else report.now - before.now
     units = [_unit_row(unit, earlier.get(unit.lun), seconds) for unit in report.units]
+
     sessions = [
         (session.initiator, session.address, str(session.portal_group), _format_duration(report.now - session.since))
         for session in report.sessions
     ]
+
     title = f"{report.name}  version {report.version}, up {up}"
     return [
         Paragraph("", Styled(title, TITLE)),

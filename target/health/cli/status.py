@@ -99,9 +99,11 @@ async def _run_status_at_portal(session: "IscsiSession", args: argparse.Namespac
 
 
 async def _print_status(fetch: Callable[[StatusRequest], Awaitable[Status]], args: argparse.Namespace) -> int:
+    """Print the status once or, with ``--watch``, repeatedly until the command is interrupted."""
     request = StatusRequest(args.name, args.single, args.verbose, args.watch)
     view = _StatusView()
     output = LiveOutput(sys.stdout)
+
     while True:
         status = await fetch(request)
         if args.json:
@@ -110,6 +112,7 @@ async def _print_status(fetch: Callable[[StatusRequest], Awaitable[Status]], arg
             output.show(view.present(status))
         else:
             print(render(view.present(status)).rstrip())
+
         if not args.watch:
             return OK
         await asyncio.sleep(max(_MIN_INTERVAL_SECONDS, 1.0 if args.interval is None else args.interval))

@@ -53,11 +53,9 @@ def present_health(health: Health) -> list[Block]:
     """Return the headline, one line for each finding, the suggested commands, quorum disks, schedules and snapshots."""
     lines = [*_format_quorum_disks(health.volumes), *_format_schedules(health.schedules)]
     lines += _format_verifies(health.volumes)
-    if space := ", ".join(
-        f"{_format_snapshot_space(site)} at {site.name}"
-        for site in health.sites
-        if any(each.used_bytes for each in site.snapshots)
-    ):
+
+    with_snapshots = (site for site in health.sites if any(each.used_bytes for each in site.snapshots))
+    if space := ", ".join(f"{_format_snapshot_space(site)} at {site.name}" for site in with_snapshots):
         lines.append(f"Snapshots use {space}")
 
     headline = health.format_headline(_format_time(health.since))
@@ -205,6 +203,7 @@ def _format_volumes(health: Health) -> Table:
     has_pair_names = any(each.pair not in ("", each.name) for each in volumes)
     has_groups = any(each.group not in ("", each.pair) for each in volumes)
     has_primaries = any(each.primary for each in volumes)
+
     columns: dict[str, list[Cell]] = {
         "VOLUME": [each.name for each in volumes],
         "LUN": [str(each.lun) for each in volumes],
@@ -217,6 +216,7 @@ def _format_volumes(health: Health) -> Table:
         "SERVED AT": [_describe_service(each, health.sites) if each.service else "-" for each in volumes],
         "STATE": [style_state(each.state) for each in volumes],
     }
+
     columns = {title: cells for title, cells in columns.items() if cells}
     return Table(list(columns), list(zip(*columns.values(), strict=True)), details=("LUN", "SIZE", "USED", "PAIR"))
 

@@ -93,9 +93,12 @@ def _list_nodes(disk: VolumeView, status: PairStatus) -> Iterator[_Node]:
         owner = ""  # the winner keeps only an owner at its own site
 
     for name in sorted(here.keys() | at_peer.keys()):
+        # A host belongs to the site that it is configured to be near or, under hand-written rules, whose shim relays
+        # it.
         seen = [(site, hosts[name]) for site, hosts in ((disk.site, here), (disk.peer, at_peer)) if name in hosts]
         homes = [(site, host) for site, host in seen if (host.is_near if host.needs_shim else host.is_relayed)]
         has_session = any(host.is_logged_in for _, host in seen)
+
         if homes:
             site, host = homes[0]
             yield _Node(host, site, name == owner, has_session)
@@ -121,6 +124,7 @@ def _find_obstacle(cluster: _Cluster, node: _Node, defects: Sequence[_Obstacle])
     if (replica := disk.get_replica(node.site)) is not None and replica.service is Service.OFFLINE:
         return _Obstacle(f"{replica.name} is offline at {node.site}", is_finding=cluster.is_running)
 
+    # A defect applies to all nodes of its site or, if it has no site, to every node but the owner.
     obstacles = chain(
         (each for each in defects if each.site == node.site or not (each.site or node.is_owner)),
         _check_access(cluster, node),
@@ -243,6 +247,7 @@ def _list_defects(cluster: _Cluster) -> Iterator[_Obstacle]:
 
 
 def _check_ownerless(cluster: _Cluster) -> Iterator[_Obstacle]:
+    """Yield the reasons why no node can win a quorum disk without an owner: it is not armed, or a vote is missing."""
     disk = cluster.disk
     if cluster.status.state is PairState.PAIR and disk.is_replicating and not disk.volume.should_arm:
         fix = Fix("To arm it", f"pairvol pair split {cluster.status.selector}")
@@ -261,6 +266,7 @@ def _check_ownerless(cluster: _Cluster) -> Iterator[_Obstacle]:
 
 
 def _check_member(view: VolumeView, status: PairStatus, disk: PairStatus) -> Iterator[_Obstacle]:
+    """Yield the reason, if any, why the group member ``view`` would not follow the winner of the quorum ``disk``."""
     name = view.volume.name
     if status.is_won_by_claim:
         # Commands refuse this, but a group from 0.2.0 can have it.
@@ -281,8 +287,10 @@ def _check_member(view: VolumeView, status: PairStatus, disk: PairStatus) -> Ite
 
 
 def _assess(cluster: _Cluster) -> tuple[ClusterHealth, list[Finding]]:
+    """Return the table of the cluster's nodes, and one finding for each obstacle, naming the nodes that it blocks."""
     defects = list(_list_defects(cluster))
     blocked: dict[_Obstacle, list[_Node]] = {each: [] for each in defects}
+
     rows = []
     for node in cluster.nodes:
         obstacle = _find_obstacle(cluster, node, defects)

@@ -15,6 +15,7 @@ def check_hosts(views: Sequence[VolumeView], local: SiteFacts, peer: SiteFacts |
     ]
     if peer is None or not active_active:
         return
+
     from_here = _compare_rules(local, peer)
     from_peer = {name: (there, here) for name, (here, there) in from_here.items()}
     for view, remote in active_active:
@@ -30,13 +31,20 @@ def _check_replica(
     other_volume: VolumeFacts,
     luns_by_host: dict[str, tuple[set[int], set[int]]],
 ) -> Iterator[Finding]:
+    """Yield a finding for each host that can use an active/active ``volume`` at ``site``, but not at ``other_site``.
+
+    ``luns_by_host`` has the LUNs that the access rules of ``site`` and of ``other_site`` allow each host.
+    """
     risk = f"the host has no failover if {site} is lost"
+
     refused = [
         name for name, (own, other) in luns_by_host.items() if volume.lun in own and other_volume.lun not in other
     ]
     for name in refused:
         fix = Fix(f"After giving the host the same access rule at {other_site}, run there", "pairvol config reload")
         yield view.report(Kind.HOST_NOT_ADMITTED, f"only {site} admits {name}", risk, fix, site=other_site)
+
+    # A host that the other site refuses has no path there either, and already has its finding.
     for name in volume.single_site_hosts:
         if name not in refused:
             condition = f"At that host, check its network to {other_site}, and that it knows the portals; then"

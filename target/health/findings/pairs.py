@@ -33,15 +33,21 @@ def check_pair(view: VolumeView) -> Iterator[Finding]:
     yield from unfinished
     if status is None or view.volume.service is Service.OFFLINE:
         return
+
     yield from _check_settings(view)
     if status.role is PairRole.SMPL:
-        yield from () if unfinished else _check_unpaired(view, status)
+        if not unfinished:  # otherwise that command explains the missing pair
+            yield from _check_unpaired(view, status)
         return
+
     if not (view.link.rebuild_commands or view.link.retirement):  # otherwise the site's finding has the repair
-        damage = [*_check_split_brain(view, status), *_check_damage(view, status)]
+        damage = [*_check_split_brain(view, status), *_check_damage(view, status), *_check_held_resync(view, status)]
         is_restoring = CauseKind.RESTORE in (view.volume.cause_kind, view.remote and view.remote.cause_kind)
-        damage += _check_held_resync(view, status)
-        yield from damage or (() if is_restoring else _check_suspension(view, status))  # a resync follows a restore
+        if damage:
+            yield from damage
+        elif not is_restoring:  # a resync follows a restore
+            yield from _check_suspension(view, status)
+
     yield from _check_half_copies(view)
     yield from check_resync_image(view)
     yield from _check_blocks(view, status)
@@ -63,16 +69,20 @@ def check_protection(view: VolumeView) -> Iterator[Finding]:
 
 
 def _check_settings(view: VolumeView) -> Iterator[Finding]:
+    """Yield a finding if the pair cannot grow, only one of its volumes has grown, or another setting differs."""
     volume = view.volume
     if volume.growth_problem:
         yield view.report(Kind.SIZES_DIFFER, "the pair is smaller than its volumes", volume.growth_problem)
     elif volume.peer_size_bytes not in (None, volume.size_bytes) and view.status and view.status.role != PairRole.SMPL:
         sizes = volume.size_bytes, volume.peer_size_bytes or 0
         text = f"{format_bytes(sizes[0])} at {view.site}, but {format_bytes(sizes[1])} at {view.peer}"
-        condition = f"To complete the growth, once {view.site if sizes[0] < sizes[1] else view.peer} has the space"
+
+        smaller_site = view.site if sizes[0] < sizes[1] else view.peer
+        condition = f"To complete the growth, once {smaller_site} has the space"
         fix = Fix(condition, f"pairvol volume grow {volume.name} {format_exact_size(max(sizes))}")
         if not volume.is_managed:
             fix = Fix(f"{condition}, raise the size in its configuration file, and run there", "pairvol config reload")
+
         detail = volume.mismatch and "replication waits for that (see running-two-sites.md#grow-a-volume)"
         yield view.report(Kind.SIZES_DIFFER, f"the sizes differ: {text}", detail, fix)
     elif volume.mismatch:
@@ -91,6 +101,7 @@ def _check_unfinished(view: VolumeView) -> Iterator[Finding]:
 
 
 def _check_unpaired(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
+    """Yield the finding for a configured pair in SMPL: this site has lost its record, or it was never created."""
     if view.has(StatusFlag.QUARANTINED):
         text = f"{view.site} has no record of the pair, but it was created before"
         fix = Fix(f"For the command that rebuilds it, run at {view.peer}", "pairvol health")
@@ -100,9 +111,12 @@ def _check_unpaired(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
             )
         yield view.report(Kind.ROLLED_BACK, text, "", fix, site=view.site)
         return
+
     text = "not replicated: the pair has not been created"
     if view.has(StatusFlag.LINK_UP) and not view.volume.mismatch:
         fix = Fix("At the site that has the data", f"pairvol cci paircreate {status.cci_selector}")
+
+        # If the disk has failed at exactly one site, the advice names the other as the source.
         has_failed_here = view.volume.disk is DiskState.FAILED
         if view.remote is not None and has_failed_here != (view.remote.disk is DiskState.FAILED):
             failed, source = (view.site, view.peer) if has_failed_here else (view.peer, view.site)
@@ -121,6 +135,7 @@ def suggest_resync(view: VolumeView, condition: str = "", source: str = "", loss
     assert view.status is not None
     if view.have_both_taken_over:
         return ()
+
     condition = condition or ("" if view.has(StatusFlag.LINK_UP) else f"Once {view.peer} is connected")
     start = f"{condition}, to" if condition else "To"
     fixes = []
@@ -136,8 +151,10 @@ def _check_split_brain(view: VolumeView, status: PairStatus) -> Iterator[Finding
     """Yield a finding for a split brain. A disconnected array cannot tell whether its peer was promoted too."""
     if not view.is_split_brain:
         return
+
     fixes = suggest_resync(view)
     name = status.group_name
+    # A pair that cannot connect cannot resync, so it would have to be created again.
     if not view.has(StatusFlag.LINK_UP | StatusFlag.SUPERSEDED):
         cause = "If both sites have taken over"
         if view.have_both_taken_over:
@@ -145,6 +162,7 @@ def _check_split_brain(view: VolumeView, status: PairStatus) -> Iterator[Finding
             cause = "Once both sites have the same pairs" if is_blocked else "Because both sites have taken over"
         condition = f"{cause}, stop the hosts, which lose their reservations, and run at the site whose data you keep"
         fixes += (Fix(condition, format_recreation(name)),)
+
     detail = "stop the hosts, then choose the data to keep: the other site's writes are discarded"
     if not view.has(StatusFlag.QUORUM):
         detail += ", and a new WWID can interrupt the hosts at both sites"
@@ -155,6 +173,7 @@ def _check_split_brain(view: VolumeView, status: PairStatus) -> Iterator[Finding
             " discards what they write now"
         )
     detail += " (see recovery.md#split-brain)"
+
     yield view.report(Kind.SPLIT_BRAIN, "SPLIT BRAIN: each replica has data that the other lacks", detail, *fixes)
 
 
@@ -188,6 +207,9 @@ def _check_damage(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
             have_both_failed = view.has(StatusFlag.DISK_FAILED) and view.has(StatusFlag.PEER_DISK_FAILED)
             detail = "if both disks are lost, see recovery.md#restore-a-damaged-volume" if have_both_failed else ""
             yield view.report(Kind.DISK_FAILED, text, detail, *fixes, site=site, since=since)
+
+        # A quarantine has two possible causes. While a forced takeover at the peer may be the one, no resync is
+        # advised.
         if view.has(quarantined) and site == view.site and _may_have_yielded(view):
             text = f"fenced: {site} had taken over, and now rejects host I/O"
             detail = (
@@ -214,18 +236,27 @@ def _check_held_resync(view: VolumeView, status: PairStatus) -> Iterator[Finding
 
 
 def _check_suspension(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
-    """Yield the most specific finding for a suspended pair whose replicas are undamaged."""
+    """Yield the most specific finding for a suspended pair whose replicas are undamaged.
+
+    The cases, in order: an operator's split (PSUS), an interrupted copy, a replica that is stale or superseded, and a
+    suspension by a fault (PSUE) after which neither replica is known to lack writes.
+    """
     since = status.suspended_at or None
     is_connected = view.has(StatusFlag.LINK_UP)
+
+    # The outlook: the event after which the pair resyncs by itself, or "" if it waits for none.
     resyncs = "" if is_connected or status.state is PairState.PSUS else "resyncs when the replicas reconnect"
     is_waiting = any(map(awaits_choice, view.group))  # the finding of that member has the commands
     if is_waiting and is_connected:
         resyncs = f"resyncs with the rest of group {status.group_name}"
+
     inconsistent = [status.site_of(side) for flag, side in INCONSISTENT_SIDES.items() if view.has(flag)]
     is_stale_here = view.has(StatusFlag.STALE | StatusFlag.SUPERSEDED)
     fixes: tuple[Fix, ...]
     can_resync = is_connected and not (is_waiting or list_stalled_sites(view))
+
     if status.state is PairState.PSUS and (is_connected or not is_stale_here):
+        # A split is the normal state of an armed quorum disk.
         if not view.is_armed:
             loss = f" and discard all writes at {status.site_of('s')}" if view.has(StatusFlag.S_VOL_WRITABLE) else ""
             command = f"pairvol pair resync {_name_split(view, status)}"
@@ -244,6 +275,7 @@ def _check_suspension(view: VolumeView, status: PairStatus) -> Iterator[Finding]
                 outlook += f", unless it has writes that {current} lacks"
         elif outlook and not (is_connected or is_stale_here) and status.host_service is HostService.NONE:
             outlook = f"if {stale} has taken over, you must choose the data to keep when the replicas reconnect"
+
         fixes = suggest_resync(view, _IF_SUSPENDED, current) if can_resync else ()
         yield view.report(Kind.STALE, text, outlook, *fixes, site=stale, since=since)
     elif status.state is PairState.PSUE and (is_connected or view.volume.service is Service.READ_WRITE):
@@ -262,10 +294,12 @@ def _name_split(view: VolumeView, status: PairStatus) -> str:
 
 
 def _check_blocks(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
+    """Yield the findings on blocks that a copy cannot read or a verify has found different, and on a failed verify."""
     if status.unreadable:
         text = f"unreadable: the copy source cannot read {_format_extents(status.unreadable)}"
         detail = "the copy completes once a host has rewritten these blocks or the disk is repaired"
         yield view.report(Kind.UNREADABLE, text, detail)
+
     if status.mismatches:
         text = f"mismatch: verify found different data in {_format_extents(status.mismatches)}"
         fixes = _suggest_repair(status) if view.is_replicating else suggest_resync(view)
@@ -273,6 +307,7 @@ def _check_blocks(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
         if not view.is_replicating:
             detail += "; no resync starts by itself if hosts have written those regions"
         yield view.report(Kind.MISMATCH, text, detail, *fixes)
+
     if (last := view.volume.verification.last) is not None and last.outcome is Outcome.FAILED:
         fix = Fix("After fixing the cause", f"pairvol volume verify {view.volume.name}")
         yield view.report(Kind.VERIFY_FAILED, "the last verify has failed", last.problem, fix)
@@ -293,6 +328,7 @@ def _check_only_replica(view: VolumeView, status: PairStatus) -> Iterator[Findin
     """Yield a finding if hosts depend on one site, because the other replica cannot take over without data loss."""
     if status.state is PairState.PAIR or view.is_armed or view.is_split_brain:
         return
+
     if status.state is PairState.COPY:
         if view.volume.is_current and view.remote is not None and view.remote.is_current:
             return  # the copy has ended, or has just begun
@@ -303,5 +339,6 @@ def _check_only_replica(view: VolumeView, status: PairStatus) -> Iterator[Findin
         site = view.peer
     else:
         return
+
     text = f"{site} has the only current replica"
     yield view.report(Kind.ONLY_REPLICA, text, f"stopping {site} stops service", site=site)

@@ -47,33 +47,44 @@ def check_schedules(sites: Sequence[SiteFacts], diverged: Collection[str], now: 
     """
     for reports in _group_reports(sites):
         site, status = reports[0]
+        # If the only report is from a site that does not run the schedule, a disconnected site may be running it.
         may_run_unseen = not status.is_active and len(reports) == 1
         if not status.has_volumes and not may_run_unseen:
             continue  # that is a conflict
+
         if promoted := next((each for each in reports if each.status.promotion), None):
             yield _report_promotion(*promoted)
         if failed := next((each for each in reports if each.status.problem and each.status.has_volumes), None):
             yield _report_failure(*failed)
         if _is_overdue(status, now) and not (may_run_unseen and status.kind is ScheduleKind.SNAPSHOT):
             yield _report_overdue(site, status, now)
+
         yield from (_report_eviction(*each) for each in reports if each.status.evicted)
         if newer := next((each for each in reports if each.status.newer), None):
             yield _report_newer(*newer, is_diverged=status.name in diverged)
-        if (last := max((each.status for each in reports), key=lambda each: each.damaged_point)).damaged_point:
-            damage = DamagedBackup(status.name, (last.damaged_point,), "", site, last.is_repairable)
+
+        latest = max((each.status for each in reports), key=lambda each: each.damaged_point)
+        if latest.damaged_point:
+            damage = DamagedBackup(status.name, (latest.damaged_point,), "", site, latest.is_repairable)
             yield _report_damage(status.vault, damage)
+
     for facts in sites:
-        for damage in facts.vault.damaged if facts.vault else ():
+        if facts.vault is None:
+            continue
+
+        for damage in facts.vault.damaged:
             finding = _report_damage(facts.name, damage)
             condition = f"If it stays damaged, and you do not need its other data, run at {facts.name}"
             deletions = (Fix(condition, f"pairvol backup delete {damage.name} {each}") for each in damage.points[-1:])
             yield replace(finding, site=facts.name, fixes=(*finding.fixes, *deletions))
-        for name in facts.vault.unreadable_policies if facts.vault else ():
+
+        for name in facts.vault.unreadable_policies:
             text = f"{facts.name} cannot read the record of its holds"
             detail = "none of its recovery points expires, and each transfer reads the record again"
             fix = Fix("To replace it with one that holds all existing points", f"pairvol backup hold {name} latest")
             yield Finding(Kind.BACKUP_DAMAGED, name, text, detail, site=facts.name, fixes=(fix,))
-        for restore in facts.vault.abandoned_restores if facts.vault else ():
+
+        for restore in facts.vault.abandoned_restores:
             yield _report_abandoned(facts.name, restore)
 
 
@@ -125,6 +136,7 @@ def check_unfinished_points(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
         for volume in site.volumes:
             if (unfinished := volume.unfinished_point) is None:
                 continue
+
             name = volume.name
             if unfinished.is_hidden:
                 kind = Kind.RESTORE_UNFINISHED
@@ -168,26 +180,30 @@ def _report_failure(site: str, status: ScheduleStatus) -> Finding:
 
 
 def _report_newer(site: str, status: ScheduleStatus, *, is_diverged: bool) -> Finding:
+    """Return the finding for a recovery point that may have newer data than the volume that is backed up.
+
+    The operator must either restore that point or release the vault's hold on it. A vault advises only the release. A
+    source advises both, unless it does not run the backup or ``is_diverged`` from its peer by a split brain.
+    """
     newer = status.newer
     assert newer is not None
     release = f"pairvol backup release {newer.name_at_vault} {newer.point}"
     release += f" {format_accept(LossKind.SNAPSHOTS, newer.name_at_vault)}"
+
     if status.kind is ScheduleKind.VAULT:
         text = f"the points after {newer.point} do not continue its history"
         detail = f"{site} holds that point; see pairvol health at its source"
         fixes = [Fix(f"If the later data is the one to keep, run at {site}", release)]
         return Finding(Kind.BACKUP_NEWER, status.name, text, detail, site=site, fixes=tuple(fixes))
+
     if is_diverged or not status.is_active:  # a restore would also revert the other site, whose data is newer still
         detail = "this matters only if the other site is lost, because a resync from there brings the newest data"
         return Finding(Kind.BACKUP_NEWER, status.name, newer.describe(site), detail, site=site)
 
     restore = f"{newer.restore_command} {format_accept(LossKind.DATA, newer.name)}"
-    fixes = [
-        Fix(
-            f"If {site} lacks data that the point has, and you give up all writes after that point, run at {site}",
-            restore,
-        )
-    ]
+    condition = f"If {site} lacks data that the point has, and you give up all writes after that point, run at {site}"
+    fixes = [Fix(condition, restore)]
+
     keep = f"If the data at {site} is the one to keep"
     if newer.is_held:
         fixes.append(Fix(f"{keep}, run at {newer.vault}", release))
@@ -198,17 +214,21 @@ def _report_newer(site: str, status: ScheduleStatus, *, is_diverged: bool) -> Fi
 
 
 def _report_promotion(site: str, status: ScheduleStatus) -> Finding:
+    """Return the finding for a backup that a vault has promoted to volumes, while its source is still running."""
     promotion = status.promotion
     assert promotion is not None
     name = status.name
     vault = promotion.vault
+
     text = f"its backup was promoted, and vault {vault} serves {list_names(promotion.volumes)} too"
     condition = f"If the data at {vault} is the one to keep, stop the hosts of {site}, and run at {site}"
     fix = Fix(condition, f"pairvol backup remove {name} {format_accept(LossKind.REDUNDANCY, name)}")
+
     if status.kind is ScheduleKind.VAULT:
         text = f"its backup was promoted at {vault}, but {promotion.site or 'its source'} has sent a point since"
         condition = f"If the data at {vault} is the one to keep, and the old sites are off, run at {vault}"
         fix = Fix(condition, f"pairvol backup remove {name} --received")
+
     detail = "the writes at the two places cannot be merged, so choose one (see losing-both-sites.md)"
     return Finding(Kind.BACKUP_PROMOTED, name, text, detail, site=site, fixes=(fix,))
 
@@ -222,6 +242,7 @@ def _report_eviction(site: str, status: ScheduleStatus) -> Finding:
 
 
 def _report_overdue(site: str, status: ScheduleStatus, now: float) -> Finding:
+    """Return the finding for a late snapshot or recovery point, with advice for a vault, or else the likely cause."""
     detail = f"{_describe_age(status, now)}, and one is due every {format_interval(status.every_seconds)}"
     fixes = []
     if status.kind is ScheduleKind.VAULT:
@@ -237,5 +258,6 @@ def _report_overdue(site: str, status: ScheduleStatus, now: float) -> Finding:
         detail += "; the schedule runs only at a primary site that serves hosts"
     elif status.total_bytes is not None:
         detail += "; if transfers stay this slow, raise --every or --rate with pairvol backup add"
+
     text = f"a {status.kind.product} is overdue"
     return Finding(Kind.SCHEDULE_OVERDUE, status.name, text, detail, site=site, fixes=tuple(fixes))

@@ -30,6 +30,7 @@ def check_service(view: VolumeView) -> Iterator[Finding]:
     volume = view.volume
     peer_service = view.peer_service
     is_group_served = _is_group_served(view)
+
     if view.is_failing_over:
         text = f"{_REFUSALS[Service.HELD]} at {view.site}"
         detail = "a tiebreak is deciding which site continues"
@@ -40,7 +41,9 @@ def check_service(view: VolumeView) -> Iterator[Finding]:
         level = Level.AT_RISK if is_group_served else Level.NO_SERVICE
         yield _report_refusal(view, view.site, volume, level, *suggest_takeover(view, _find_needed_owner(view)))
     elif volume.service is Service.STANDBY and view.status is not None and view.is_peer_missing:
+        # Standby is normal for a secondary, but the primary that hosts should use is now missing.
         is_readable = view.status.host_service is not HostService.NONE
+        may_be_served = is_group_served or (is_readable and not view.link.is_up)
         yield view.report(
             Kind.NOT_SERVED,
             f"{_REFUSALS[Service.READ_ONLY if is_readable else Service.REFUSED]} at {view.site}",
@@ -48,8 +51,9 @@ def check_service(view: VolumeView) -> Iterator[Finding]:
             *suggest_takeover(view, _find_needed_owner(view)),
             site=view.site,
             since=view.status.suspended_at or None,
-            level=Level.AT_RISK if is_group_served or (is_readable and not view.link.is_up) else Level.NO_SERVICE,
+            level=Level.AT_RISK if may_be_served else Level.NO_SERVICE,
         )
+
     if view.remote is not None and peer_service in _REFUSALS:
         level = Level.AT_RISK if volume.service is Service.READ_WRITE else Level.NO_SERVICE
         yield _report_refusal(view, view.peer, view.remote, level)
@@ -63,11 +67,17 @@ def _is_group_served(view: VolumeView) -> bool:
 
 
 def _report_refusal(view: VolumeView, site: str, volume: VolumeFacts, level: Level, *fixes: Fix) -> Finding:
+    """Return the finding for a ``volume`` that ``site`` does not serve.
+
+    ``fixes`` has the takeover, if one is possible. An offline volume gets the ways to recover its store instead, and
+    one with an unfinished restore the ways to end that.
+    """
     kind = Kind.NOT_SERVED
     detail = volume.cause
     if volume.service is Service.OFFLINE:
         kind = Kind.OFFLINE
         fixes = (Fix(f"After fixing the cause, at {site}", "pairvol config reload"),)
+
         accept = f"pairvol volume accept {volume.name}"
         accept += f" {format_accept(LossKind.SNAPSHOTS, volume.name)}" if volume.has_snapshots else ""
         if volume.cause_kind is CauseKind.SIDE_FILES:
@@ -78,6 +88,7 @@ def _report_refusal(view: VolumeView, site: str, volume: VolumeFacts, level: Lev
             accept += f" {format_accept(LossKind.HOST_DISK, volume.name)}"
             accept += f" {format_accept(LossKind.DATA, volume.name)}" if _is_backed_up(view, volume) else ""
             fixes += (Fix(f"To serve that disk's data instead, with a new WWID and no snapshots, at {site}", accept),)
+
         if volume.is_managed and volume.cause_kind in (CauseKind.OTHER, CauseKind.FOREIGN_STORE):
             fixes += (Fix(f"If the store has a new path, at {site}", f"pairvol volume move {volume.name} --file PATH"),)
         fixes += tuple(_suggest_restore(view, site, volume))
@@ -85,6 +96,7 @@ def _report_refusal(view: VolumeView, site: str, volume: VolumeFacts, level: Lev
         fixes = tuple(_suggest_end_of_restore(view, site, volume))
     elif volume is view.volume:
         detail = _add_risk(view, detail)
+
     text = f"{_REFUSALS[volume.service]} at {site}"
     return view.report(kind, text, detail, *fixes, site=site, since=volume.service_since, level=level)
 
@@ -171,13 +183,17 @@ def suggest_takeover(view: VolumeView, owner: str, premise: str = "") -> tuple[F
 
 
 def _find_takeover(view: VolumeView) -> Fix | None:
+    """Return the forced takeover with a condition that names its loss, or None if a takeover must not be advised."""
     status = view.status
     if status is None or status.role is PairRole.SMPL or not view.is_peer_missing:
         return None
     if view.link.rebuild_commands or view.link.retirement or view.link.greeting or status.is_isolated:
         return None  # a takeover is not needed, or would be wrong
+
     command = f"pairvol pair takeover {status.group_name or status.pair_name}"
     condition = f"If the volume at {view.peer} is lost" if view.link.is_up else f"If {view.peer} is certainly off"
+
+    # A takeover affects the whole group, so the worst member decides which loss the operator must accept.
     members = [each for each in view.group if each.role is not PairRole.SMPL]
     images = {each.pair_name: each.image.state for each in members if each.image is not None}
     if {ImageState.RESTORING, ImageState.RESTORE_FAILED}.intersection(images.values()):
@@ -186,6 +202,7 @@ def _find_takeover(view: VolumeView) -> Fix | None:
         return Fix(f"{condition}, and you accept the older data of the resync image", command)
     if any(map(_is_known_bad, members)):
         return Fix(f"{condition}, and you accept the loss of its newer data", f"{command} --incomplete")
+
     if view.has_passive_failover and view.volume.has_lost_tiebreak:
         return Fix(f"{condition}, and you accept the loss of any newer data", command)
     if status.role is PairRole.P_VOL and status.host_service is HostService.NONE:  # for example, after a restart
@@ -196,16 +213,20 @@ def _find_takeover(view: VolumeView) -> Fix | None:
 
 
 def suggest_replacement(view: VolumeView, site: str) -> tuple[Fix, ...]:
-    """Return the command that rebuilds the replica at ``site`` on a new disk."""
+    """Return the command that rebuilds the replica at ``site`` on a new disk, from the other site's replica.
+
+    The advice names each loss in its condition, and has the ``--accept`` option for it.
+    """
     argument = view.local.argument if site == view.site else view.link.peer_argument
     command = f"pairvol volume move {view.volume.name} --site {argument}"
-    volume = view.remote
-    other = view.site
-    is_other_stale = view.has(StatusFlag.STALE | StatusFlag.SUPERSEDED)
+
     if site == view.site:
-        volume = view.volume
         other = view.peer
         is_other_stale = view.has(StatusFlag.PEER_STALE | StatusFlag.PEER_SUPERSEDED)
+    else:
+        other = view.site
+        is_other_stale = view.has(StatusFlag.STALE | StatusFlag.SUPERSEDED)
+    volume = view.get_replica(site)
 
     losses = []
     if volume is not None and volume.has_snapshots:
@@ -242,20 +263,23 @@ def check_disks(view: VolumeView) -> Iterator[Finding]:
     for site, volume in ((view.site, view.volume), (view.peer, view.remote)):
         if volume is None:
             continue
+
         since = volume.disk_since
         if volume.disk is DiskState.SLOW:
             yield view.report(Kind.DISK_SLOW, f"the disk at {site} is slow", site=site, since=since)
         elif volume.disk is DiskState.STALLED:
             fixes = suggest_replacement(view, site) if is_paired and list_stalled_sites(view) == [site] else ()
             yield view.report(Kind.DISK_STALLED, f"disk I/O is stalled at {site}", "", *fixes, site=site, since=since)
-        elif volume.disk is DiskState.FAILED and not is_paired:
+        elif volume.disk is DiskState.FAILED and not is_paired:  # check_pair reports that of a pair
             detail = "fix the disk, then rewrite the lost blocks from a host or a backup"
             accept = f"pairvol volume accept {volume.name} {format_accept(LossKind.DATA, volume.name)}"
             fix = Fix(f"If you have checked the data, at {site}", accept)
             text = f"disk failed: {site} has lost writes"
             yield view.report(Kind.DISK_FAILED, text, detail, fix, site=site, since=since)
+
         if volume.is_file_deleted:
             yield _report_deleted_file(view, site)
+
         if volume.stale_hosts:
             hosts = list_names([shorten_name(host) for host in volume.stale_hosts])
             text = f"stale LUN mapping of {hosts} at {site}"

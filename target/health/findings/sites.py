@@ -47,19 +47,23 @@ def check_site(site: SiteFacts) -> Iterator[Finding]:
         yield Finding(Kind.ISOLATED, name, "self-fenced", detail, site.isolation_since, site=name)
     if site.join_problem:
         yield Finding(Kind.NOT_JOINED, name, "has not joined the other site", site.join_problem, site=name)
+
     for problem in site.catalog_problems:
         peer = site.link and (site.link.peer_site or site.link.peer_serial)
         repairs = tuple(Fix(*choice) for choice in problem.choices)
         repairs += (Fix(f"To resolve that, run at {peer}", problem.peer_command),) if problem.peer_command else ()
         text = f"a change is pending at {name}"
         yield Finding(Kind.NOT_APPLIED, problem.subject, text, problem.text, site=name, fixes=repairs)
+
     for message in site.orphans:
         yield Finding(Kind.OFFLINE, name, message, site=name)
+
     for each in site.file_systems:
         if risk := _describe_space_risk(site, each):
             text = f"{each.path} has only {format_bytes(each.free_bytes)} free, of {format_bytes(each.total_bytes)}"
             fixes = suggest_freeing_space(site, each)
             yield Finding(Kind.LOW_SPACE, name, text, f"free space there, or {risk}", site=name, fixes=fixes)
+
     if site.link is not None and site.link.settings_problem:
         yield Finding(Kind.LINK_SETTINGS, name, site.link.settings_problem, site=name)
 
@@ -68,6 +72,7 @@ def check_addresses(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
     """Yield a finding for each address on which a site cannot listen. The local site is the first."""
     for site in sites:
         for each in site.unavailable_addresses:
+            # As for volumes, a refusal at the peer is only a risk while this site serves.
             refused = tuple(volume.name for volume in site.volumes) if each.blocks_logins and site is sites[0] else ()
             yield Finding(
                 Kind.NOT_LISTENING,
@@ -87,6 +92,7 @@ def check_conflicts(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
     # The peer's report may predate a command that has just resolved a conflict of both sites.
     remote = [each for site in others for each in site.conflicts if each.rule in _RULES_OF_ONE_SITE]
     shared = [each for site in others for each in find_shared_wwids(local, site)]
+
     for conflict in dict.fromkeys((*local.conflicts, *remote, *shared)):
         fixes = tuple(Fix(*choice) for choice in conflict.choices)
         effect = "no snapshot or recovery point of it expires meanwhile" if conflict.held else ""
@@ -107,12 +113,20 @@ def check_certificates(sites: Sequence[SiteFacts], now: float) -> Iterator[Findi
     for site in sites:
         for certificate in site.certificates:
             users.setdefault(certificate, site)
+
     for certificate, site in users.items():
         days = (certificate.expires_at - now) / _SECONDS_PER_DAY
         if days >= CERTIFICATE_WARNING_DAYS:
             continue
-        text = "has expired" if days <= 0 else f"expires in {days:.0f} days" if days >= 2 else "expires within 2 days"
-        fixes = _REKEY if certificate in site.link_certificates else _ROTATE_WITNESS, _RELOAD_CERTIFICATE
+
+        if days <= 0:
+            text = "has expired"
+        elif days < 2:
+            text = "expires within 2 days"
+        else:
+            text = f"expires in {days:.0f} days"
+        renewal = _REKEY if certificate in site.link_certificates else _ROTATE_WITNESS
+        fixes = renewal, _RELOAD_CERTIFICATE
         yield Finding(Kind.CERTIFICATE, site.name, f"the {certificate.name} {text}", site=site.name, fixes=fixes)
 
 
@@ -134,10 +148,15 @@ def _is_low_on_space(file_system: FileSystemFacts) -> bool:
 
 
 def check_link(local: SiteFacts) -> Iterator[Finding]:
-    """Yield a finding if the link is down, unless this array has dropped it."""
+    """Yield a finding if the link is down, unless this array has dropped it.
+
+    The most specific cause is reported: this array was retired, the peer refuses it, the peer has lost its state, its
+    replacement has not started, the versions are incompatible, or else the peer does not respond.
+    """
     link = local.link
     if link is None or link.is_up or local.isolation:
         return
+
     peer = link.peer_name
     if link.retirement:
         yield Finding(Kind.RETIRED, local.name, link.retirement, site=local.name)
@@ -145,6 +164,7 @@ def check_link(local: SiteFacts) -> Iterator[Finding]:
     if link.greeting is not None:
         yield _report_refusal(local, peer, link.greeting)
         return
+
     if link.rebuild_commands:
         text = "its state directory was lost or replaced"
         detail = "a rebuild keeps the WWIDs and reservations"
@@ -155,19 +175,24 @@ def check_link(local: SiteFacts) -> Iterator[Finding]:
         rebuilds = tuple(Fix(condition, command) for command in link.rebuild_commands)
         yield Finding(Kind.PEER_LOST_STATE, peer, text, detail, site=peer, fixes=rebuilds)
         return
+
     if link.is_replacement_awaited:
         detail = "start its array, and the volumes are copied to it" + (link.down_reason and f" ({link.down_reason})")
         yield Finding(Kind.LINK_DOWN, peer, "the replacement has not connected yet", detail, site=peer)
         return
+
+    # Replacing the peer rebuilds it from this site, so that is advised only if this site serves every pair.
     is_serving = all(volume.service is Service.READ_WRITE for volume in local.volumes if volume.pair)
     replace_site = Fix(f"If {peer} is lost for good", f"pairvol site replace {link.peer_argument}")
     fixes = (replace_site,) if is_serving else ()
+
     if local.release and link.peer_release and not local.release.can_connect_to(link.peer_release):
         text = f"cannot connect: it last ran {link.peer_release}, and {local.name} runs {local.release}"
         older, newer = _order_by_protocol(local.name, local.release, peer, link.peer_release)
         detail = f"install the version of {newer} at {older}, and restart the array there"
         yield Finding(Kind.INCOMPATIBLE, peer, text, detail, link.since, site=peer, fixes=fixes)
         return
+
     detail = f"it may be down, or {'cut off' if is_serving else 'serving alone'}"
     detail += link.down_reason and f" ({link.down_reason})"
     yield Finding(Kind.LINK_DOWN, peer, "no answer", detail, link.since, site=peer, fixes=fixes)
@@ -179,8 +204,10 @@ def check_versions(local: SiteFacts) -> Iterator[Finding]:
     own = local.release
     if link is None or not link.is_up or own is None or link.peer_release is None or link.peer_release == own:
         return
+
     peer = link.peer_name
     other = link.peer_release
+
     level = Level.HEALTHY
     detail = "install the same version at both sites"
     if own.newest_protocol != other.newest_protocol:
@@ -202,6 +229,7 @@ def _report_refusal(local: SiteFacts, peer: str, greeting: GreetingFacts) -> Fin
     """
     unknown = greeting.unknown_fingerprint
     refused = greeting.refused_fingerprint
+
     if unknown and (greeting.is_outdated or not refused):
         text = "is running, but its certificate is unknown here"
         fix = Fix(
@@ -214,33 +242,38 @@ def _report_refusal(local: SiteFacts, peer: str, greeting: GreetingFacts) -> Fin
     else:
         text = f"is running, but no longer shares its pairs with this state of {local.name}"
         fix = Fix(f"Stop this array. To rebuild it, at {peer}", f"pairvol site replace {local.argument}")
+
     detail = f"the state of {local.name} is outdated, as after the restore of a backup" if greeting.is_outdated else ""
     return Finding(Kind.LINK_REFUSED, peer, text, detail, site=peer, fixes=(fix,))
 
 
 def check_witness(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
     """Yield the problems that ``sites`` have with the witness. A problem that both sites have is reported once."""
-    found: dict[tuple[Kind, str, str], dict[str, float | None]] = {}
+    problems: dict[tuple[Kind, str, str], dict[str, float | None]] = {}  # the start of each, by site
     for site in sites:
         for kind, text, detail, since in _list_witness_problems(site):
-            found.setdefault((kind, text, detail), {})[site.name] = since
+            problems.setdefault((kind, text, detail), {})[site.name] = since
+
     link = sites[0].link
     order = f", after {link.peer_name} has returned or been replaced" if link is not None and not link.is_up else ""
     has_witness = any(site.witness.is_configured for site in sites)
     condition = "If the witness is lost for good" if has_witness else "If you have started a witness at a third site"
     set_witness = Fix(f"{condition}{order}", "pairvol witness set TOKEN")
     level = Level.AT_RISK if any(site.witness.is_needed for site in sites) else Level.HEALTHY
+
     if informed := [site for site in sites if site.witness.false_key]:
         yield _report_false_record(informed[0])
-    for (kind, text, detail), times in found.items():
+
+    for (kind, text, detail), times in problems.items():
+        # A witness that the other site can still use is not lost, so its replacement is not advised then.
         only_at = next(iter(times)) if len(times) < len(sites) else ""
         yield Finding(
             kind,
             "witness",
             text,
-            "; ".join(filter(None, (only_at and f"seen from {only_at}", detail))),
-            min(filter(None, times.values()), default=None),
-            level,
+            detail="; ".join(filter(None, (only_at and f"seen from {only_at}", detail))),
+            since=min(filter(None, times.values()), default=None),
+            level=level,
             site=only_at,
             fixes=(set_witness,) if kind is Kind.WITNESS_UNUSABLE and not only_at else (),
         )
@@ -278,6 +311,7 @@ def check_pair_lists(local: SiteFacts, peer: SiteFacts | None) -> Iterator[Findi
     """
     if (link := local.link) is None:
         return
+
     undecided = {each.subject for site in (local, peer) if site for each in site.catalog_problems if each.choices}
     for names, site, other, other_facts in (
         (link.pairs_only_here, local.name, link.peer_name, peer),

@@ -64,6 +64,7 @@ def check_resync_image(view: VolumeView) -> Iterator[Finding]:
     """Yield a finding that says what a forced takeover would do with a replica that a resync has partly overwritten."""
     if view.status is None or (image := view.status.image) is None or view.is_armed:
         return
+
     site = view.site
     name = view.status.group_name or view.status.pair_name
     if image.state is ImageState.RESTORABLE:
@@ -78,12 +79,8 @@ def check_resync_image(view: VolumeView) -> Iterator[Finding]:
     elif image.state.has_restore_failed:
         fixes = []
         if view.has(StatusFlag.LINK_UP):
-            fixes.append(
-                Fix(
-                    f"To keep the data of {view.peer}",
-                    format_resync_command(name, view.link.peer_argument, is_incomplete=True),
-                )
-            )
+            resync = format_resync_command(name, view.link.peer_argument, is_incomplete=True)
+            fixes.append(Fix(f"To keep the data of {view.peer}", resync))
         elif image.state is ImageState.RESTORE_FAILED:
             fixes.append(Fix("After fixing the cause", f"pairvol pair takeover {name}"))
         text = f"{site} cannot restore its resync image"
