@@ -10,11 +10,12 @@ for coroutines, or no tag for pure.
 import ast
 import re
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from functools import cached_property
 from graphlib import CycleError, TopologicalSorter
+from pathlib import PurePosixPath
 
 PACKAGES = ("storage_model", "target", "initiator_shim")
 FIXTURES = ("target/testing/",)
@@ -563,6 +564,15 @@ def top_level_is_fixed(paths: list[str]) -> Iterator[Violation]:
     for entry in sorted({path.partition("/")[0] for path in paths}):
         if entry not in TOP_LEVEL and not entry.startswith("."):
             yield Violation(entry, 1, "unexpected top-level entry: move it into a package, tests/ or scripts/.")
+
+
+def unit_tests_mirror_the_source(paths: Sequence[str]) -> Iterator[Violation]:
+    """Check that each folder ``tests/unit/PATH`` has the source folder ``target/PATH``, or else ``PATH``."""
+    folders = {str(folder) for path in paths if path.endswith(".py") for folder in PurePosixPath(path).parents}
+    for folder in sorted(folders):
+        subject = folder.removeprefix("tests/unit/")
+        if folders.isdisjoint((f"target/{subject}", subject)):
+            yield Violation(folder, 1, f"there is no target/{subject}: name the folder after the code that it tests.")
 
 
 Rule = Callable[[SourceFile], Iterator[Violation]]

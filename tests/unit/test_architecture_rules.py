@@ -353,6 +353,12 @@ def test_text_that_only_resembles_forbidden_text_passes() -> None:
     assert not list(rules.no_forbidden_text("README.md", "a/frame" + "work/x and net" + "/work" + "s\n"))
 
 
+def test_folder_of_unit_tests_without_a_source_folder_is_reported() -> None:
+    paths = ["target/a/b/c.py", "scripts/d.py", "tests/unit/a/b/test_c.py", "tests/unit/scripts/test_d.py"]
+    (violation,) = rules.unit_tests_mirror_the_source([*paths, "tests/unit/b/test_c.py"])
+    assert violation.path == "tests/unit/b"
+
+
 def test_unexpected_top_level_entry_is_reported() -> None:
     kept = ["README.md", "target/a.py", "tests/b.py", ".ci/run", ".gitignore"]
     assert not list(rules.top_level_is_fixed(kept))
