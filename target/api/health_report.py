@@ -261,3 +261,10 @@ class Health(Message, frozen=True):
     def as_json(self) -> dict[str, Any]:
         """Return the object that ``pairvol health --json`` prints: the fields, and ``headline``."""
         return {"headline": self.format_headline(), **super().as_json()}
+
+
+def suggest_backup_repair(name: str, site: str) -> Fix:
+    """Return the repair of the backup that a vault calls ``name``. ``site`` has sent it, and can be unknown ("")."""
+    group, _, source = name.partition("@")
+    place = (site or "its source") + (f" (source {source})" if source else "")
+    return Fix(f"To repair the data that the source still has, run at {place}", f"pairvol backup run {group}")

@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 
 from storage_model.options.sizes import format_bytes
 from target.api.commands.schedule import ScheduleResult
+from target.api.health_report import suggest_backup_repair
 from target.backup.model.protocol import RecoveryPoint
 from target.backup.model.requests import (
     BACKUP_ADD,
@@ -36,7 +37,6 @@ from target.catalog.periods import format_age, format_timing
 from target.cli.client import array_command
 from target.cli.commands.snapshot import AT_HELP, KEEP_HELP, NAME_HELP, add_notes, format_restored_volumes
 from target.cli.connection import SiteRule
-from target.health.findings.schedules import suggest_repair
 from target.management.pair_control.exit_codes import NOT_REACHED, OK, USER_ERROR
 from target.runtime.output.blocks import BAD, GOOD, WARNING, Block, Paragraph, Styled, Table
 from target.volumes.block_device import find_stable_path
@@ -264,7 +264,7 @@ def _format_verified(result: BackupVerifyResult) -> str:
     lines.append(f"{len(result.points) - len(damaged)} of {len(result.points)} recovery points are intact")
     newest = {each.name: each for each in result.points if each.volumes}
     for point in (each for each in newest.values() if each.damaged):  # the source has no data that only older ones have
-        fix = suggest_repair(point.name, point.site)
+        fix = suggest_backup_repair(point.name, point.site)
         lines.append(f"{fix.condition}: {fix.command}")
     return "\n".join(lines)
 

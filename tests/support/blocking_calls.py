@@ -13,6 +13,8 @@ from tests.support.architecture_rules import SourceFile, Violation
 CHECKED = (
     "target/array/",
     "target/backup/",
+    "target/emulator/control/",
+    "target/health/",
     "target/management/",
     "target/configuration/volume_files.py",
     "target/state/closed_volumes.py",

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from storage_model.errors import list_names
 from target.api.commands.schedule import ScheduleKind, ScheduleStatus
-from target.api.health_report import Finding, Fix, Kind, ScheduleSummary
+from target.api.health_report import Finding, Fix, Kind, ScheduleSummary, suggest_backup_repair
 from target.api.plan import LossKind, format_accept
 from target.api.site_facts import AbandonedRestore, DamagedBackup, SiteFacts
 from target.catalog.periods import format_age, format_interval
@@ -103,16 +103,9 @@ def _report_damage(vault: str, damage: DamagedBackup) -> Finding:
     text = f"recovery point {damage.points[-1]} at {vault} is damaged"
     if earlier := len(damage.points) - 1:
         text += f", and so {'is one earlier point' if earlier == 1 else f'are {earlier} earlier points'}"
-    repairs = [suggest_repair(name, damage.source_site)] if damage.is_repairable else []
+    repairs = [suggest_backup_repair(name, damage.source_site)] if damage.is_repairable else []
     fixes = (*repairs, Fix("To find all damaged points and blocks", f"pairvol backup verify {name}"))
     return Finding(Kind.BACKUP_DAMAGED, name, text, damage.problem, fixes=fixes)
-
-
-def suggest_repair(name: str, site: str) -> Fix:
-    """Return the repair of the backup that a vault calls ``name``. ``site`` has sent it, and can be unknown ("")."""
-    group, _, source = name.partition("@")
-    place = (site or "its source") + (f" (source {source})" if source else "")
-    return Fix(f"To repair the data that the source still has, run at {place}", f"pairvol backup run {group}")
 
 
 def check_missing_backups(sites: Sequence[SiteFacts]) -> Iterator[Finding]:

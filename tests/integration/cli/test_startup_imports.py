@@ -93,4 +93,5 @@ def test_parser_imports_only_the_chosen_command(line: str, expected: set[str]) -
     modules = list_modules(program, *line.split())
     package = "target.cli.commands."
     assert {name.removeprefix(package) for name in modules if name.startswith(package)} == expected
+    assert ("target.health.cli.status" in modules) == (line == "status") and "target.emulator.cli" not in modules
     assert modules.isdisjoint({"cryptography", "rich", "target.management.setup.commands", "target.array.array"})

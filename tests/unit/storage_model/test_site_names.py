@@ -16,6 +16,7 @@ PACKAGES_WITH_NAMES = (
     "target/health",
     "storage_model/pair",
     "target/array",
+    "target/emulator/control",
     "target/events",
     "target/management",
     "target/replication",
