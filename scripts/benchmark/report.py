@@ -1,4 +1,4 @@
-"""The results of a benchmark run, their JSON file, and the tables and the charts of the documentation."""
+"""The results of a benchmark run, their JSON file, and the generated parts of the documentation."""
 
 import json
 from collections.abc import Callable, Iterable, Sequence
@@ -17,8 +17,8 @@ from scripts.benchmark.workloads import Workloads
 
 PUBLISHED = Path(__file__).with_name("results.json")
 """The results that the documentation shows."""
-_BAR_CHART = "target/docs/performance.svg"
-_TIMELINE_CHART = "target/docs/performance-timeline.svg"
+BAR_CHART = "target/docs/performance.svg"
+TIMELINE_CHART = "target/docs/performance-timeline.svg"
 _NOT_MEASURED = "The published run does not include these figures.\n"
 _VERSUS_TGT = [row for row in MAIN_ROWS if row.reference is not None]
 _VERSUS_LINK = [row for row in MAIN_ROWS if row.reference is None]
@@ -145,11 +145,11 @@ def _add_workloads_caption(part: _Part) -> _Part:
 
 
 def _link_timeline(report: Report) -> str:
-    return f"![{timeline.describe(report.get_timeline())}\n]({Path(_TIMELINE_CHART).name})\n"
+    return f"![{timeline.describe(report.get_timeline())}\n]({Path(TIMELINE_CHART).name})\n"
 
 
 PAGE_PARTS: dict[str, _Part] = {
-    "bench-chart": lambda report: f"![{chart.describe(report.chart_groups())}\n]({_BAR_CHART})\n",
+    "bench-chart": lambda report: f"![{chart.describe(report.chart_groups())}\n]({BAR_CHART})\n",
     "bench-timeline": _add_background_caption(_link_timeline),
     "bench-background-work": _add_background_caption(Report.impact_table),
     "bench-background-costs": _add_background_caption(lambda report: _figure_table(report.background.figures)),
@@ -166,12 +166,6 @@ PAGE_PARTS: dict[str, _Part] = {
     "bench-environment": Report.environment_table,
 }
 """The generated parts of the documentation, by name."""
-
-CHARTS: dict[str, _Part] = {
-    _BAR_CHART: lambda report: chart.draw(report.chart_groups()),
-    _TIMELINE_CHART: lambda report: timeline.draw(report.get_timeline()),
-}
-"""The generated SVG files, by their path in the checkout."""
 
 
 def is_missed(row: Row, result: Result) -> bool:

@@ -1,57 +1,60 @@
-"""The manual pages: ``pairvol(1)``, and one page for each first word of a command, such as ``pairvol-volume(1)``.
-
-argparse-manpage is not used, because it reflows the columns in an epilog.
-"""
+"""The manual pages: ``pairvol(1)``, and one page for each first word of a command, such as ``pairvol-volume(1)``."""
 
 import argparse
 from collections.abc import Iterator
+from dataclasses import replace
+from functools import partial
 
-from target.cli.arguments import argument_parser
+from argparse_manpage.manpage import Manpage
+
+from target.cli.arguments import argument_parser, build_overview
 from target.cli.command import Command
-from target.cli.table import TASKS, load_commands, summarize_word
+from target.cli.table import WORDS, load_commands, summarize_word
+
+_UNWRAPPED = partial(argparse.RawDescriptionHelpFormatter, width=10_000)
+"""A formatter that leaves the wrapping to man."""
 
 
 def render_pages(version: str) -> Iterator[tuple[str, str]]:
     """Yield the name and the roff source of each page."""
-    index = [".SH COMMANDS"]
-    for task, words in TASKS.items():
-        index.append(f'.SS "{task.capitalize()}"')
-        for word in words:
-            summary = summarize_word(word)
-            index += [".TP", f".BR pairvol\\-{word} (1)", _escape(summary)]
-            body = [line for command in load_commands(word) for line in _render_command(command)]
-            yield _render_page(f"pairvol-{word}", summary, version, [*body, ".SH SEE ALSO", ".BR pairvol (1)"])
+    for word in WORDS:
+        root = argument_parser([_move_epilog(command) for command in load_commands(word)])
+        (parser,) = _list_subcommands(root)
+        yield _render_page(parser, summarize_word(word), version, ["pairvol"])
 
-    parser = argument_parser([])
-    body = [".SH SYNOPSIS", "pairvol COMMAND [ARGUMENT...]", *index, ".SH NOTES", *_render_text(str(parser.epilog))]
-    yield _render_page("pairvol", str(parser.description), version, body)
+    overview = build_overview()
+    overview.epilog = _keep_tables(str(overview.epilog))
+    yield _render_page(overview, str(overview.description), version, [f"pairvol-{word}" for word in WORDS])
 
 
-def _render_page(name: str, summary: str, version: str, body: list[str]) -> tuple[str, str]:
-    head = [f'.TH {name.upper()} 1 "" "pairvol {version}"', ".nh", ".ad l", ".SH NAME", _escape(f"{name} - {summary}")]
-    return name, "".join(f"{line}\n" for line in (*head, *body))
+def _render_page(parser: argparse.ArgumentParser, summary: str, version: str, related: list[str]) -> tuple[str, str]:
+    for each in (parser, *_list_subcommands(parser)):
+        each.formatter_class = _UNWRAPPED
+
+    page = Manpage(parser, format="single-commands-section")
+    page.prog = parser.prog.replace(" ", "-")
+    page.description = summary
+    page.source = f"pairvol {version}"
+    page.manual = "General Commands Manual"
+    page.date = ""  # keeps the wheel reproducible
+    page.add_section("see also", "=", ", ".join(f"{name}(1)" for name in related).replace("-", r"\-"))
+
+    # Without hyphenation and justification, so that no option is split.
+    return page.prog, str(page).replace("\n.SH NAME", "\n.nh\n.ad l\n.SH NAME", 1)
 
 
-def _render_command(command: Command) -> Iterator[str]:
-    parser = argparse.ArgumentParser(f"pairvol {command.name}", add_help=False)
-    command.declare(parser)
-    formatter = parser._get_formatter()
-    yield f'.SH "{parser.prog.upper()}"'
-    yield _escape(" ".join(parser.format_usage().split()[1:]))
-    yield from _render_text(command.description or f"{command.help[0].upper()}{command.help[1:]}.")
-    for action in parser._actions:
-        if action.help != argparse.SUPPRESS:
-            invocation = _escape(formatter._format_action_invocation(action))
-            yield from (".TP", f"\\fB{invocation}\\fR", _escape(formatter._expand_help(action) if action.help else ""))
-    yield from _render_text(command.epilog or "")
+def _list_subcommands(parser: argparse.ArgumentParser) -> list[argparse.ArgumentParser]:
+    actions = [action for action in parser._actions if isinstance(action, argparse._SubParsersAction)]
+    return list(actions[0].choices.values()) if actions else []
 
 
-def _render_text(text: str) -> Iterator[str]:
-    """Yield the paragraphs of a help text. One with an indented line keeps its layout, and the others are filled."""
-    for paragraph in filter(None, text.strip().split("\n\n")):
-        lines = [_escape(line) for line in paragraph.splitlines()]
-        yield from (".PP", ".nf", *lines, ".fi") if "\n " in paragraph else (".PP", *lines)
+def _move_epilog(command: Command) -> Command:
+    """Append the epilog to the description, because argparse-manpage omits the epilogs of subcommands."""
+    text = "\n\n".join(filter(None, (command.description, command.epilog)))
+    return replace(command, description=_keep_tables(text), epilog=None)
 
 
-def _escape(line: str) -> str:
-    return "\\&" + line.replace("\\", "\\e").replace("-", "\\-").replace("'", "\\(aq")
+def _keep_tables(text: str) -> str:
+    """Turn filling off for each paragraph that has an indented line."""
+    paragraphs = text.strip().split("\n\n")
+    return "\n\n".join(f".nf\n{paragraph}\n.fi" if "\n " in paragraph else paragraph for paragraph in paragraphs)

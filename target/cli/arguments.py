@@ -65,7 +65,7 @@ def parse_arguments(arguments: Sequence[str], program: str = "pairvol") -> argpa
     is_incomplete = not words or (len(words) == 1 and words[0] in NOUNS)
     if is_incomplete and (not rest or set(rest).intersection(_INFORMATION_FLAGS)):
         request = ["--version"] if "--version" in rest else [*words, "--help"]
-        parser = argument_parser(commands) if commands else _build_overview()
+        parser = argument_parser(commands) if commands else build_overview()
         return parser.parse_args(request)
     from target.cli.command_advice import explain_command  # imported lazily: a valid command does not need it
 
@@ -123,7 +123,7 @@ def _build_root() -> argparse.ArgumentParser:
     return parser
 
 
-def _build_overview() -> argparse.ArgumentParser:
+def build_overview() -> argparse.ArgumentParser:
     """Return the parser for ``pairvol --help``. argparse cannot group subcommands, so they are listed as arguments."""
     parser = _build_root()
     parser.usage = "pairvol COMMAND [ARGUMENT ...]"

@@ -1,7 +1,7 @@
 """Generators for the parts of the documentation that are derived from the code.
 
 A page marks such a part with ``<!-- generated: NAME -->`` and ``<!-- end -->``. ``test_pages.py`` fails if a part is
-out of date; ``python -m tests.support.generated_pages`` updates all of them, and the generated images.
+out of date; ``python -m tests.support.generated_pages`` updates all of them, and the state diagram.
 """
 
 import argparse
@@ -21,7 +21,7 @@ from tempfile import TemporaryDirectory
 from prometheus_client.parser import text_string_to_metric_families
 
 from pairvol.testing import ArrayPair
-from scripts.benchmark.report import CHARTS, PAGE_PARTS, PUBLISHED, Report
+from scripts.benchmark.report import PAGE_PARTS, PUBLISHED, Report
 from storage_model.options.broker import FORBIDDEN_KEY
 from storage_model.pair import timeouts
 from storage_model.pair.states import TRANSITIONS, PairVerb, Refusal
@@ -40,8 +40,7 @@ from tests.support.pages import ROOT, pages
 from tests.support.state_diagram import Transition, draw_states
 
 UPDATE_COMMAND = "python -m tests.support.generated_pages"
-_STATE_DIAGRAM = "target/docs/pair-states.svg"
-DRAWINGS = (*CHARTS, _STATE_DIAGRAM)
+STATE_DIAGRAM = ROOT / "target/docs/pair-states.svg"
 _GENERATED = re.compile(r"(<!-- generated: ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 _VERB_LABELS = {
     PairVerb.RECOVER: "resync --good",
@@ -90,7 +89,7 @@ def _list_transitions() -> list[Transition]:
 
 def _state_diagram() -> str:
     lines = "".join(f"{each.before} to {each.after}: {each.label}.\n" for each in _list_transitions())
-    return f"![The transitions between the states of a pair.\n{lines}]({Path(_STATE_DIAGRAM).name})\n"
+    return f"![The transitions between the states of a pair.\n{lines}]({STATE_DIAGRAM.name})\n"
 
 
 def _format_code(asc_ascq: int) -> str:
@@ -239,11 +238,9 @@ GENERATORS: dict[str, Callable[[], str]] = {
 }
 
 
-def draw_chart(path: str) -> str:
-    """Return the up-to-date contents of one of the files in ``DRAWINGS``."""
-    if path == _STATE_DIAGRAM:
-        return draw_states(_list_transitions())
-    return CHARTS[path](Report.load(PUBLISHED))
+def draw_state_diagram() -> str:
+    """Return the up-to-date contents of ``STATE_DIAGRAM``."""
+    return draw_states(_list_transitions())
 
 
 def regenerate(text: str) -> str:
@@ -253,8 +250,7 @@ def regenerate(text: str) -> str:
 
 if __name__ == "__main__":
     logging.disable()  # the arrays that export the metrics log their shutdown
-    for chart in DRAWINGS:
-        (ROOT / chart).write_text(draw_chart(chart))
+    STATE_DIAGRAM.write_text(draw_state_diagram())
     for each in pages():
         if (updated := regenerate(each.text)) != each.text:
             each.path.write_text(updated)

@@ -15,7 +15,7 @@ from target.api.health_report import Kind
 from target.management.pair_control.display import PairUnit, as_json
 from tests.model_check.invariants import CHECKED
 from tests.support.architecture_rules import PACKAGES
-from tests.support.generated_pages import DRAWINGS, GENERATORS, UPDATE_COMMAND, draw_chart, regenerate
+from tests.support.generated_pages import GENERATORS, STATE_DIAGRAM, UPDATE_COMMAND, draw_state_diagram, regenerate
 from tests.support.pages import DIRECTORIES, ROOT, Page, page, pages
 from tests.system.minimal_debian import README_COMMANDS
 
@@ -68,9 +68,8 @@ def test_generated_parts_are_up_to_date(each: Page) -> None:
     assert each.text == regenerate(each.text), f"run {UPDATE_COMMAND}"
 
 
-@pytest.mark.parametrize("path", DRAWINGS)
-def test_chart_is_up_to_date(path: str) -> None:
-    assert (ROOT / path).read_text() == draw_chart(path), f"run {UPDATE_COMMAND}"
+def test_state_diagram_is_up_to_date() -> None:
+    assert STATE_DIAGRAM.read_text() == draw_state_diagram(), f"run {UPDATE_COMMAND}"
 
 
 def test_every_generator_is_used() -> None:

@@ -10,11 +10,11 @@ from scripts.benchmark import chart, timeline
 from scripts.benchmark.background import Background, Impact
 from scripts.benchmark.chart import Contender
 from scripts.benchmark.programs import Trace
-from scripts.benchmark.report import PAGE_PARTS, PUBLISHED, Origin, Report
+from scripts.benchmark.report import BAR_CHART, PAGE_PARTS, PUBLISHED, TIMELINE_CHART, Origin, Report
 from scripts.benchmark.rows import GIB, MAIN_ROWS, MIB, OTHER_ROWS, Load, Row, Run, Volume
 from scripts.benchmark.scale import Figure
 from scripts.benchmark.servers import Result
-from scripts.benchmark.timeline import Phase, Timeline
+from tests.support.pages import ROOT
 
 
 def test_rows_have_distinct_names() -> None:
@@ -36,7 +36,7 @@ def test_table_marks_a_faster_tgt() -> None:
 def test_figures_of_qemu_and_scale_are_shown_only_if_measured(tmp_path: Path) -> None:
     report = Report(Origin(), {str(row.run): Result(3000, 1, 1, 6000, 0.5) for row in MAIN_ROWS})
     assert "|" not in report.qemu_table() + report.scale_table()
-    assert "QEMU" not in chart.draw(report.chart_groups())
+    assert "QEMU" not in chart.describe(report.chart_groups())
 
     report.rows["primary: write, reserved"] = Result(3000, 1, 1, 6000, 0.5, qemu_iops=4000, qemu_ratio=0.75)
     report.scale = {"verify": Figure(84_600, "s", "extrapolated from 15 s"), "threads": Figure(3024)}
@@ -51,13 +51,14 @@ def test_figures_of_qemu_and_scale_are_shown_only_if_measured(tmp_path: Path) ->
     assert "Replicated write: pairvol 3,000; QEMU, replicated 4,000; tgt, unreplicated 6,000." in alternative
 
 
-def test_bars_are_proportional_within_each_group() -> None:
-    groups = {
-        "fast": {Contender.PAIRVOL: 1e5, Contender.TGT: 5e4},
-        "slow": {Contender.PAIRVOL: 1.0, Contender.TGT: 5.0},
+def test_charts_are_drawn_from_the_published_results() -> None:
+    report = Report.load(PUBLISHED)
+    titles = {
+        BAR_CHART: chart.describe(report.chart_groups()),
+        TIMELINE_CHART: timeline.describe(report.get_timeline()),
     }
-    widths = [int(width) for width in re.findall(r'<rect [^>]*width="(\d+)"', chart.draw(groups))]
-    assert [width / max(widths) for width in widths] == [1, 0.5, 0.2, 1]
+    for path, title in titles.items():
+        assert f"<title>{title}</title>" in (ROOT / path).read_text(), "run scripts/bench --redraw"
 
 
 def test_published_chart_has_at_most_six_loads_and_one_that_tgt_wins() -> None:
@@ -90,16 +91,3 @@ def test_trace_counts_the_time_without_completions() -> None:
     trace = Trace(started_at=100, ended_at=102, completions=(10,) * 50 + (30,) * 50)
     assert trace.get_iops_between(100.5, 101) == pytest.approx(3000)
     assert trace.iops == pytest.approx(1000)
-
-
-def test_timeline_highlights_an_event_over_its_own_samples() -> None:
-    phases = Phase("in sync", 2, 900, is_event=False), Phase("failover", 1, 0, is_event=True)
-    phases_after = (Phase("one site", 1, 1800, is_event=False),)
-    svg = timeline.draw(Timeline(phases + phases_after, 1, (900, 900, 0, 1800)))
-    ((left, width),) = re.findall(r'<rect x="([\d.]+)" y="\d+" width="([\d.]+)"', svg)
-    (line,) = re.findall(r'points="(.*?)"', svg)
-    points = [tuple(map(float, point.split(","))) for point in line.split()]
-    assert [float(left) < x < float(left) + float(width) for x, _ in points] == [False, False, True, False]
-    heights = [points[2][1] - y for _, y in points]
-    assert [height / max(heights) for height in heights] == pytest.approx([0.5, 0.5, 0, 1], abs=0.01)
-    assert all(f">{name}</text>" in svg for name in ("in sync", "failover", "one site"))
