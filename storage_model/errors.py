@@ -170,7 +170,9 @@ def suggest_name(word: str, known: Iterable[str]) -> str:
         suffix = word.removeprefix(bare[-1])  # may ask for protection, as in db:ro
         return f"; {bare[-1]} exists, but a name takes no suffix, so find the option for {suffix!r} with --help"
     listed = ", ".join(names[:_MAX_SUGGESTED_NAMES]) + (", ..." if len(names) > _MAX_SUGGESTED_NAMES else "")
-    return did_you_mean(word, names) or (
+    # VOLUME@SNAPSHOT is no typing error for VOLUME: a corrected command would act on the whole volume.
+    candidates = [name for name in names if "@" in name] if "@" in word else names
+    return did_you_mean(word, candidates) or (
         f"; choose one of these: {listed}" if names else "; there are none yet, so add one first"
     )
 

@@ -69,7 +69,7 @@ def parse_arguments(arguments: Sequence[str], program: str = "pairvol") -> argpa
         return parser.parse_args(request)
     from target.cli.command_advice import explain_command  # imported lazily: a valid command does not need it
 
-    raise UsageError(explain_command(words, arguments), USER_ERROR)
+    raise UsageError(explain_command(words), USER_ERROR)
 
 
 def _parse_command(command: Command, arguments: list[str]) -> argparse.Namespace:

@@ -6,14 +6,15 @@ one unambiguous order. argparse then converts the values, applies the defaults a
 """
 
 import argparse
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any, NoReturn
 
 from storage_model.errors import UserError
+from target.cli.command import SURPLUS_WORD
 from target.cli.syntax import GivenOption, Syntax, describe, is_required_option, is_single_valued, name_argument
 
-_FOREIGN_MARKS = {"NAME": "=/@", "VOLUME": "=/@", **dict.fromkeys(("SNAPSHOT", "SITE", "POINT", "SIZE", "RATE"), "=")}
-"""For each positional argument, the characters that show a form of other software: KEY=VALUE, or POOL/NAME@SNAPSHOT."""
+_MAX_SHORT_FLAG_LENGTH = 4
 
 
 class OneLineParser(argparse.ArgumentParser):
@@ -33,7 +34,8 @@ class OneLineParser(argparse.ArgumentParser):
         if any(option.flag in ("-h", "--help") for option in options):
             return self.parse_args(["--help"])
         try:
-            _check_words(syntax, options, positionals)
+            _check_flags(syntax, options)
+            _check_surplus(syntax, positionals)
             _check_values(syntax, options, positionals)
             _check_repetitions(syntax, options)
             _check_completeness(syntax, options, positionals)
@@ -68,17 +70,66 @@ def _assign(syntax: Syntax, positionals: Sequence[str]) -> list[tuple[argparse.A
     return list(zip(actions, positionals, strict=False))
 
 
-def _check_words(syntax: Syntax, options: Sequence[GivenOption], positionals: Sequence[str]) -> None:
-    """Raise UserError for unknown options, surplus arguments, and names in the forms of other software."""
-    assigned = _assign(syntax, positionals)
-    surplus = positionals[len(assigned) :]
-    foreign = [word for action, word in assigned if set(word) & set(_FOREIGN_MARKS.get(name_argument(action), ""))]
-    has_listed_setting = any("=" in value for option in options for value in option.values[1:])
-    if surplus or foreign or has_listed_setting or any(option.action is None for option in options):
-        from target.cli.option_advice import explain_arguments  # imported lazily: a valid command does not need it
+def _check_flags(syntax: Syntax, options: Sequence[GivenOption]) -> None:
+    """Raise UserError for all unknown options at once.
 
-        if problem := explain_arguments(syntax, options, foreign, surplus):
-            raise UserError(problem, fix="")
+    The advice is never to omit an option, because it may be the one that was meant to protect the data.
+    """
+    fixes = {option.flag: _correct_flag(syntax, option.flag) for option in options if option.action is None}
+    if not fixes:
+        return
+
+    problems = []
+    for flag, fix in fixes.items():
+        problem = f"unknown option {_hide_attached_value(syntax, flag)}"
+        problems.append(f"{problem}: {fix}" if fix else problem)
+    raise UserError("; ".join(problems), fix="" if all(fixes.values()) else _list_options(syntax))
+
+
+def _correct_flag(syntax: Syntax, flag: str) -> str:
+    """Return the advice for the unknown option ``flag``, or "" if there is none."""
+    from target.cli.spelling import find_corrections  # imported lazily: a valid command does not need it
+
+    if replacement := syntax.replaced_options.get(flag):
+        return f"use {replacement}"
+    if corrections := find_corrections(flag, syntax.documented_options):
+        return f"did you mean {' or '.join(corrections)}?"
+    short = syntax.options.get(flag[:2])
+    if short is not None and short.nargs is None:
+        return f"put a space between {flag[:2]} and its value"
+    return ""
+
+
+def _hide_attached_value(syntax: Syntax, flag: str) -> str:
+    """Return ``flag`` without a value that may be part of it, as in ``-pSECRET`` and ``--password:SECRET``."""
+    if flag.startswith("--"):
+        return re.sub(r"[^\w-].*", "...", flag, flags=re.DOTALL)
+    is_name = flag in syntax.replaced_options or f"-{flag}" in syntax.options
+    return flag if is_name or len(flag) <= _MAX_SHORT_FLAG_LENGTH else f"{flag[:2]}..."
+
+
+def _list_options(syntax: Syntax) -> str:
+    flags = dict.fromkeys(map(name_argument, syntax.documented_options.values()))
+    return f"pairvol {syntax.name} has {', '.join(flag for flag in flags if flag != '--help')}"
+
+
+def _check_surplus(syntax: Syntax, positionals: Sequence[str]) -> None:
+    """Raise UserError for too many positional arguments."""
+    surplus = positionals[len(_assign(syntax, positionals)) :]
+    if not surplus:
+        return
+
+    if replacement := syntax.replaced_options.get(SURPLUS_WORD):
+        fix = f"use {replacement}"
+    elif syntax.positionals:
+        names = " and ".join(map(name_argument, syntax.positionals))
+        fix = f"any value besides {names} needs its option; {_list_options(syntax)}"
+    else:
+        fix = f"this command takes only options; {_list_options(syntax)}"
+
+    # A secret may follow the first word, as in "password SECRET" and "password=SECRET".
+    word, equals, _ = surplus[0].partition("=")
+    raise UserError(f"unexpected argument {word + equals!r}: {fix}", fix="")
 
 
 def _check_values(syntax: Syntax, options: Sequence[GivenOption], positionals: Sequence[str]) -> None:

@@ -9,22 +9,22 @@ from collections.abc import Iterable
 _MIN_TYPED_LETTERS = 3
 
 
-def squeeze(word: str) -> str:
+def _squeeze(word: str) -> str:
     """Return ``word`` in lower case, without hyphens and underscores."""
     return word.lower().replace("-", "").replace("_", "")
 
 
 def find_corrections(word: str, known: Iterable[str]) -> list[str]:
     """Return the ``known`` words of which ``word`` is a typing error or an abbreviation."""
-    typed = squeeze(word)
+    typed = _squeeze(word)
     if len(typed) < _MIN_TYPED_LETTERS:
         return []
-    return [each for each in known if _is_one_keystroke_away(typed, squeeze(each)) or _abbreviates(typed, each)]
+    return [each for each in known if _is_one_keystroke_away(typed, _squeeze(each)) or _abbreviates(typed, each)]
 
 
 def _abbreviates(typed: str, word: str) -> bool:
     """Return True if ``typed`` is the start of ``word``. A whole first part has its own meaning, as in --keep-wwid."""
-    return squeeze(word).startswith(typed) and typed != word.lstrip("-").partition("-")[0]
+    return _squeeze(word).startswith(typed) and typed != word.lstrip("-").partition("-")[0]
 
 
 def _is_one_keystroke_away(typed: str, word: str) -> bool:

@@ -69,7 +69,7 @@ class Syntax:
         for action in self.positionals:
             name = name_argument(action) + (" ..." if action.nargs in ("+", "*") else "")
             words.append(f"[{name}]" if action.nargs in ("?", "*") else name)
-        words += [format_option(name_argument(each), each) for each in self.actions if is_required_option(each)]
+        words += [_format_option(name_argument(each), each) for each in self.actions if is_required_option(each)]
         return f"(usage: {self._usage or ' '.join(words)}; see pairvol {self.name} --help)"
 
 
@@ -96,7 +96,7 @@ def _name_value(action: argparse.Action) -> str:
     return str(action.metavar or "|".join(action.choices or ()) or action.dest.upper())
 
 
-def format_option(flag: str, action: argparse.Action) -> str:
+def _format_option(flag: str, action: argparse.Action) -> str:
     """Return ``flag`` with the placeholder of its value, if it takes one."""
     return flag if action.nargs == 0 else f"{flag} {_name_value(action)}"
 

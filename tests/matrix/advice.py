@@ -1,5 +1,6 @@
 """An operator who confirms warnings, and runs the commands that ``pairvol health`` advises as they are printed."""
 
+import argparse
 import asyncio
 import json
 import re
@@ -10,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from scripts.harness.managed_sites import ManagedSite
-from target.cli.option_advice import read_syntax
+from target.cli.syntax import Syntax
 from target.cli.table import load_commands
 from target.testing.harness.processes import ProcessResult
 from tests.matrix.installation import MatrixSetup, Property, Violation
@@ -28,7 +29,9 @@ _MAX_ATTEMPTS = 2
 def has_option(line: str, flag: str) -> bool:
     """Return True if the command of the valid command line ``line`` has the option ``flag``."""
     (command,) = (each for each in load_commands(line.split()[0]) if f"{line} ".startswith(f"{each.name} "))
-    return flag in read_syntax(command).options
+    parser = argparse.ArgumentParser()
+    command.declare(parser)
+    return flag in Syntax(command.name, parser, {}).options
 
 
 def is_success(line: str, done: ProcessResult) -> bool:

@@ -50,7 +50,6 @@ from target.volumes.block_device import find_stable_path
 _MODES = "--active-active, --active-passive or --local"
 _REPLACED_OPTIONS = {"--mode": _MODES}
 _SIZE_ADVICE = {SURPLUS_WORD: "one name, and then the size as one word, such as 64M"}
-_SNAPSHOT_ADVICE = {"-s": "pairvol snapshot create for a snapshot; a volume is thin by default"}
 _TEST_SETTING_ADVICE = {
     f"--{name}": f"the setting {name} of pairvol serve --volume, or of a [[volumes]] section"
     for name in ("memory", "removable", "emulate", "revision", "max-transfer")
@@ -382,7 +381,7 @@ COMMANDS = [
         lambda args: Call(VOLUME_ADD, partial(_format_added, args), _build_add_request, _get_exit_status),
         _add_arguments,
         epilog=_ADD_EPILOG,
-        replaced_options=_REPLACED_OPTIONS | _SIZE_ADVICE | _SNAPSHOT_ADVICE | _TEST_SETTING_ADVICE | _IDENTITY_ADVICE,
+        replaced_options=_REPLACED_OPTIONS | _SIZE_ADVICE | _TEST_SETTING_ADVICE | _IDENTITY_ADVICE,
     ),
     array_command(VOLUME_LIST, "list the volumes of this site", _format_list, sites=SiteRule.ANY),
     array_command(

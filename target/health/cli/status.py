@@ -141,7 +141,6 @@ COMMANDS = [
         replaced_options={
             "-CLI": "pairvol cci pairdisplay",
             "--peer": "pairvol cci pairdisplay",
-            "-x": "pairvol health, which reports only the problems",
         },
     ),
 ]

@@ -17,7 +17,7 @@ NOT_FOR_SCRATCH_ARRAYS = """
 LOADED_BY_CONFIGURATION = {
     f"target.{name}"
     for name in """
-        emulator.control.http_control cli.check cli.command_advice cli.option_advice events.mqtt iscsi.tracing
+        emulator.control.http_control cli.check cli.command_advice cli.spelling events.mqtt iscsi.tracing
         emulator.checks.observer management.services.web.server
         replication.witness.etcd replication.witness.member
     """.split()

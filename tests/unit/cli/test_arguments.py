@@ -5,7 +5,6 @@ from collections.abc import Callable
 
 import pytest
 
-from target.cli.habits import REPLACEMENTS
 from target.cli.main import main
 from target.cli.table import NOUNS, WORDS, load_commands
 
@@ -15,54 +14,21 @@ from target.cli.table import NOUNS, WORDS, load_commands
     [
         ("staus", "unknown command 'staus': did you mean status? (pairvol has demo, init, join, "),
         ("pair slpit db", "unknown command 'pair slpit': did you mean split? (pairvol pair has split, resync, "),
-        ("watch db", "unknown command 'watch'; use pairvol status --watch\n"),
-        ("-a DIR failover db", "unknown command 'failover'; use pairvol pair swap; only if the other site is lost, "),
-        ("volchk db", "; use pairvol cci pairvolchk ("),
         ("horctakeover -g shop", "; use pairvol cci horctakeover ("),
-        ("volume replace db", "unknown command 'volume replace'; use pairvol volume move ("),
         ("takeover db", "; use pairvol pair takeover ("),
         ("reload", "; use pairvol config reload ("),
-        ("pair verify db", "unknown command 'pair verify'; use pairvol volume verify ("),
-        ("volume split db", "; use pairvol pair split ("),
         ("remove db", "; use pairvol volume remove or pairvol host remove or "),
-        ("witness list", "unknown command 'witness list'; use pairvol status ("),
         ("witness frob", "unknown command 'witness frob'; pairvol witness has "),
         ("volum add db 1G", "did you mean volume?"),
-        ("snapshot delte db@a", "did you mean delete?"),
-        ("list snapshots", "; use pairvol snapshot list ("),
-        ("lvs", "; use pairvol volume list ("),
-        ("lvextend -L +5G vg0/db", "; use pairvol volume grow ("),
-        ("volume db delete", "; use pairvol volume remove (remove a volume, at both sites)"),
-        ("volume destroy tank/db@a", "; use pairvol snapshot delete ("),
-        ("volume recover db", "; use pairvol snapshot restore ("),
-        ("snapshot db before-delete", "; use pairvol snapshot create ("),
-        ("rename a b", "a volume cannot be renamed"),
-        ("volume-definition set-size db 0 2G", "; use pairvol volume grow ("),
-        ("/iscsi/iqn.2003-01.org.example:a/tpg1/acls create x", "; use pairvol host add ("),
-        ("--lld iscsi --op new --mode logicalunit -b /dev/sdb", "-b: use --block 512|4096 (block size); use --file"),
-        ("vd set-size db 0 2G", "(usage: pairvol volume grow NAME [SIZE]; see pairvol volume grow --help)"),
-        ("rollback tank/db@a", "as two arguments: db a (usage: pairvol snapshot restore NAME SNAPSHOT; "),
-        ("create -V 1G tank/db", "give the name alone, such as db"),
-        ("create db --every 1h", "put --every after the command; backup add applies only if 'db' is NAME"),
-        ("lun create db", "; use pairvol host add IQN --volume NAME"),
-        ("sessions detail", "; use pairvol host list ("),
-        ("error-reports list", "; use pairvol events ("),
+        ("snapshot delte db a", "did you mean delete?"),
+        ("volume delete db", "; use pairvol volume remove (remove a volume, at both sites)\n"),
+        ("volume resize db 2G", "; use pairvol volume grow ("),
+        ("snapshot rollback db a", "; use pairvol snapshot restore ("),
         ("zebra list", "unknown command 'zebra'; pairvol has demo, "),
         ("-a DIR list", "; use pairvol volume list or "),
-        ("stats", "; use pairvol status for the space"),
-        ("node create rome", "there are at most two sites"),
-        ("remote create s3 offsite", "not to S3"),
-        ("/backstores/ramdisk create rd0 1G", "pairvol serve --volume SIZE keeps one in memory"),
-        ("resource list --faulty", "--faulty: pairvol health"),
-        ("status -x", "-x: use pairvol health"),
-        ("luns", "; use pairvol volume list ("),
-        ("snapshots", " or pairvol backup list ("),
-        ("storage-pool list", "there are no pools; pairvol site set --store"),
-        ("backup --dry-run", "; use pairvol backup add ("),
-        ("--read-only host add x", "put --read-only after the command"),
+        ("backup --dry-run", "unknown command 'backup'; pairvol backup has "),
         ("--volume 1G", "no command is given; to start an array, use pairvol serve"),
         ("serve --check", "--check: use pairvol config check"),
-        ("status --follow", "--follow: use --watch"),
         ("pair resync db --good p", "--good: use --from SITE"),
         ("pair split db -rw", "-rw: use --writable"),
         ("pair takeover db --force --yes-i-know db", ": use --accept"),
@@ -82,13 +48,6 @@ def test_wrong_command_line_gets_one_line_with_the_right_one(
     assert main(line.split()) == 2
     output, error = capsys.readouterr()
     assert advice in error and error.count("\n") == 1 and not output
-
-
-def test_each_replacement_is_a_command_and_replaces_none() -> None:
-    names = {command.name for command in load_commands()}
-    assert names.isdisjoint(REPLACEMENTS) and not set(WORDS).intersection(REPLACEMENTS)
-    for replacement in REPLACEMENTS.values():
-        assert any(re.match(rf"{name}\b", replacement) for name in (*names, "--version")), replacement
 
 
 @pytest.mark.parametrize("noun", NOUNS)
