@@ -48,6 +48,7 @@ class Binder:
         return f"{first} --advice {self.identify(line)}{separator}{rest}"
 
     def identify(self, line: str) -> str:
+        """Return the ID of the advised ``line``: a digest of its command and of the epochs of its pairs."""
         line = _CONFIRMATION.sub("", line)
         # Both sites of a partition advise the same takeover, each for itself.
         site = self._health.sites[0].name if line.startswith("pairvol pair takeover ") else ""

@@ -74,6 +74,7 @@ class ApiClient:
         if len(body) > MAX_REQUEST_BYTES:
             problem = f"{command}: the arguments exceed {MAX_REQUEST_BYTES} bytes"
             raise UserError(problem, fix="give fewer or shorter arguments", code=ErrorCode.INVALID_REQUEST)
+
         reader, writer = await self._open()
         lines = self._exchange(HttpClientStream(reader, writer), command, body)
         try:
@@ -113,6 +114,7 @@ class ApiClient:
         headers = {"Accept": STREAM_TYPE, "Content-Type": JSON_TYPE, **self.headers}
         if await http.request("POST", command_path(command), headers, body) != HTTPStatus.OK:
             yield StreamLine(error=Failure.decode(await http.read_body(MAX_REPLY_BYTES)))
+
         rest = b""
         while piece := await http.read_piece():
             *lines, rest = (rest + piece).split(b"\n")

@@ -51,10 +51,18 @@ class Verification(Stored, frozen=True):
 
 
 def is_verify_due(last: VerifyResult, doubts: Collection[float], every_seconds: int, now: float) -> bool:
-    """Return True if a verify should start. ``every_seconds`` is 0 if only ``doubts`` start one."""
-    if any(each not in last.doubts for each in doubts):
+    """Return True if a verify should start. ``every_seconds`` is 0 if only ``doubts`` start one.
+
+    A new doubt starts one at once. After a failure, or while a doubt remains, the pause is at most
+    ``MAX_RETRY_SECONDS``.
+    """
+    if any(doubt not in last.doubts for doubt in doubts):
         return True
-    pause_seconds = min(every_seconds, MAX_RETRY_SECONDS) if last.outcome is Outcome.FAILED else every_seconds
-    if any(each not in last.ended_doubts for each in doubts):
+
+    if any(doubt not in last.ended_doubts for doubt in doubts):
         pause_seconds = min(every_seconds or MAX_RETRY_SECONDS, MAX_RETRY_SECONDS)
+    elif last.outcome is Outcome.FAILED:
+        pause_seconds = min(every_seconds, MAX_RETRY_SECONDS)
+    else:
+        pause_seconds = every_seconds
     return bool(pause_seconds) and abs(now - last.ended_at) >= pause_seconds  # the clock may have gone back

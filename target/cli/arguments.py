@@ -57,16 +57,19 @@ def parse_arguments(arguments: Sequence[str], program: str = "pairvol") -> argpa
     """
     if (name := PurePath(program).name) in CCI_NAMES:
         arguments = ["cci", name, *arguments]
+
     words, rest = _split_words(arguments)
     commands = load_commands(words[0]) if words and words[0] in WORDS else []
     command = next((each for each in commands if each.name.split() == words), None)
     if command is not None:
         return _parse_command(command, rest)
-    is_incomplete = not words or (len(words) == 1 and words[0] in NOUNS)
-    if is_incomplete and (not rest or set(rest).intersection(_INFORMATION_FLAGS)):
+
+    # "pairvol" and "pairvol NOUN" print their lists of commands.
+    if _is_incomplete(words) and (not rest or set(rest).intersection(_INFORMATION_FLAGS)):
         request = ["--version"] if "--version" in rest else [*words, "--help"]
         parser = argument_parser(commands) if commands else build_overview()
         return parser.parse_args(request)
+
     from target.cli.command_advice import explain_command  # imported lazily: a valid command does not need it
 
     raise UsageError(explain_command(words), USER_ERROR)
@@ -82,6 +85,11 @@ def _parse_command(command: Command, arguments: list[str]) -> argparse.Namespace
         raise UsageError(error, command.error_status) from None
 
 
+def _is_incomplete(words: Sequence[str]) -> bool:
+    """Return True if a command's name needs a further word."""
+    return not words or (len(words) == 1 and words[0] in NOUNS)
+
+
 def _split_words(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
     """Return the words that should name the command, and all other arguments.
 
@@ -90,16 +98,18 @@ def _split_words(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
     words: list[str] = []
     rest: list[str] = []
     remaining = list(arguments)
-    while remaining and (not words or (len(words) == 1 and words[0] in NOUNS)):
+    while remaining and _is_incomplete(words):
         argument = remaining.pop(0)
         if argument == "help":
             rest.append("--help")
         elif not argument.startswith("-"):
             words.append(argument)
         else:
+            # The command is not known yet, so its declarations cannot show whether the next word is a value.
+            rest.append(argument)
             has_value = argument == "-a" or (argument.startswith("--") and "=" not in argument)
-            takes_next = remaining and has_value and argument not in _FLAGS_WITHOUT_VALUE
-            rest += [argument, *([remaining.pop(0)] if takes_next else [])]
+            if remaining and has_value and argument not in _FLAGS_WITHOUT_VALUE:
+                rest.append(remaining.pop(0))
     return words, rest + remaining
 
 

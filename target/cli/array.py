@@ -58,6 +58,7 @@ async def serving(
 
 
 async def _serve(source: ConfigSource, config: ArrayConfig, control: FaultControl | None) -> None:
+    """Run the array, reload it at each SIGHUP, and stop it at SIGINT or SIGTERM."""
     testbed = Testbed(records=control is not None) if config.allow_faults else None
     stopped: asyncio.Future[signal.Signals] = asyncio.get_running_loop().create_future()
     hang_up = asyncio.Event()
@@ -72,8 +73,10 @@ async def _serve(source: ConfigSource, config: ArrayConfig, control: FaultContro
             reloads = RunningTasks()
             cleanup.push_async_callback(reloads.stop)
             reloads.add(asyncio.create_task(running.reloader.reload_on(hang_up)))
+
             print_checked(*running.array.urls, *filter(None, [control_url]), "ready")
             sd_notify("READY=1")
+
             # Only SIGTERM (a service stop) requests an initiator logout. Ctrl-C should return to the prompt at once.
             running.stops_gracefully = await stopped is signal.SIGTERM
             sd_notify("STOPPING=1")
@@ -85,15 +88,19 @@ def parse_fault_control(options: argparse.Namespace, allows_faults: bool) -> Fau
     variable = options.fault_token_env
     label = "--fault-token-file" if variable is None else "--fault-token-env"
     source = None if file is None and variable is None else SecretSource(file, variable, label, " ")
+
     if options.fault_control is None:
         if source is not None:
             raise UserError(f"{label} requires --fault-control", fix="add --fault-control HOST:PORT")
         return None
+
     if not allows_faults:
         raise UserError("--fault-control requires --allow-faults", fix="add --allow-faults")
     if variable is not None and not is_env_var_name(variable):
         raise UserError(f"{label} must be the name of an environment variable, not the token")
+
     address = parse_address(options.fault_control, "--fault-control")
+    # Only a listener on loopback may go without a token.
     if source is None and address.host != "localhost" and not is_loopback(address.host):
         raise UserError(
             f"--fault-control {options.fault_control}: other hosts can reach it",
@@ -136,6 +143,7 @@ def serve(options: argparse.Namespace) -> int:
         except (UserError, VolumeError, OSError) as error:  # including backing store errors at start or stop
             print_error(str(error))
             status = USER_ERROR
+
     # If an RBD image did not close in time, a librbd callback could abort the interpreter's shutdown, so skip that.
     if NATIVE_CALLBACK_SOURCES:
         os._exit(status)

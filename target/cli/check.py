@@ -46,6 +46,7 @@ async def check_start(config: ArrayConfig) -> None:
     """Raise UserError if the array would not start with ``config``, or would not serve all of its volumes."""
     load_secrets(config)
     load_configured_witness(config)
+
     state_dir = None if config.state_dir is None else Path(config.state_dir)
     is_running = state_dir is not None and probe_state_directory(state_dir)
     with _copy_metadata(state_dir, config.serial) as metadata:
@@ -53,6 +54,7 @@ async def check_start(config: ArrayConfig) -> None:
         identified = replace(config, serial=metadata.serial)
         await ServedVolumes(identified, storage, DeviceServer({}), {}, lambda replica: None).check()
         _check_peer_release(config, metadata)
+
     _check_listeners(config, is_running)
     if config.broker is not None:
         from target.events.mqtt import EventBus  # imported lazily, as in a start
@@ -70,9 +72,11 @@ def _check_peer_release(config: ArrayConfig, metadata: MetadataStore) -> None:
     """Raise UserError if this version could not connect to the one that the peer last announced, or use ``config``."""
     if (link := config.remote_copy) is None:
         return
+
     own = Release(VERSION, VERSIONS)
     other = metadata.load_peer_release(link.peer_serial)
     peer = name_site(link.peer_site, link.peer_serial)
+
     if other is not None and not own.can_connect_to(other):
         fix = f"install the version of {peer} here"
         if own.newest_protocol > other.newest_protocol:
@@ -91,6 +95,7 @@ def _copy_metadata(state_dir: Path | None, serial: str) -> Iterator[MetadataStor
     with TemporaryDirectory(prefix="pairvol-check-") as directory:
         copy = Path(directory, METADATA_FILE)
         try:
+            # Committed transactions may still be in the write-ahead log, which a copy of the file alone would lack.
             if original is not None and has_log(original):
                 source = sqlite3.connect(f"{original.absolute().as_uri()}?mode=ro", uri=True)
                 with closing(source), closing(sqlite3.connect(copy)) as destination:
@@ -103,6 +108,7 @@ def _copy_metadata(state_dir: Path | None, serial: str) -> Iterator[MetadataStor
                 f"{original}: cannot be used as the array's metadata: {error}",
                 fix="restore the state directory from a backup, or choose another with --state-dir",
             ) from None
+
         with closing(store):
             yield store
 
@@ -131,12 +137,14 @@ class _ProbingStorage(Storage):
     async def open_backend(
         self, config: VolumeConfig, array: ArrayConfig, old_size_bytes: int | None, free_space: Callable[[int], None]
     ) -> Backend:
+        """Return a backend with the ID and size of the volume's store. Only an unserved NBD export is opened."""
         served = self.served_files.find(config)
         is_served = self._is_running and served is not None and served.is_configured
         if config.nbd is not None and not is_served:  # the server may accept only one client
             return await super().open_backend(config, array, old_size_bytes, free_space)
         if config.rbd is not None:  # not opened, because that would join the image's gateways
             import_system_module("rbd", f"rbd:{config.rbd}", "python3-rbd and python3-rados")
+
         path = None if config.file is None else base_directory(array) / config.file
         if path is None:
             volume_id = ""
@@ -144,6 +152,7 @@ class _ProbingStorage(Storage):
         else:
             probe = partial(_probe_file, config, array, path, old_size_bytes or config.size_bytes, is_served)
             volume_id, size_bytes = await access_store(path, probe)
+
         store = AbsentVolume(max(size_bytes, config.size_bytes or 0), config.block_length)
         is_file = path is not None and await access_store(path, path.is_file)
         return Backend(cast(BackingStore, store), volume_id, path=path, regular_file=path if is_file else None)
@@ -173,6 +182,7 @@ def _check_listeners(config: ArrayConfig, is_running: bool) -> None:
         listeners.append(("remote_copy.listen", config.remote_copy.listen))
     if config.web is not None:
         listeners.append(("web UI at", config.web.address))
+
     with ExitStack() as sockets:
         for label, address in listeners:
             try:

@@ -109,9 +109,12 @@ class ApiCommand(ConnectedCommand[ApiClient]):
         add_connection_arguments(parser, has_chap=self.run_at_portal is not None)
 
     async def log_in_and_run(self, args: argparse.Namespace) -> int:
+        """Run the command at the first of the selected arrays that accepts a connection."""
         *preferred, last = select_endpoints(select_array(args), "--array", args, self.get_site_rule(args))
         if is_portal(last.url):
             return await self._run_at_url(last.url, args)
+
+        # Only CannotConnect permits another attempt: after any other error, the array may have the command.
         for endpoint in preferred:
             try:
                 with open_api(endpoint, args) as api:
@@ -156,6 +159,7 @@ class Call(Generic[RequestT, ResultT]):
             args.request |= {name: value for name in COMMON_ARGUMENTS if (value := getattr(args, name))}
 
     async def run(self, api: ApiClient, args: argparse.Namespace) -> int:
+        """Send the prepared request, print its result or the plan of a dry run, and return the exit status."""
         try:
             async with self._grant_paths(api, args.request):
                 reply = await self._send_confirmed(api, args)
@@ -163,9 +167,11 @@ class Call(Generic[RequestT, ResultT]):
             if not self.spec.is_read_only:
                 print_error(f"interrupted; {args.verb} continues in the array, and pairvol events shows its outcome")
             raise
+
         if DRY_RUN in args.request:
             plan = decode_result(Plan, reply)
             return print_plan(args, plan, plan.format_missing(read_consent(args)))
+
         result = decode_result(self.spec.result, reply)
         print_result(args, reply, self.format_result(result))
         if self.follow is not None:
@@ -185,6 +191,8 @@ class Call(Generic[RequestT, ResultT]):
                 can_accept = error.code is ErrorCode.NEEDS_FORCE and "--accept" in error.fix  # 0.2.0 has no such option
                 if not can_accept or args.json or not can_ask():
                     raise
+
+                # The refusal has the losses only as text, so a dry run fetches them.
                 accepted = request.get(ACCEPT, [])
                 consent = Consent.parse(accepted)
                 plan = decode_result(Plan, await self._send(api, request | {DRY_RUN: True}))

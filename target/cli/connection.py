@@ -86,15 +86,19 @@ def find_selected_array(args: argparse.Namespace) -> str | None:
     """
     if args.array is not None or args.profile is not None:
         return FROM_PROFILE if args.array is None else str(args.array)
+
     instance = getattr(args, "instance", "") or os.environ.get("HORCMINST", "")
     if array := os.environ.get(f"PAIRVOL_ARRAY_{instance}", os.environ.get("PAIRVOL_ARRAY")):
         return array
     if os.environ.get("PAIRVOL_PROFILE"):
         return FROM_PROFILE
+
     if "PAIRVOL_STATE_DIR" in os.environ or has_site_record(default_state_dir()):
         return str(default_state_dir())
     if os.path.exists(find_profile()):
         return FROM_PROFILE
+
+    # This user cannot look into the service's directory. Selecting it leads to the advice to use sudo.
     is_protected = os.path.lexists(SYSTEM_STATE_DIR) and not os.access(SYSTEM_STATE_DIR, os.X_OK)
     return str(SYSTEM_STATE_DIR) if is_protected else None
 
@@ -130,11 +134,16 @@ def select_endpoints(array: str, flag: str, args: argparse.Namespace, rule: Site
             choices = " or ".join(f"-a {endpoint.site}" for endpoint in endpoints)
             raise UserError(f"{args.verb} depends on the site at which it runs", fix=f"select one with {choices}")
         return endpoints if rule is SiteRule.ANY else endpoints[:1]
+
+    # A bare word can be a site or a relative directory. Without --profile, an existing directory takes precedence.
     may_be_site = "/" not in array and not os.path.isdir(array) and os.path.exists(path)
-    if is_portal(array) or (args.profile is None and not may_be_site and not array.startswith(API_SCHEME)):
+    uses_profile = args.profile is not None or may_be_site or array.startswith(API_SCHEME)
+    if is_portal(array) or not uses_profile:
         return [Endpoint(array)]
+
     endpoints = load_profile(path)
-    if not (named := [endpoint for endpoint in endpoints if array in (endpoint.site, endpoint.url)]):
+    named = [endpoint for endpoint in endpoints if array in (endpoint.site, endpoint.url)]
+    if not named:
         sites = " or ".join(endpoint.site for endpoint in endpoints)
         raise UserError(f"{flag} {array.rpartition('@')[2]}: profile {path} has no such site", fix=f"use {sites}")
     return named
@@ -171,13 +180,14 @@ def find_socket(state_dir: str, name: str, flag: str) -> str:
         fix = "use sudo, or run pairvol as the array's user"
         raise UserError(f"{path}: permission denied", fix=fix, code=ErrorCode.UNAUTHORIZED) from None
     except OSError:
-        if not os.path.isdir(state_dir):
-            problem = f"{flag} {state_dir}: {'not a' if os.path.exists(state_dir) else 'no such'} directory"
-            is_address = re.fullmatch(r"[0-9.]+|[^/]+:[0-9]+", state_dir)
-            example = f"iscsi://{state_dir}" if is_address else default_state_dir()
-            fix = f"expected iscsi://HOST:PORT[/TARGET] or a state directory, such as {flag} {example}"
-            if is_address:
-                fix += "; a site from pairvol init needs the profile that pairvol token add prints there"
-            raise UserError(problem, fix=fix) from None
-        raise explain_not_running(state_dir) from None
+        if os.path.isdir(state_dir):
+            raise explain_not_running(state_dir) from None
+
+        problem = f"{flag} {state_dir}: {'not a' if os.path.exists(state_dir) else 'no such'} directory"
+        is_address = re.fullmatch(r"[0-9.]+|[^/]+:[0-9]+", state_dir)
+        example = f"iscsi://{state_dir}" if is_address else default_state_dir()
+        fix = f"expected iscsi://HOST:PORT[/TARGET] or a state directory, such as {flag} {example}"
+        if is_address:
+            fix += "; a site from pairvol init needs the profile that pairvol token add prints there"
+        raise UserError(problem, fix=fix) from None
     return path

@@ -17,6 +17,8 @@ from target.management.pair_control.exit_codes import INTERRUPTED, UNREACHABLE, 
 def main(arguments: list[str] | None = None) -> int:
     """Run ``pairvol`` with these arguments (None: ``sys.argv``), and return its exit status."""
     program, *words = sys.argv if arguments is None else ["pairvol", *arguments]
+
+    # These apply until the command is known, which may have its own exit statuses.
     error_status = USER_ERROR
     unreachable_status = UNREACHABLE
     is_json = "--json" in words
@@ -26,6 +28,7 @@ def main(arguments: list[str] | None = None) -> int:
         error_status = command.error_status
         unreachable_status = command.unreachable_status
         is_json = getattr(args, "json", False)
+
         if arguments is None:
             gc.freeze()  # the entry point has disabled collections for the imports
             gc.enable()

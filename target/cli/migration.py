@@ -23,14 +23,17 @@ def read_identity_options(path: str, file: str | None) -> dict[str, object]:
     # A logical unit group belongs to the old target's ALUA configuration, and is the same for all of its disks.
     designators = (each for each in profile.designators if each.designator_type != DesignatorType.LOGICAL_UNIT_GROUP)
     serial = profile.vpd.get(VpdPage.UNIT_SERIAL_NUMBER, b"")
-    options: dict[str, object] = {"identity": DiskIdentity(profile.inquiry[8:32], serial, tuple(designators)).encode()}
+    vendor_and_product = profile.inquiry[8:32]
+    identity = DiskIdentity(vendor_and_product, serial, tuple(designators))
+    options: dict[str, object] = {"identity": identity.encode()}
 
     if profile.capacity:
         block = profile.volume_fields["block_length"]
         physical = profile.volume_fields["physical_block_length"]
         options |= {"block": block, "physical": physical if physical > block else None}
         if file is not None:
-            _check_size(file, block * (int.from_bytes(profile.capacity[:8]) + 1), path)
+            last_lba = int.from_bytes(profile.capacity[:8])
+            _check_size(file, block * (last_lba + 1), path)
     return options
 
 

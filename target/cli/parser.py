@@ -33,6 +33,7 @@ class OneLineParser(argparse.ArgumentParser):
         options, positionals = syntax.split(arguments)
         if any(option.flag in ("-h", "--help") for option in options):
             return self.parse_args(["--help"])
+
         try:
             _check_flags(syntax, options)
             _check_surplus(syntax, positionals)
@@ -142,6 +143,7 @@ def _check_values(syntax: Syntax, options: Sequence[GivenOption], positionals: S
             raise UserError(f"{flag} has no value", fix=f"give a value after {describe(action, flag)}")
         for value in values:
             _check_choice(action, value)
+
     for action, word in _assign(syntax, positionals):
         if word == "--":
             raise UserError("-- is given twice", fix=f"give {describe(action)} in place of the second")
@@ -162,6 +164,7 @@ def _check_repetitions(syntax: Syntax, options: Sequence[GivenOption]) -> None:
         first = first_options.setdefault(action, option)
         if syntax.name == "shim" or "-a" in action.option_strings:
             continue
+
         if isinstance(action, argparse.BooleanOptionalAction) and flag != first.flag:
             raise UserError(f"{first.flag} cannot be combined with {flag}", fix="give only one of them")
         if is_single_valued(action) and values != first.values:
@@ -186,16 +189,19 @@ def _check_completeness(syntax: Syntax, options: Sequence[GivenOption], position
             raise UserError(problem, fix="give only one of them")
         if is_required and not chosen:
             raise UserError("no setting is given", fix=f"add one of these: {', '.join(map(name_argument, actions))}")
+
     required = [action for action in syntax.positionals if action.nargs in (None, "+")]
-    absent = required[len(positionals) :]
-    missing = absent + [action for action in syntax.actions if is_required_option(action) and action not in given]
+    missing_positionals = required[len(positionals) :]
+    missing_options = [action for action in syntax.actions if is_required_option(action) and action not in given]
+    missing = missing_positionals + missing_options
     if not missing:
         return
+
     problem = f"missing {' and '.join(map(name_argument, missing))}"
-    greedy = next((option.flag for option in options if len(option.values) > 1), None)
-    if absent and greedy:
-        fix = f"put {describe(absent[0])} before {greedy}, which takes all arguments that follow it"
-    elif absent and positionals:  # the user may have left out an earlier one
+    list_flag = next((option.flag for option in options if len(option.values) > 1), None)
+    if missing_positionals and list_flag:
+        fix = f"put {describe(missing_positionals[0])} before {list_flag}, which takes all arguments that follow it"
+    elif missing_positionals and positionals:  # the user may have left out an earlier one
         fix = f"give {' and '.join(map(describe, required))}, in this order"
     else:
         fix = f"add {' and '.join(map(describe, missing))}"

@@ -33,6 +33,7 @@ def run_with_cdbs(
     """Return the ``run_at_portal`` of an ``array_command`` whose handler calls ``function``."""
 
     async def run(session: IscsiSession, args: argparse.Namespace) -> int:
+        """Run the handler's ``function`` in this process, with the dry run and the confirmations of an API command."""
         arguments = {name: value for name, value in args.request.items() if name not in COMMON_ARGUMENTS}
         consent = read_consent(args)
         pairs = ScsiPairs(session, args.timeout_seconds)
@@ -53,6 +54,7 @@ def run_with_cdbs(
                 result = await function(pairs, operator, spec.request.from_json(arguments))
             except DryRunEnded:
                 return print_plan(args, plan, plan.format_missing(consent))
+
         print_result(args, to_json_value(result) | {IS_CHANGED: not plan.is_empty}, format_result(result))
         return OK
 

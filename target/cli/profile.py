@@ -56,22 +56,27 @@ def load_profile(path: Path) -> list[Endpoint]:
     text = ""
     try:
         with path.open("rb") as file:
-            document = tomllib.loads(text := file.read(_MAX_PROFILE_BYTES).decode())
+            text = file.read(_MAX_PROFILE_BYTES).decode()
+        document = tomllib.loads(text)
     except OSError as error:
         raise UserError(
             f"profile {path}: {error.strerror}", fix="pairvol token add prints one on an array's machine"
         ) from None
     except (ValueError, RecursionError) as error:
         raise explain_toml_error(error, text, f"profile {path}", _EXAMPLE_FIX) from None
+
     entries = document.pop("arrays", None)
     if not isinstance(entries, list) or not entries or not all(isinstance(entry, dict) for entry in entries):
         raise UserError(
             f'profile {path}: needs an [[arrays]] section with url = "https://HOST" for each array', fix=_EXAMPLE_FIX
         )
+
+    # A key outside the sections, such as the token, is the default for each array.
     return [_parse_array(path, document | entry) for entry in entries]
 
 
 def _parse_array(path: Path, table: dict[str, Any]) -> Endpoint:
+    """Return the endpoint for one ``[[arrays]]`` section of the profile ``path``. Raises UserError."""
     for key, value in table.items():
         if key not in _KEYS:
             raise UserError(f"profile {path}: {key} is not a known key{suggest_name(key, _KEYS)}")
@@ -79,11 +84,13 @@ def _parse_array(path: Path, table: dict[str, Any]) -> Endpoint:
             raise UserError(f"profile {path}: {key} must be text in quotes")
     if missing := [key for key in _KEYS if key not in table]:
         raise UserError(f"profile {path}: {missing[0]} is missing", fix=_EXAMPLE_FIX)
+
     if not re.fullmatch("([0-9a-f]{2})+", table["fingerprint"]):
         raise UserError(f"profile {path}: fingerprint is not hexadecimal", fix=_EXAMPLE_FIX)
     if not re.fullmatch("[!-~]+", table["token"]):
         raise UserError(f"profile {path}: token must be one word", fix=_EXAMPLE_FIX)
     read_secret_file(SecretSource(str(path), key_label="profile", separator=" "), 0)  # checks the file's mode
+
     remote = RemoteApi(_parse_url(path, table["url"]), bytes.fromhex(table["fingerprint"]), table["token"])
     return Endpoint(table["url"], remote, table["site"])
 

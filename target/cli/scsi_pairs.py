@@ -28,6 +28,7 @@ class ScsiPairs:
         self._timeout = timeout
 
     async def find(self, names: Collection[str] = ()) -> list[PairUnit]:
+        """Return the configured pairs. ``names`` of pairs or groups only saves queries: others may be returned too."""
         luns = await report_luns(self._executor, self._timeout)
         if names and len(luns) > 1:
             with suppress(PairCommandFailed):  # the first LUN is not a volume, or has just been removed
@@ -35,6 +36,7 @@ class ScsiPairs:
                 # Include the groups that are named after those pairs, so that ``mark_shared_names`` sees them.
                 wanted = {*names, *(pair for _, pair, group in listed if group in names)}
                 luns = sorted(lun for lun, pair, group in listed if pair in names or group in wanted)
+
         found: dict[int, PairStatus] = {}
         for lun in luns:
             try:

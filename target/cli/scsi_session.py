@@ -68,6 +68,7 @@ async def find_api(session: IscsiSession, timeout: float) -> ApiClient:
     """
     if isinstance(session, _LocalSession):
         return ApiClient.on_admin_socket(session.state_dir, timeout)
+
     lun = min(await report_luns(session, timeout), default=0)
     try:
         state_dir = (await report_array(session, lun, timeout, ArrayReport)).state_dir
@@ -75,6 +76,7 @@ async def find_api(session: IscsiSession, timeout: float) -> ApiClient:
         state_dir = ""
     if not (state_dir and _is_accessible(Path(state_dir, ADMIN_SOCKET))):
         raise UserError("this command needs the array's API, which a portal does not offer", fix=_API_FIX)
+
     api = ApiClient.on_admin_socket(state_dir, timeout)
     return replace(api, headers={SESSION_HEADER: " ".join(map(format_address, session.tcp_ends))})
 
@@ -98,11 +100,13 @@ async def open_session(array: str, flag: str, args: argparse.Namespace) -> Async
     if any(each.remote is not None for each in select_endpoints(array, flag, args, SiteRule.ANY)):
         fix = f"give {flag} a state directory or iscsi://HOST[:PORT]"
         raise UserError(f"{args.verb} sends SCSI commands, which the API of a profile does not carry", fix=fix)
+
     is_url = is_portal(array)
     if is_url:
         unit = parse_unit_url(array, flag)
     else:
         unit = UnitUrl(Address(find_socket(array, ISCSI_SOCKET, flag), 0), None, None)
+
     session = None
     try:
         session = await _log_in(RetryingSession if is_url else _LocalSession, unit, args)
@@ -113,14 +117,16 @@ async def open_session(array: str, flag: str, args: argparse.Namespace) -> Async
         finally:
             await session.logout()
     except SessionError as error:
-        if session is None and not is_url and isinstance(error, ConnectionFailed):  # the socket of a killed array
+        is_login = session is None
+        if is_login and not is_url and isinstance(error, ConnectionFailed):  # the socket of a killed array
             raise explain_not_running(array) from None
+
         address = f"{unit.address.host}:{unit.address.port}" if is_url else unit.address.host
         # A user who gives a CHAP account means the default portal, and needs the reason for its refusal.
         is_unselected = flag == "--array" and find_selected_array(args) is None and not getattr(args, "chap_user", None)
-        if session is None and is_unselected:
+        if is_login and is_unselected:
             raise _explain_no_selection(error, address) from None
-        raise _explain(error, address, is_login=session is None) from None
+        raise _explain(error, address, is_login=is_login) from None
 
 
 def _explain_no_selection(error: SessionError, address: str) -> UserError:

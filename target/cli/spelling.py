@@ -32,7 +32,11 @@ def _is_one_keystroke_away(typed: str, word: str) -> bool:
     same = next((index for index, (a, b) in enumerate(zip(typed, word, strict=False)) if a != b), None)
     if same is None:
         return abs(len(typed) - len(word)) <= 1
+
     rest = typed[same:]
     wanted = word[same:]
     is_swapped = rest[:2] == wanted[:2][::-1] and rest[2:] == wanted[2:]
-    return is_swapped or (same > 0 and (rest[1:] in (wanted, wanted[1:]) or rest == wanted[1:]))
+    is_added = rest[1:] == wanted
+    is_missing = rest == wanted[1:]
+    is_wrong = rest[1:] == wanted[1:]
+    return is_swapped or (same > 0 and (is_added or is_missing or is_wrong))

@@ -57,6 +57,8 @@ class Syntax:
             return GivenOption(argument[:2], short, (argument[2:],))  # -t30, but -all is not -a ll
         if equals:
             return GivenOption(flag, action, (value,))
+
+        # An nargs of None means one value. An unknown option takes one too, which is then no positional argument.
         nargs = None if action is None else action.nargs
         values: list[str] = []
         while remaining and not is_option(remaining[0]) and (nargs == "+" or (nargs is None and not values)):

@@ -45,6 +45,7 @@ class SystemService:
                 f"--systemd: the service keeps its state in {self.state_dir}, not in {state_dir}",
                 fix="omit --state-dir, and unset PAIRVOL_STATE_DIR",
             )
+
         for path in map(os.path.realpath, (__file__, sys.executable, sys.prefix)):
             if not _is_public(Path(path)):
                 raise UserError(
@@ -67,6 +68,7 @@ class SystemService:
         if self.has_state:
             self.create_user()
         _run("systemctl", "enable", "--quiet", unit)  # this also reloads the units
+
         try:
             _run("systemctl", "restart" if should_restart else "start", unit)
         except UserError:
@@ -116,6 +118,7 @@ def _run(*command: str, stdin: str = "") -> str:
         raise UserError(
             f"--systemd: {error}", fix="use sudo on a machine that runs systemd, or omit --systemd"
         ) from None
+
     if result.returncode:
         raise UserError(
             f"--systemd: {' '.join(command)}: {' '.join(result.stderr.split())}",

@@ -35,6 +35,7 @@ async def running_sites(options: argparse.Namespace) -> AsyncIterator[tuple[TwoS
     _check_options(options)
     control = parse_fault_control(options, allows_faults=True)
     assert control is not None
+
     with (
         warnings.catch_warnings(action="ignore", category=UnusedFaultWarning),  # pairvol run prints these itself
         TemporaryDirectory(prefix="pairvol-") as directory,
@@ -46,6 +47,7 @@ async def running_sites(options: argparse.Namespace) -> AsyncIterator[tuple[TwoS
 
 
 def _check_options(options: argparse.Namespace) -> None:
+    """Raise UserError for an option of ``serve`` that two sites would ignore, or whose value they cannot use."""
     for name, default in vars(parse_array_arguments([])).items():
         if getattr(options, name) == default:
             continue
@@ -53,11 +55,13 @@ def _check_options(options: argparse.Namespace) -> None:
             raise UserError(f"--{name} cannot be combined with --quorum", fix="omit one of them")
         if name not in _HONOURED_OPTIONS:
             raise UserError(f"--{name.replace('_', '-')} cannot be combined with --two-sites", fix="omit one of them")
+
     if options.volume and (len(options.volume) > 1 or {",", "="}.intersection(options.volume[0])):
         raise UserError(
             f"--volume {options.volume[-1]}: --two-sites serves one volume without settings",
             fix="give only its size, as in --volume 1G; --quorum adds a quorum disk",
         )
+
     ports = [parse_address(text, "--portal").port for text in options.portal or ()]
     if ports and (len(ports) != 2 or 0 in ports):
         raise UserError(

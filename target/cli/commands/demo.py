@@ -35,6 +35,7 @@ def _run(args: argparse.Namespace) -> int:
     for name in ("keep", "watch"):
         if args.without_shims and getattr(args, name):
             raise UserError("--without-shims ends after the race", fix=f"omit --{name}")
+
     from target.demo.run import run_demo  # slow to import, and --help does not need it
 
     # The winner's site is killed, so a viewer must know in advance which web UI stays up.

@@ -102,6 +102,7 @@ def _add_common_arguments(parser: argparse.ArgumentParser, volume_help: str) -> 
 
 
 def _add_add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of ``host add`` and ``host set``."""
     _add_common_arguments(parser, "give the host these volumes or groups")
     parser.add_argument(
         "--group", dest="groups", action="append", default=[], metavar="GROUP", help="add this group's volumes"
@@ -115,12 +116,14 @@ def _add_add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="NETWORK",
         help="accept logins only from this address or network; repeatable, and replaces earlier addresses",
     )
+
     for flag, text in (
         ("--read-only", "reject writes to all of the host's volumes"),
         ("--chap", "require CHAP; the default for a new host"),
         ("--mutual", "also let the host authenticate the arrays (mutual CHAP)"),
     ):
         parser.add_argument(flag, action=argparse.BooleanOptionalAction, help=text)
+
     parser.add_argument("--new-secret", action="store_true", help="replace the host's secrets with random ones")
     for kind, owner in (("chap", "the host's"), ("mutual", "the arrays'")):
         text = f"use {owner} existing CHAP name, instead of a generated account"
@@ -142,6 +145,7 @@ def _read_account(args: argparse.Namespace, kind: str) -> Account | None:
             f"--{kind}-user requires --{kind}-secret-file",
             fix=f"add --{kind}-secret-file with a file that holds the secret, such as ./secret",
         )
+
     if (account := load_account(f"--{kind}", user, file, None)) is None:
         return None
     try:
@@ -151,16 +155,19 @@ def _read_account(args: argparse.Namespace, kind: str) -> Account | None:
 
 
 def _format_settings(host: HostAddResult) -> list[str]:
+    """Return the lines with the host's settings, its volumes at each site, and its CHAP accounts."""
     remarks = [f"near {host.near}"] if host.near else []
     remarks += ["read-only"] if host.read_only else []
     remarks += [f"from {address}" for address in host.addresses]
     lines = [f"host {', '.join((host.name, *remarks))}"]
+
     for site in host.sites:
         volumes = ", ".join(f"{volume.name} (LUN {volume.lun})" for volume in site.volumes)
         lines.append(f"  volumes at {site.site}: {volumes or 'none'}")
     for label, account in (("CHAP", host.chap), ("mutual CHAP", host.mutual)):
         if account:
             lines += [f"  {label} user: {account.user}", f"  {label} secret: {account.secret}"]
+
     lines += [
         f"{name} was logged in, so it keeps all volumes without CHAP; see pairvol host list" for name in host.kept_hosts
     ]
@@ -176,10 +183,12 @@ def _format_added(host: HostAddResult) -> str:
         lines += ["", "# Move the cluster's resources off the host. Then remove its old login and shim, as root:"]
         lines += [f"iscsiadm -m node -p {DEFAULT_LISTEN} {verb} {_OR_NOT_FOUND}" for verb in ("--logout", "-o delete")]
         lines.append(_STOP_SHIM)
+
     if _needs_multipath(host):
         lines += ["", "# On the host, add this to /etc/multipath.conf:", format_multipath_conf(_list_migrated(host))]
         lines += ["", "# Then set up multipath, as root. Without these commands, the host has no failover:"]
         lines += [*_format_wwids(host), "multipathd reconfigure"]
+
     if host.shim:
         lines += [
             "",
@@ -242,25 +251,15 @@ def _format_quorum_devices(host: HostAddResult) -> list[str]:
 
 def _format_changed(args: argparse.Namespace, host: HostAddResult) -> str:
     """Return the settings, and only those commands for a Linux host that the options in ``args`` make necessary."""
-    if host.has_stale_shim_login:
+    may_lack_shim = host.shim and (args.near or args.volumes or args.groups or args.read_only is False)
+    if host.has_stale_shim_login or may_lack_shim:
         return _format_added(host)
-    if host.shim and (args.near or args.volumes or args.groups or args.read_only is False):
-        return _format_added(host)  # the host may not have its shim yet
+
     lines = _format_settings(host)
-    if args.new_secret or args.host_chap_file or args.host_mutual_file or (args.chap, args.mutual) != (None, None):
-        settings = _list_chap_settings(host)
-        if args.mutual is False or args.chap is False:  # with these keys, open-iscsi insists on mutual CHAP
-            settings = {"node.session.auth.username_in": "", "node.session.auth.password_in": ""} | settings
-        if args.new_secret:
-            lines.append("Existing sessions stay logged in, but each login or reconnect now needs the new secret.")
-        lines += _format_iscsid_conf(host)
-        lines += ["", "# On the host, change the account, as root:", *_format_updates(host, settings)]
-        if host.shim:
-            lines += ["", "# Then restart the shim with the new account. First move the cluster's resources away:"]
-            lines.append(_START_SHIM.format(host.shim.token))
-        if nodes := [node for site in _list_logins(host) if site.logged_in for node in _format_nodes(site)]:
-            lines += ["", "# Then log in again, one site at a time. First unmount volumes that only that site serves:"]
-            lines += [f"{node} {verb}" for node in nodes for verb in (f"--logout {_OR_NOT_FOUND}", "--login")]
+    has_new_secret = args.new_secret or args.host_chap_file or args.host_mutual_file
+    if has_new_secret or args.chap is not None or args.mutual is not None:
+        lines += _format_account_change(args, host)
+
     if args.volumes or args.groups:
         if migrated := _list_migrated(host):
             lines += ["", "# On the host, update this section of /etc/multipath.conf:", format_multipath_conf(migrated)]
@@ -268,6 +267,29 @@ def _format_changed(args: argparse.Namespace, host: HostAddResult) -> str:
         lines += ["", "# On the host, add the volumes to multipath, and then rescan, as root:"]
         lines += [*_format_wwids(host), _RESCAN]
     return "\n".join(lines)
+
+
+def _format_account_change(args: argparse.Namespace, host: HostAddResult) -> list[str]:
+    """Return the commands with which a Linux host stores its changed CHAP settings, and logs in with them."""
+    settings = _list_chap_settings(host)
+    if args.mutual is False or args.chap is False:  # with these keys, open-iscsi insists on mutual CHAP
+        settings = {"node.session.auth.username_in": "", "node.session.auth.password_in": ""} | settings
+
+    lines = []
+    if args.new_secret:
+        lines.append("Existing sessions stay logged in, but each login or reconnect now needs the new secret.")
+    lines += _format_iscsid_conf(host)
+    lines += ["", "# On the host, change the account, as root:", *_format_updates(host, settings)]
+    if host.shim:
+        lines += ["", "# Then restart the shim with the new account. First move the cluster's resources away:"]
+        lines.append(_START_SHIM.format(host.shim.token))
+
+    logged_in_nodes = [node for site in _list_logins(host) if site.logged_in for node in _format_nodes(site)]
+    if logged_in_nodes:
+        lines += ["", "# Then log in again, one site at a time. First unmount volumes that only that site serves:"]
+    for node in logged_in_nodes:
+        lines += [f"{node} --logout {_OR_NOT_FOUND}", f"{node} --login"]
+    return lines
 
 
 def _list_migrated(host: HostAddResult) -> list[str]:
@@ -335,6 +357,7 @@ def _format_removed(result: HostRemoveResult) -> str:
     else:
         subject = f"has no access to {volumes}" if volumes else "does not exist"
         text = f"host {name} {subject}, so nothing was changed; see pairvol host list"
+
     if result.sites and result.absent_site:
         text += f"\nwarning: {result.absent_site} is not connected, so the host may keep its access there"
     if rule := result.still_admitted_by:
@@ -360,6 +383,7 @@ def _format_reattached(result: HostReattachResult) -> str:
 
 
 def _format_list(result: HostListResult) -> Output:
+    """Return a table with one row for each host, and warnings about sites that are open, absent or lack a host."""
     sites = result.sites
     rules: dict[str, list[tuple[str, ListedHost]]] = {}
     for site in sites:

@@ -163,6 +163,7 @@ def format_verify(verify: VolumeVerify) -> str:
     if verify.state != "ended":
         causes = "state change, link loss, disk error or job cancel"
         return f"{name}: verify aborted after {compared} of {format_bytes(verify.size_bytes)}: {causes}"
+
     busy = f", {format_bytes(verify.busy_bytes)} skipped (being written)" if verify.busy_bytes else ""
     if verify.is_equal:
         return f"{name}: {compared} compared, equal{busy}"

@@ -43,6 +43,7 @@ def _as_root(work: _Work) -> Callable[[argparse.Namespace], int]:
         if (account := ServiceAccount.find(ARRAY_SERVICE.name)) is None:
             fix = "an array that does not run as that service has the rights of its user, and needs no grants"
             raise UserError(f"the service {ARRAY_SERVICE.name} has not been set up", fix=fix)
+
         asyncio.run(run_locked(account, args))
         return 0
 
@@ -81,6 +82,7 @@ async def _grant(grants: Grants, args: argparse.Namespace) -> None:
     else:
         use = PathUse.DIRECTORY if os.path.isdir(path) else PathUse.VOLUME  # noqa: ASYNC240 - nothing else runs in this loop
     is_new = all((each.path, each.use) != (path, use) for each in grants.grants)
+
     await grants.add(Need(path, use, may_create=True), Holder.SITE)
     await grants.follow_record()
     _print_change(args, path, f"is granted to the service {ARRAY_SERVICE.name}, as a {use}", is_changed=is_new)

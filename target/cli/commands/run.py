@@ -61,6 +61,7 @@ _NOT_FOUND = 127
 
 
 def _add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options of ``pairvol run``: those for two sites, those of ``serve``, and those of the checks."""
     parser.usage = "pairvol run [OPTION ...] -- COMMAND [ARGUMENT ...]"
     parser.add_argument(
         "--two-sites", action="store_true", help="serve one active/active volume from two arrays with a witness"
@@ -76,13 +77,16 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
         choices=[level.name.lower() for level in FenceLevel],
         help="with --quorum: use this fence level instead of automatic failover",
     )
+
     add_array_arguments(parser)
+
     parser.add_argument(
         "--strict", action="store_true", help="print violations; fail for a MUST rule, or if no initiator logs in"
     )
     parser.add_argument(
         "--tolerate", action="append", metavar="RULE[,...]", help="omit these rules from --strict; repeatable"
     )
+
     parser.add_argument("--command", dest="words", action="append", help=argparse.SUPPRESS)
     parser.set_defaults(log_level="error", allow_faults=True)
 
@@ -108,9 +112,11 @@ def _run(options: argparse.Namespace) -> int:
     if not (options.config or options.two_sites):
         options.portal = options.portal or [_ANY_PORT]
         options.volume = options.volume or ["64MiB"]
+
     configure_logging(options.log_level)
     if options.log_level == "error":
         _show_profile_warnings()
+
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # an inherited SIG_IGN would discard the command's exit status
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         return runner.run(_serve_command(options, [word.removeprefix(_MARK) for word in options.words]))
@@ -125,13 +131,16 @@ def _show_profile_warnings() -> None:
 
 
 async def _serve_command(options: argparse.Namespace, command: Sequence[str]) -> int:
+    """Run ``command`` while the arrays serve, report unused faults and violations, and return the exit status."""
     tolerated = _parse_tolerated(options)
     child = _Child()
     handlers = {number: partial(child.forward, number) for number in _FORWARDED_SIGNALS}
+
     # A shell or a debugger survives Ctrl-C, and still needs its array afterwards.
     with handle_signals(handlers, can_force_exit=lambda: not child.is_running):
         async with _running_arrays(options) as (testbeds, variables, url):
             status = await child.run(command, {**os.environ, **variables, "PAIRVOL_CONTROL": url, **_bypass_proxy(url)})
+
     for testbed in testbeds:
         for fault in testbed.faults.list_unfired():
             print(f"pairvol: warning: {fault.explain_no_hits()}", file=sys.stderr)
@@ -174,9 +183,11 @@ def _report_violations(testbeds: Sequence[Testbed], tolerated: Collection[Rule],
             print(f"pairvol: {'error' if violation.level == MUST else 'warning'}: {violation}", file=sys.stderr)
             if violation.level == MUST:
                 broken.add(violation.rule)
+
     if broken:
         print(f"pairvol: to accept these errors, add --tolerate {','.join(sorted(broken))}", file=sys.stderr)
         return status or _VIOLATED
+
     if status == 0 and not any(testbed.check_results.has_host_login for testbed in testbeds):
         fix = "make the command use $ISCSI_URL, as in -- sh -c 'iscsi-inq \"$ISCSI_URL\"'"
         print(f"pairvol: error: --strict checked no session, because no initiator logged in; {fix}", file=sys.stderr)
@@ -186,12 +197,13 @@ def _report_violations(testbeds: Sequence[Testbed], tolerated: Collection[Rule],
 
 def _describe(urls: Sequence[str], state_dir: Path | None) -> dict[str, str]:
     """Return the environment variables with which the command finds the array."""
+    scheme, _, portal, target = urls[0].split("/")[:4]
     return {
         "ISCSI_URL": urls[0],
         "ISCSI_URLS": " ".join(urls),
-        "ISCSI_PORTAL": urls[0].split("/")[2],
-        "ISCSI_TARGET": urls[0].split("/")[3],
-        "PAIRVOL_ARRAY": str(state_dir or "/".join(urls[0].split("/")[:4])),
+        "ISCSI_PORTAL": portal,
+        "ISCSI_TARGET": target,
+        "PAIRVOL_ARRAY": str(state_dir or f"{scheme}//{portal}/{target}"),
     }
 
 
@@ -220,6 +232,7 @@ class _Child:
         """Start the command, wait for it, and return its exit status as a shell would report it."""
         if self._early_signal is not None:
             return 128 + self._early_signal
+
         try:
             self._pid = _spawn(command, environment)
         except OSError as error:
@@ -228,6 +241,7 @@ class _Child:
                 fix = f"for a command line, use -- sh -c {shlex.quote(command[0])}"
             print(f"pairvol: run: cannot execute {command[0]}: {error.strerror}; {fix}", file=sys.stderr)
             return _NOT_FOUND if isinstance(error, FileNotFoundError) else _NOT_EXECUTABLE
+
         # WNOWAIT keeps the process ID reserved until no signal can be forwarded to it any more.
         await asyncio.to_thread(os.waitid, os.P_PID, self._pid, os.WEXITED | os.WNOWAIT)
         pid = self._pid

@@ -86,6 +86,7 @@ exit status:
 def add_array_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options that configure an array."""
     parser.add_argument("--config", metavar="FILE", help="read this TOML file; other options override its settings")
+
     parser.add_argument(
         "--portal",
         action="append",
@@ -104,6 +105,7 @@ def add_array_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="SETTING[,...]",
         help="require CHAP for discovery sessions; see the settings below (default: no authentication)",
     )
+
     parser.add_argument(
         "--volume",
         action="append",
@@ -121,6 +123,7 @@ def add_array_arguments(parser: argparse.ArgumentParser) -> None:
         "--login", action="append", metavar="KEY=VALUE", help="set a login key of the target; see below; repeatable"
     )
     parser.add_argument("--iqn", metavar="NAME", help="iSCSI target name (default: generated)")
+
     parser.add_argument(
         "--broker", metavar="mqtt://HOST:PORT", help="publish pair events to this MQTT broker (events.broker)"
     )
@@ -129,6 +132,7 @@ def add_array_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="SIZE",
         help="bytes per second that SANITIZE and FORMAT UNIT may write; at least 1MiB (default: 128MiB)",
     )
+
     _add_fault_arguments(parser)
     _add_operation_arguments(parser)
 
@@ -158,6 +162,7 @@ def _add_operation_arguments(parser: argparse.ArgumentParser) -> None:
         help="directory for metadata, default volume files and the settings that commands make"
         " (default without --config and --volume: /var/lib/pairvol for root, else ~/.local/state/pairvol)",
     )
+
     parser.add_argument("--http", metavar="HOST:PORT", help="serve the web UI and metrics here (http.listen)")
     parser.add_argument(
         "--trace",

@@ -54,6 +54,7 @@ def _add_init_arguments(parser: argparse.ArgumentParser) -> None:
         help="the token of pairvol witness serve (-: standard input), or the URL of each member of an etcd cluster;"
         " for etcd with credentials, use pairvol witness set",
     )
+
     parser.add_argument(
         "--vault", action="store_true", help="receive the backups of other sites, and print their token"
     )
@@ -118,15 +119,18 @@ def parse_port(text: str) -> int:
 
 
 def _format_settings(result: JsonObject) -> Iterator[str]:
+    """Yield one line for each setting in the result of ``init`` or ``join``."""
     yield f"  state    {result['state_dir']}"
     yield f"  store    {result['store']}"
     yield f"  iSCSI    {result['portal']}, {result['iqn']}"
+
     if vault := result.get("vault"):
         yield f"  vault    {vault}, TLS, keeps {result['keep']}"
     else:
         yield f"  link     {result['link']}, TLS"
     if result.get("status") != "pending" and not vault:
         yield f"  witness  {', '.join(result['witness']) or 'none; automatic failover needs pairvol witness set TOKEN'}"
+
     if result["http"]:
         password = f", password in {file}" if (file := result["http_password_file"]) else ""
         yield f"  web UI   http://{result['http']}/{password}"
@@ -149,6 +153,7 @@ def _format_headline(result: JsonObject) -> str:
 
 
 def _format_result(result: JsonObject) -> Iterator[str]:
+    """Yield the output of ``init``, ``join`` or ``site token``: the site's settings, and the operator's next steps."""
     if "site" in result:
         yield _format_headline(result)
         yield from _format_settings(result)
@@ -158,6 +163,7 @@ def _format_result(result: JsonObject) -> Iterator[str]:
             yield "  pairvol serve" + ("" if is_default else f" --state-dir {shlex.quote(result['state_dir'])}")
     if result.get("status") == "pending":
         yield f"The array completes the join as soon as {result['peer_site']} answers. Check with pairvol health."
+
     if token := result.get("vault_token"):
         yield "At a source, run this for each group. The token can add and read recovery points, so keep it secret:"
         yield f"  pairvol backup add NAME {token}"
@@ -200,13 +206,16 @@ def run_setup(args: argparse.Namespace) -> int:
     if is_service := getattr(args, "systemd", False):
         ARRAY_SERVICE.check(args.state_dir or default_state_dir())
         ARRAY_SERVICE.create_user()
+
     result = _run_with_grants(args, is_service=is_service)
+
     if is_service:
         if not result["is_running"]:
             _check_ports_are_free()
         ARRAY_SERVICE.start()
         result["is_changed"] |= not result["is_running"]
         result |= {"is_running": True, "service": ARRAY_SERVICE.name}
+
     print(json.dumps(result, indent=2) if args.json else "\n".join(_format_result(result)))
     return 0
 

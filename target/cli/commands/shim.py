@@ -42,11 +42,13 @@ exit status: 0 after SIGINT or SIGTERM; 2 for invalid arguments, or if the array
 
 
 def _add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of ``pairvol shim``."""
     parser.add_argument("token", nargs="?", metavar="TOKEN", help="this host's token, from pairvol host add")
     parser.add_argument(
         "--token-file", metavar="FILE", help="read the token from this file, to keep it out of the process list"
     )
     SHIM_SERVICE.add_option(parser)
+
     parser.add_argument(
         "--listen",
         default=str(DEFAULT_LISTEN),
@@ -70,6 +72,7 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
         " (default %(default)s; keep it below the "
         "initiator's ping timeout)",
     )
+
     parser.add_argument("--broker", metavar="mqtt://HOST:PORT", help="MQTT broker for heartbeats and RESERVE events")
     for key, (metavar, text) in BROKER_KEYS.items():
         parser.add_argument(broker_flag(key), metavar=metavar, help=text)
@@ -80,6 +83,7 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="NAME",
         help="node name in MQTT topics and, without a token, in the shim's initiator name (default: the host name)",
     )
+
     add_chap_arguments(parser)
     parser.add_argument("--quiet", action="store_true", help="log only warnings and errors")
 
@@ -94,6 +98,7 @@ def build_configuration(args: argparse.Namespace) -> ShimConfig:
         base = ShimConfig.from_token(token)
     else:
         raise UserError("--chap-user cannot be combined with a token, which has the account", fix="omit the option")
+
     return replace(
         base,
         listen=parse_address(args.listen, "--listen"),
@@ -125,10 +130,12 @@ def _install_service(config: ShimConfig, *, is_quiet: bool) -> None:
         )
     SHIM_SERVICE.check()
     asyncio.run(_try_token(config))
+
     has_new_token = install_file(_SERVICE_TOKEN, config.token.encode(), mode=0o600)
     has_new_settings = install_file(_SERVICE_SETTINGS, _render_settings(config, is_quiet=is_quiet))
     launcher = f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -I -m initiator_shim.resource_agent "$@"\n'
     install_file(_RESOURCE_AGENT, launcher, mode=0o755)
+
     SHIM_SERVICE.start(should_restart=has_new_token or has_new_settings)
     print(f"{SHIM_SERVICE.name}.service is running: {config.token.host} can log in at {config.listen}")
 

@@ -59,12 +59,14 @@ locked out, and the new one receives its identity, volumes, hosts and witness. W
 
 
 def _format_replace(result: SiteReplaceResult) -> str:
+    """Return the instructions for the machine that replaces a site, or a note if it has already joined."""
     site = result.site
     survivor = result.survivor
     if result.status == "rebuilding":
         return (
             f"{site} has been replaced, and {survivor} is copying the volumes to it; follow with pairvol status --watch"
         ) + _advise_rotation(result)
+
     expiry = time.strftime("%Y-%m-%d %H:%M %Z", time.localtime(result.expires_at))
     lines = [
         f"On the new machine, run this with its address. The token works once, until {expiry}:",
@@ -187,6 +189,7 @@ def _add_set_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _choose_setting(args: argparse.Namespace) -> Call[Any, Any]:
+    """Return the call for the one setting of ``site set``. Each setting is a separate command of the API."""
     check_store_arguments(args)
     if args.portal:
         return Call(PORTAL_SET, _format_portals, lambda args: PortalSetRequest(tuple(args.portal), args.name))
@@ -194,14 +197,14 @@ def _choose_setting(args: argparse.Namespace) -> Call[Any, Any]:
         address = None if args.http == "off" else args.http
         return Call(WEB_SET, _format_web_ui, lambda args: WebSetRequest(address, args.name))
     if args.api is not None:
-        return Call(
-            API_SET, _format_api, lambda args: ApiSetRequest(None if args.api == "off" else args.api, args.name)
-        )
+        listener = None if args.api == "off" else args.api
+        return Call(API_SET, _format_api, lambda args: ApiSetRequest(listener, args.name))
     if args.store is not None:
         request = StoreSetRequest(args.store, args.ceph_conf, args.ceph_user, args.name)
         return Call(STORE_SET, _format_store, lambda args: request)
     if args.link_address is not None:
         return Call(LINK_MOVE, _format_move, lambda args: LinkMoveRequest(args.name, args.link_address))
+
     if args.name is not None:
         raise UserError("--trust changes only the site that runs it", fix=f"omit {args.name}")
     return Call(LINK_TRUST, _format_trust)

@@ -178,6 +178,8 @@ def _add_schedule_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _choose_schedule_call(args: argparse.Namespace) -> Call[Any, Any]:
+    """Return the call that changes a schedule or, if no setting is given, the one that lists the schedules."""
+
     def format_schedules(result: ScheduleList) -> str:
         lines = [f"{each.name}: {each.describe()}" for each in result.schedules if args.name in (None, each.name)]
         return "\n".join(lines) or "no schedule; add one with pairvol snapshot schedule NAME --every 1h --keep 24"

@@ -38,6 +38,7 @@ def _format_profile(result: TokenAddResult) -> str:
             "# Save this as ~/.config/pairvol/default.toml, with mode 600.",
             f'token = "{result.token}"',
         ]
+
     if result.absent_site:
         lines.append(f"# {result.absent_site} is not connected, so it is not listed, and gets the token later.")
     if not result.sites:

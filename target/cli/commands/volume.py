@@ -104,6 +104,7 @@ example:
 
 
 def _add_setting_arguments(parser: argparse.ArgumentParser, group_default: str) -> None:
+    """Add the options that ``volume add`` and ``volume set`` share."""
     modes = parser.add_mutually_exclusive_group()
     for mode, text in (
         (Mode.ACTIVE_ACTIVE, "at both sites, which both serve hosts"),
@@ -111,11 +112,13 @@ def _add_setting_arguments(parser: argparse.ArgumentParser, group_default: str) 
         (Mode.LOCAL, "at this site only"),
     ):
         modes.add_argument(mode.option, dest="mode", action="store_const", const=mode, help=text)
+
     failover = parser.add_mutually_exclusive_group()
     text = "let an active/passive group fail over without an operator"
     failover.add_argument("--auto-failover", dest="fence", action="store_const", const=Fence.AUTO, help=text)
     text = "fence level of an active/passive group that only an operator fails over"
     failover.add_argument("--fence", choices=[fence.value for fence in Fence if fence is not Fence.AUTO], help=text)
+
     text = "read mode with automatic failover; lease is unsafe on a machine that can pause (default: confirmed)"
     parser.add_argument("--reads", choices=[mode.value for mode in ReadMode], help=text)
     parser.add_argument("--group", metavar="GROUP", help=f"consistency group (default: {group_default})")
@@ -152,11 +155,13 @@ def _add_set_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of ``volume add``."""
     parser.add_argument("name", metavar="NAME", help="name of the volume")
     parser.add_argument(
         "size", metavar="SIZE", nargs="?", help="size, such as 100G (default: that of the image or existing store)"
     )
     _add_setting_arguments(parser, "NAME")
+
     parser.add_argument(
         "--from", dest="image", type=os.path.abspath, metavar="IMAGE", help="copy a raw, qcow2 or VMDK image"
     )
@@ -165,12 +170,14 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--quorum", action="store_true", help="make it a quorum disk")
     parser.add_argument("--block", metavar="512|4096", help="block size (default: 512, or that of the image)")
     parser.add_argument("--physical", metavar="SIZE", help="physical block size")
+
     parser.add_argument("--file", metavar="PATH", help="file or block device (default: in the site's default store)")
     parser.add_argument("--nbd", metavar="URI", help="NBD export, such as nbd://HOST/NAME")
     parser.add_argument("--rbd", metavar="POOL/IMAGE", help="Ceph RBD image")
     parser.add_argument("--ceph-conf", metavar="FILE", help="Ceph configuration file")
     parser.add_argument("--ceph-user", metavar="NAME", help="Ceph user")
     parser.add_argument("--write-protected", action="store_true", help="serve an existing store read-only")
+
     text = "with --file, keep the WWID, vendor, product, serial number and block sizes that the disk had at another"
     text += " target; PROFILE is the output of pairvol capture --keep-identifiers"
     parser.add_argument("--identity", metavar="PROFILE", help=text)
@@ -178,8 +185,10 @@ def _add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _build_add_request(args: argparse.Namespace) -> VolumeAddRequest:
+    """Return the request of ``volume add``. An option overrides the value from ``--identity``. Raises UserError."""
     if args.size and args.size[0].isalpha() and args.name[:1].isdigit():
         raise UserError(f"{args.size!r} is not a size", fix=f"put the name {args.size} before the size {args.name}")
+
     given = {name: value for name, value in vars(args).items() if value is not None} | _read_settings(args)
     given |= {name: find_stable_path(given[name]) for name in ("file", "ceph_conf") if given.get(name)}
     if args.identity is not None:
@@ -189,6 +198,7 @@ def _build_add_request(args: argparse.Namespace) -> VolumeAddRequest:
         given = captured | given
     if args.quorum or args.fence is Fence.AUTO:
         given.setdefault("mode", Mode.ACTIVE_PASSIVE)
+
     fields = {name: given.pop(name) for name in VolumeAddRequest.__struct_fields__ if name in given}
     return VolumeAddRequest(**fields)
 
@@ -221,6 +231,7 @@ def _list_details(result: VolumeResult) -> list[str]:
 
 
 def _format_volume(result: VolumeResult, changed: str, unchanged: str) -> str:
+    """Return the output of ``volume add`` or ``set``. ``changed`` and ``unchanged`` are the verbs of its title."""
     outcome = changed if result.is_changed else unchanged
     kind = _describe_replication(result)
     if result.group_volumes:
@@ -232,6 +243,7 @@ def _format_volume(result: VolumeResult, changed: str, unchanged: str) -> str:
         lines.append(f"created the new group {result.group}, which has only this volume")
     lines += result.wwid_changes.list_steps()
     lines += [f"warning: {warning}" for warning in result.image_warnings]
+
     if result.state == ARMED:
         lines.append(f"{result.state}: the next RESERVE through a shim wins the quorum disk")
     if result.warning:

@@ -54,6 +54,7 @@ def _add_serve_arguments(parser: argparse.ArgumentParser) -> None:
 
 @non_blocking_streams()
 def _serve(args: argparse.Namespace) -> int:
+    """Run the witness: without TLS for tests, as a new systemd service, or else in this process."""
     from target.management.setup.witness_service import WitnessDirectory, serve_insecurely  # slow to import
 
     configure_logging("info")
@@ -61,15 +62,19 @@ def _serve(args: argparse.Namespace) -> int:
     if args.insecure:
         asyncio.run(serve_insecurely(path, args.listen or args.address or "127.0.0.1", args.port or WITNESS_PORT))
         return 0
+
     if args.systemd:
         WITNESS_SERVICE.check(path)
     directory = WitnessDirectory(path)
     token = directory.prepare(args.address, args.port, args.listen)
+
     if args.systemd:
         WITNESS_SERVICE.start()
         print(f"The witness is running at {token.address}, as the service {WITNESS_SERVICE.name}.")
         print(_format_token(token, "sudo pairvol", "init --systemd"))
         return 0
+
+    # The output of a service goes to the journal, which must not get the secret token.
     hint = f"To print its token, run: pairvol witness token --state-dir {shlex.quote(str(path))}"
     text = hint if is_service() else _format_token(token)
     asyncio.run(directory.serve(lambda: print_checked(f"The witness is running at {token.address}.", text)))
@@ -100,11 +105,13 @@ def _print_token(args: argparse.Namespace) -> int:
 
     directory = WitnessDirectory(_find_state_dir(args))
     token = directory.read_token()
+
     if args.rotate:
         text = "the sites have no automatic failover until you run pairvol witness set with the new token"
         plan = Plan(("replace the token",), (Loss(LossKind.REDUNDANCY, "witness", text),))
         confirm_plan(plan, read_consent(args))
         token = directory.rotate()
+
     news = "rejects the old token. There is no automatic failover until the sites have the new one"
     print(f"The witness at {token.address} {news}." if args.rotate else f"The witness is at {token.address}.")
     print(_format_token(token))
@@ -132,14 +139,15 @@ def _build_request(args: argparse.Namespace) -> WitnessSettings:
     """Return the settings with the contents of their files, which the array's user may be unable to read."""
     from target.management.setup.witness_access import find_token, resolve_token  # slow to import
 
-    if token := find_token(
-        args.endpoints, [f"--{key.replace('_', '-')}" for key in _ETCD_OPTIONS if getattr(args, key)]
-    ):
+    etcd_options = [f"--{key.replace('_', '-')}" for key in _ETCD_OPTIONS if getattr(args, key)]
+    if token := find_token(args.endpoints, etcd_options):
         return resolve_token(token)
+
     if bool(args.certificate) != bool(args.private_key):
         raise UserError("--certificate and --private-key must be given together")
     if bool(args.user) != bool(args.password_file) and not args.keep_credentials:
         raise UserError("--user and --password-file must be given together")
+
     return WitnessSettings(
         tuple(args.endpoints),
         args.keep_credentials,
@@ -152,14 +160,17 @@ def _build_request(args: argparse.Namespace) -> WitnessSettings:
 
 
 def _read(option: str, path: str | None, *, is_secret: bool = False) -> str | None:
+    """Return the text of the file that ``option`` names, if any. A secret's file must be private. Raises UserError."""
     if path is None:
         return None
+
     try:
         if is_secret:
             data = read_secret_file(SecretSource(path, key_label=option), _MAX_FILE_BYTES + 1)
         else:
             with Path(path).open("rb") as file:
                 data = file.read(_MAX_FILE_BYTES + 1)
+
         if len(data) > _MAX_FILE_BYTES:
             raise UserError(
                 f"{option}: {path} is larger than {_MAX_FILE_BYTES >> 10} KiB", fix="remove what is not needed"

@@ -38,6 +38,8 @@ def set_user_permissions(acl: bytes, mode: int, uid: int, permissions: int) -> b
     entries.pop((_Tag.USER, uid), None)
     if permissions:
         entries[_Tag.USER, uid] = permissions
+
+    # Named entries require a mask. A wider one grants nothing new, because _decode has applied the old one to each.
     if any(tag in (_Tag.USER, _Tag.GROUP) for tag, _ in entries):
         mask = 0
         for (tag, _), each in entries.items():

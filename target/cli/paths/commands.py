@@ -90,9 +90,11 @@ def granted_for_setup(state_dir: Path, options: JsonObject, *, is_new: bool) -> 
     if (installation := find_installation(state_dir, is_new=is_new)) is None:
         yield
         return
+
     needs = _list_store_needs(installation.account, options)
     files = (text.partition("=")[2] for text in options.get("file", ()))
     needs += [Need(find_stable_path(file), PathUse.VOLUME, may_create=True) for file in files if file]
+
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
         granted = granted_for_command(installation, needs, print_problem, is_dry_run=False)
         runner.run(granted.__aenter__())

@@ -138,22 +138,27 @@ class Grants:
         old = next((each for each in self.grants if each.key == new.key), None)
         if old is None and len(self.grants) >= MAX_GRANTS:
             raise UserError(f"{MAX_GRANTS} paths are granted already", fix="revoke some with pairvol path revoke")
+
         planner = ChangePlanner(self._account, _combine(self.grants))
         if is_renewal and old is not None:
             plan = partial(planner.plan_renewal, need.path, need.use, old.changes)
         else:
             plan = partial(planner.plan, need.path, need.use, may_create=need.may_create)
+
         try:
             await _access(need.path, plan)
             new = replace(old or new, changes=planner.kept | planner.changes)
+
             before = _combine(self.grants)
             self._save([*(each for each in self.grants if each is not old), new])  # first, so that no change is lost
             await self._reduce(before)
+
             combined = _combine(self.grants)
             for path, change in planner.changes.items():
                 if change.permissions:
                     await _access(path, partial(make_change, self._account, path, combined[path]))
         except (OSError, UserError) as error:
+            # Undo a new grant, including the files that the planner has created. An existing grant stays.
             if old is None:
                 before = _combine([*self.grants, replace(new, changes=dict(planner.changes))])
                 self._save(each for each in self.grants if each.key != new.key)
@@ -172,13 +177,18 @@ class Grants:
         self._pass_to(Holder.NOBODY, unfinished)
 
     async def _reduce(self, before: dict[str, AccessChange], after: dict[str, AccessChange] | None = None) -> bool:
-        """Undo the changes that are no longer needed. Return False if a disk is absent or has not responded."""
+        """Undo the permission changes that ``before`` has and ``after``, by default the current grants, lacks.
+
+        Return False if a disk is absent or has not responded, so that the attempt must be repeated.
+        """
         after = _combine(self.grants) if after is None else after
         is_complete = True
         for path, change in reversed(before.items()):
             remaining = after.get(path)
-            if remaining is not None and not change.permissions & ~remaining.permissions:
+            is_still_needed = remaining is not None and not change.permissions & ~remaining.permissions
+            if is_still_needed:
                 continue
+
             try:
                 await _access(path, partial(undo_change, self._account, path, change, remaining))
             except FileNotFoundError:
@@ -206,8 +216,10 @@ class Grants:
         """Revoke the grants that the site record has used, and no longer uses."""
         if not self.grants or (stores := RecordedStores.read(self._installation.state_dir)) is None:
             return
+
         used = {each.key for each in self.grants if stores.includes(each.need)}
         self._save(replace(each, was_used=True) if each.key in used else each for each in self.grants)
+
         ended = [each for each in self.grants if each.was_used and each.key not in used]
         parents = {os.path.dirname(each.path) for each in self.grants if each.holder is Holder.CONFIG}
         await self.revoke([each for each in ended if each.holder is Holder.SITE and each.path not in parents])
@@ -223,6 +235,7 @@ class Grants:
             stores = RecordedStores.read(self._installation.state_dir)
             files = [each for each in lasting if each.use is not PathUse.DIRECTORY]
             lasting = [each for each in files if stores is not None and stores.includes(each.need)]
+
         self._pass_to(Holder.SITE, lasting)
         await self.revoke([each for each in own if each not in lasting])
 
@@ -232,8 +245,10 @@ class Grants:
         for process in {each.process for each in self.grants if each.process and not _is_running(each.process)}:
             await self.end_command(process, is_refused=False)  # it may continue in the array
         await self.follow_record()
+
         for grant in self.grants:
-            if (grant.is_device and grant.holder is not Holder.NOBODY) or (is_start and grant.holder is Holder.SITE):
+            is_held_device = grant.is_device and grant.holder is not Holder.NOBODY
+            if is_held_device or (is_start and grant.holder is Holder.SITE):
                 await self._try_to_add(grant.need, grant.holder, grant.process)
         if is_start:
             await self.follow_config(should_revoke=True)
@@ -245,11 +260,13 @@ class Grants:
             needs = list_config_needs(self._account, path)
         except OSError as error:
             raise UserError(f"{path}: {error.strerror}", fix=fix_for_file(error)) from None
+
         if needs is None:  # the array must read the file to report the syntax error
             await self._try_to_add(Need(path, PathUse.INPUT), Holder.CONFIG)
             return
         for need in needs:
             await self._try_to_add(need, Holder.CONFIG)
+
         if should_revoke:
             needed = {replace(each, may_create=False) for each in needs}
             await self.revoke(
@@ -284,6 +301,7 @@ async def open_grants(installation: Installation) -> AsyncIterator[Grants]:
                 await asyncio.sleep(_LOCK_POLL_SECONDS)
             else:
                 raise UserError("another command is changing the granted paths", fix="repeat the command")
+
             grants = Grants(installation)
             yield grants
             await asyncio.to_thread(_install_drop_in, installation.mount_order, format_mount_order(grants.grants))
@@ -302,11 +320,12 @@ async def granted_for_command(
     They are also kept if the outcome is unknown, because the command then continues in the array.
     """
     process = os.getpid()
-    is_refused = True
+    is_refused = True  # if a grant fails, the command is never sent
     try:
         async with open_grants(installation) as grants:
             for need in needs:
                 await grants.add(replace(need, is_temporary=need.is_temporary or is_dry_run), Holder.COMMAND, process)
+
         is_refused = False
         yield
     except UserError as error:
@@ -328,18 +347,21 @@ async def granted_for_reload(
 
     Afterwards, the grants are those of the file that is in effect: the new one, or the old one after a refusal.
     """
+    # The old paths stay granted for now, because the array may refuse the new file.
     async with open_grants(installation) as grants:
         before = {each.key for each in grants.grants}
         await grants.follow_config(should_revoke=False)
         added = {each.key for each in grants.grants} - before
     for problem in grants.problems:
         on_problem(problem)
+
     try:
         yield
     except UserError as error:
         if not _may_continue(error):
             await _revoke_by_key(installation, added)
         raise
+
     if is_dry_run:
         await _revoke_by_key(installation, added)
     else:
@@ -452,6 +474,7 @@ def _replace_file(path: Path, text: str, mode: int) -> None:
     if not path.parent.exists():
         path.parent.mkdir(parents=True)
         path.parent.chmod(0o755)
+
     new = path.with_name(f"{path.name}.new")
     new.unlink(missing_ok=True)
     with open(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode), "w", encoding="utf-8") as file:

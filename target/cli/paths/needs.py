@@ -44,6 +44,7 @@ def list_ceph_needs(account: ServiceAccount, conf: str | None, user: str | None)
         settings = _parse_ceph_settings(read_trusted_text(account, conf), user)
     except OSError:  # the array reports that
         return []
+
     text = settings.get("keyfile") or settings.get("keyring") or _DEFAULT_KEYRINGS
     for name, value in {"cluster": "ceph", "name": f"client.{user}", "type": "client", "id": user}.items():
         text = text.replace(f"${name}", value).replace(f"${{{name}}}", value)
@@ -70,21 +71,26 @@ def list_config_needs(account: ServiceAccount, path: str) -> list[Need] | None:
     """
     if not os.path.lexists(path):
         return []
+
     needs = [Need(path, PathUse.INPUT)]
     try:
         document = tomllib.loads(read_trusted_text(account, path))
     except tomllib.TOMLDecodeError:  # the array reports that
         return None
+
     for table in _list_tables(document):
         texts = {key: value for key, value in table.items() if isinstance(value, str)}
-        beside = {key: os.path.abspath(Path(path).parent / value) for key, value in texts.items()}
-        names = [key for key in texts if key.endswith("_file") and not texts[key].startswith("$")]
-        needs += [Need(beside[key], PathUse.INPUT) for key in names]
+        as_paths = {key: os.path.abspath(Path(path).parent / value) for key, value in texts.items()}
+
+        # A name that starts with $ is in the directory of systemd's credentials.
+        input_keys = [key for key in texts if key.endswith("_file") and not texts[key].startswith("$")]
+        needs += [Need(as_paths[key], PathUse.INPUT) for key in input_keys]
+
         if os.path.isabs(texts.get("file", "")):  # a relative one is in the state directory
             use = PathUse.PROTECTED_VOLUME if table.get("write_protected") else PathUse.VOLUME
-            needs.append(Need(beside["file"], use, may_create="size" in table))
+            needs.append(Need(as_paths["file"], use, may_create="size" in table))
         if "rbd" in texts:
-            needs += list_ceph_needs(account, beside.get("ceph_conf"), texts.get("ceph_user"))
+            needs += list_ceph_needs(account, as_paths.get("ceph_conf"), texts.get("ceph_user"))
     return needs
 
 
@@ -106,23 +112,27 @@ class RecordedStores:
         """Return the stores, or None if there is no valid record. Blocks."""
         from target.configuration.site_record import SiteRecord  # slow to import
 
+        # Root reads a file of the array's user, who could replace it with a symbolic link or a FIFO.
         flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
         path = state_dir / SECRETS_DIRECTORY / SITE_RECORD_FILE
         with suppress(OSError, ValueError, UserError), open(os.open(path, flags), "rb") as file:
-            if stat.S_ISREG(os.fstat(file.fileno()).st_mode):
-                record = SiteRecord.decode(file.read(_MAX_RECORD_BYTES))
-                stores = [each.store for each in record.volumes.values()]
-                files = frozenset(str(state_dir / each.file) for each in stores if each.file)
-                directories = {str(state_dir / record.default_store.directory), *map(os.path.dirname, files)}
-                clients = {_name_ceph_client(each.ceph_conf, each.ceph_user) for each in stores if each.rbd}
-                if record.default_store.pool:
-                    clients.add(_name_ceph_client(record.default_store.ceph_conf, record.default_store.ceph_user))
-                return cls(files, frozenset(directories), frozenset(clients))
+            if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
+                return None
+            record = SiteRecord.decode(file.read(_MAX_RECORD_BYTES))
+
+            stores = [volume.store for volume in record.volumes.values()]
+            files = frozenset(str(state_dir / store.file) for store in stores if store.file)
+            directories = {str(state_dir / record.default_store.directory), *map(os.path.dirname, files)}
+
+            clients = {_name_ceph_client(store.ceph_conf, store.ceph_user) for store in stores if store.rbd}
+            if record.default_store.pool:
+                clients.add(_name_ceph_client(record.default_store.ceph_conf, record.default_store.ceph_user))
+            return cls(files, frozenset(directories), frozenset(clients))
         return None
 
     def includes(self, need: Need) -> bool:
         if need.use is PathUse.CEPH:
             return need.ceph_client in self.ceph_clients
-        return need.use is not PathUse.INPUT and need.path in (
-            self.directories if need.use is PathUse.DIRECTORY else self.files
-        )
+        if need.use is PathUse.DIRECTORY:
+            return need.path in self.directories
+        return need.use is not PathUse.INPUT and need.path in self.files

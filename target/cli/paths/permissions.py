@@ -143,21 +143,26 @@ class ChangePlanner:
     def _plan_path(self, found: Resolution, use: PathUse, *, may_create: bool) -> None:
         for directory in found.directories:
             self._require(directory, SEARCH)
+
         if found.target is not None:
             self._plan_existing(found.target, use)
         elif not (may_create and use is PathUse.VOLUME):
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
         elif not self._account.can_write(found.parent):
             self._create_placeholder(found)
+
         if use in VOLUME_USES:
             self._keep_companions(str(found.parent.path / found.name))
 
     def _plan_existing(self, node: Node, use: PathUse) -> None:
+        """Plan the access to an existing directory, file or device, whose type must fit ``use``."""
         mode = node.status.st_mode
         if use is PathUse.DIRECTORY:
             if not stat.S_ISDIR(mode):
                 raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))
             self._require(node, READ | WRITE | SEARCH)
+
+            # A directory that becomes writable also becomes sticky, so that the user cannot rename others' files.
             is_made_sticky = self._known.get(str(node.path), AccessChange()).is_made_sticky
             is_made_writable = self.changes.get(str(node.path), AccessChange()).permissions & WRITE
             if is_made_writable and (is_made_sticky or not node.is_sticky):
@@ -234,9 +239,12 @@ class ChangePlanner:
             os.close(parent)
 
     def _require(self, node: Node, permissions: int) -> None:
+        """Plan an ACL entry, unless the mode or the administrator's own entry already gives ``permissions``."""
         known = self._known.get(str(node.path), AccessChange())
         if known.is_created:
             self._add(node, AccessChange(is_created=True))
+
+        # Permissions from an earlier grant do not count, because they end with that grant.
         previous = self._account.get_acl_permissions(node)
         if known.permissions:
             previous &= known.previous_permissions
@@ -270,17 +278,22 @@ def undo_change(account: ServiceAccount, path: str, change: AccessChange, remain
     """
     if not _are_mounted([change]):
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
+
     with resolve(path) as found:
         if (node := found.target) is None:
             return
+
         status = node.status
         is_given = change.is_created and status.st_uid == account.uid
         is_erased = change.has_data and not account.can_rename_along(found)
-        if remaining is not None:
+        is_empty_file = stat.S_ISREG(status.st_mode) and not status.st_size
+
+        if remaining is not None:  # another grant still needs the path
             _reduce_access(account, node, change, remaining)
-        elif stat.S_ISREG(status.st_mode) and not status.st_size and (is_given or is_erased):
+        elif is_empty_file and (is_given or is_erased):
             os.unlink(found.name, dir_fd=found.parent.descriptor)
         elif is_given:
+            # Root has created it for the user, and takes it back with its contents.
             os.chown(node.alias, 0, 0)
             os.chmod(node.alias, 0o700 if stat.S_ISDIR(status.st_mode) else 0o600)
             with suppress(OSError):  # it has no ACL
@@ -320,6 +333,7 @@ def read_trusted_text(account: ServiceAccount, path: str) -> str:
     with resolve(path, may_follow=True) as found:
         if (node := found.target) is None or not stat.S_ISREG(node.status.st_mode):
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
+
         if node.status.st_uid == account.uid or node.status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
             raise UserError(
                 f"{path} names files for the array, and other users than root can change it",
@@ -330,6 +344,7 @@ def read_trusted_text(account: ServiceAccount, path: str) -> str:
                 f"{path} names files for the array, and user {account.name} can replace it",
                 fix="move it to a directory of root",
             )
+
         with open(node.alias, encoding="utf-8", errors="replace") as file:
             return file.read(_MAX_TEXT_BYTES)
 
@@ -348,6 +363,7 @@ def _write_entry(node: Node, account: ServiceAccount, permissions: int) -> None:
     new = set_user_permissions(old, node.status.st_mode, account.uid, permissions)
     if new == old or not (old or permissions):
         return
+
     try:
         os.setxattr(node.alias, ACL_XATTR, new)
     except OSError as error:

@@ -86,19 +86,23 @@ def resolve(path: str, *, may_follow: bool = False) -> Iterator[Resolution]:
         name = "/"
         target: Node | None = current
         link_count = 0
+
+        # Open each component relative to the one before, so that the kernel follows no link.
         while remaining:
             name = remaining.pop(0)  # "/" starts again at the root
             directories.append(current)
             try:
                 target = open_node(PurePath(os.path.normpath(current.path / name)), name, current.descriptor)
             except FileNotFoundError:
-                if remaining:
+                if remaining:  # only the last component may be missing
                     raise
                 target = None
                 break
             if not stat.S_ISLNK(target.status.st_mode):
                 current = target
                 continue
+
+            # Continue with the components of the link's text, if the link can be trusted.
             link_count += 1
             if link_count > _MAX_LINKS:
                 raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
@@ -107,4 +111,5 @@ def resolve(path: str, *, may_follow: bool = False) -> Iterator[Resolution]:
                 raise UserError(problem, fix="name the path to which it should lead")
             remaining[:0] = PurePath(os.readlink("", dir_fd=target.descriptor)).parts
             target = current  # if the link is "."
+
         yield Resolution(tuple(directories), name, target)

@@ -92,6 +92,7 @@ async def _display_pairs(session: IscsiSession, args: argparse.Namespace) -> int
     units = await pairs.find_selected()
     if args.peer:
         units = await _add_peer_status(units, args)
+
     if args.json:
         print(json.dumps([as_json(unit) for unit in units], indent=2))
     elif args.cli:
@@ -99,9 +100,11 @@ async def _display_pairs(session: IscsiSession, args: argparse.Namespace) -> int
     else:
         notes = format_table_notes(units, peer_asked=bool(args.peer))
         health = (await pairs.report_array()).health
-        findings = present_findings(await select_health(pairs, health, parse_selection(args)))
+        selected_health = await select_health(pairs, health, parse_selection(args))
+        findings = present_findings(selected_health)
         notes += [line.removeprefix("  ") for line in format_plain(findings)]
         print(format_pair_table(units) + "".join(f"{line}\n" for line in notes), end="")
+
         if args.verbose:
             print(format_owners(units) + format_copy_details(units), end="")
             for progress in list_progress(unit.status for unit in units):
@@ -117,23 +120,28 @@ async def _add_peer_status(units: list[PairUnit], args: argparse.Namespace) -> l
 
 
 def _add_create_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of ``paircreate``."""
     add_cci_selection(parser)
+
     p_vol_side = parser.add_mutually_exclusive_group()
     p_vol_side.add_argument(
         "-vl", dest="remote_p_vol", action="store_false", help="make the local volume the P-VOL (default)"
     )
     p_vol_side.add_argument("--remote-p-vol", "-vr", action="store_true", help="make the peer's volume the P-VOL")
     parser.set_defaults(remote_p_vol=False)
+
     levels = ["never", "data", "status"]
     parser.add_argument("--fence", "-f", choices=levels, help="fence level (default: as configured)")
     _add_wait(parser)
     parser.add_argument(
         "--no-copy", "-nocopy", action="store_true", help="skip the initial copy; the volumes must be identical"
     )
+
     parser.add_argument(
         "--overwrite", action="store_true", help="copy even if the future S-VOL has data, or hosts are using it"
     )
     parser.add_argument("--force", action="store_true", help="copy even from an array that has lost its pair record")
+
     add_advice(parser)
     add_json(parser)
 
@@ -152,10 +160,13 @@ def _add_split_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _add_resync_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of ``pairresync``."""
     add_cci_selection(parser)
+
     swaps = parser.add_mutually_exclusive_group()
     swaps.add_argument("--swap", "-swaps", action="store_true", help="swap roles; run on the S-VOL's array")
     swaps.add_argument("-swapp", action="store_true", help="swap roles; run on the P-VOL's array, with --peer")
+
     parser.add_argument(
         "--good",
         choices=["p", "s"],
@@ -169,6 +180,7 @@ def _add_resync_arguments(parser: argparse.ArgumentParser) -> None:
         help="discard the writes to a writable S-VOL; with --good: accept a source that is inconsistent, rolled back or"
         " on a failed disk",
     )
+
     add_peer(parser, "with -swapp: the S-VOL's array, to which the command is sent")
     add_json(parser)
 
@@ -265,15 +277,21 @@ async def _check_losses(
 ) -> int:
     """Refuse unconfirmed losses that the array would accept, as it does from CCI. Return the exit status."""
     is_writable_split = PairOption.S_VOL_WRITABLE in command.options
-    if not (is_writable_split or command.service_action in (PairOut.DELETE, PairOut.RESYNC)) or _is_confirmed(args):
+    can_lose = is_writable_split or command.service_action in (PairOut.DELETE, PairOut.RESYNC)
+    if not can_lose or _is_confirmed(args):
         return OK
-    is_refused = check_change(
-        select_changed(units, command), command, Reporter(_operation(args), lambda progress: None)
-    )
-    if is_refused or not (plan := await plan_changes(pairs, units, command)).losses:
+
+    # A command that is refused in any case needs no confirmation. Its execution reports the refusal.
+    silent = Reporter(_operation(args), lambda progress: None)
+    if check_change(select_changed(units, command), command, silent):
         return OK
+    plan = await plan_changes(pairs, units, command)
+    if not plan.losses:
+        return OK
+
     try:
-        (plan + await _plan_reservations(pairs, units, command)).require_confirmation(Consent())
+        plan += await _plan_reservations(pairs, units, command)
+        plan.require_confirmation(Consent())
     except UserError as error:
         _reporter(args).fail(selected_name(args), EX_INVSTP, f"{error.problem}; to accept that, repeat it with --force")
     return EX_INVSTP
@@ -281,29 +299,37 @@ async def _check_losses(
 
 @listing_pairs
 async def _run_change_pair(session: IscsiSession, args: argparse.Namespace) -> int:
+    """Create, split, resync or delete the selected pairs, print their new states, and return CCI's exit status."""
     pairs = SessionPairs(session, args)
     units, command = await _select(pairs, args)
     if exit_code := await _check_losses(pairs, units, command, args):
         return exit_code
+
+    # Read the reservations and WWIDs before the command changes them, so that the output can name the changes.
     is_forced_delete = command.service_action is PairOut.DELETE and args.force
     dropped = await list_dropped_reservations(pairs, units) if is_forced_delete else {}
     may_change_wwid = _operation(args) == "resync" and _is_confirmed(args)
-    usage = await pairs.fetch_usage(units) if may_change_wwid else None
+    usage_before = await pairs.fetch_usage(units) if may_change_wwid else None
+
     exit_code = await change_pairs(pairs, units, command, _reporter(args))
-    for name, what in dropped.items() if exit_code == OK else ():
-        print_error(f"delete {name}: dropped {what}; hosts that were fenced can write again")
     if exit_code != OK:
         for line in await fetch_problems(pairs, units):
             print_error(line)
         return exit_code
-    if waits := getattr(args, "wait", False):
+    for name, reservations in dropped.items():
+        print_error(f"delete {name}: dropped {reservations}; hosts that were fenced can write again")
+
+    should_wait = getattr(args, "wait", False)  # pairsplit has no --wait
+    if should_wait:
         await follow_progress(pairs, units, _reporter(args), is_copying_or_verifying)
+
     units = await refresh_status(pairs, units)
-    for unit in () if args.json else units:
-        print(f"{unit.status.pair_name}: {format_role_and_state(unit.status)}")
-    if usage is not None:
-        await pairs.print_host_steps(units, usage)
-    return check_copy_finished(units, _reporter(args)) if waits else OK
+    if not args.json:
+        for unit in units:
+            print(f"{unit.status.pair_name}: {format_role_and_state(unit.status)}")
+    if usage_before is not None:
+        await pairs.print_host_steps(units, usage_before)
+    return check_copy_finished(units, _reporter(args)) if should_wait else OK
 
 
 COMMANDS = [

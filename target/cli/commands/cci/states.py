@@ -49,12 +49,14 @@ def _add_volchk_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 async def _run_volchk(session: IscsiSession, args: argparse.Namespace) -> int:
+    """Print the role and state of the selected pairs, and return the exit status that encodes them."""
     units = await SessionPairs(session, args).find_selected()
     exit_code = volchk_exit_code([unit.status for unit in units], with_state=args.with_state)
     if args.json:
         pairs = [as_json(unit) for unit in units]
         print(json.dumps({"name": selected_name(args), "exit_status": exit_code, "pairs": pairs}, indent=2))
         return exit_code
+
     for unit in units:
         status = unit.status
         state = f"[status = {state_label(status.role, status.state)} fence = {status.fence.name}]"
@@ -96,9 +98,11 @@ def _check_evtwait(args: argparse.Namespace) -> None:
 
 @listing_pairs
 async def _run_evtwait(session: IscsiSession, args: argparse.Namespace) -> int:
+    """Poll until all selected pairs have the wanted state, one is suspended by an error, or the time is up."""
     pairs = SessionPairs(session, args)
     wanted = parse_state(args.state)
     units = await pairs.find_selected()
+
     loop = asyncio.get_running_loop()
     label = f"evtwait {selected_name(args)}"
     deadline = loop.time() + args.timeout
@@ -107,6 +111,7 @@ async def _run_evtwait(session: IscsiSession, args: argparse.Namespace) -> int:
         states = [unit.status.state for unit in units]
         if all(state is wanted for state in states):
             return OK
+
         if PairState.PSUE in states and wanted is not PairState.PSUE:
             failed = next(unit for unit in units if unit.status.state is PairState.PSUE)
             print_error(f"{label}: {EX_EWSUSE}: {failed.status.pair_name} is suspended by an error (PSUE)")
@@ -115,6 +120,7 @@ async def _run_evtwait(session: IscsiSession, args: argparse.Namespace) -> int:
             now = ", ".join(state.name for state in states)
             print_error(f"{label}: {wanted.name} not reached within {args.timeout:g} s; current state: {now}")
             return EX_EWSTOT
+
         await asyncio.sleep(min(POLL_SECONDS, max(0.0, deadline - loop.time())))
 
 

@@ -97,6 +97,7 @@ def _confirm_forced_takeover(args: argparse.Namespace) -> None:
             flush=True,
         )
         confirmation = sys.stdin.readline().strip()
+
     if confirmation != name:
         raise UserError(
             f"takeover --force is not confirmed: {confirmation!r} is not {name}; nothing was changed",
@@ -124,11 +125,13 @@ async def _dry_run_takeover(session: IscsiSession, args: argparse.Namespace) -> 
 
 
 async def _run_takeover(session: IscsiSession, args: argparse.Namespace) -> int:
+    """Take over the selected pairs, print the outcome for each, and return the highest of CCI's exit statuses."""
     pairs = SessionPairs(session, args)
     report = Reporter("takeover", ProgressView().show)
     units, options = await _select(pairs, args)
     usage = await pairs.fetch_usage(units) if args.force else None
     results = await take_over_and_restore(pairs, units, options, report)
+
     if args.json:
         after = await refresh_status(pairs, units)
         objects = [{"exit_status": results.get(unit.status.pair_name), **as_json(unit)} for unit in after]
