@@ -5,7 +5,6 @@ schedules, the join listener and the web UI. Signals and the tuning of the proce
 """
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
@@ -41,8 +40,6 @@ DEFERRED_MODULES = (
     "target.array.peer",
     "target.replication.witness.signing_key",
 )
-
-log = logging.getLogger("pairvol.array")
 
 
 def import_deferred_modules() -> None:

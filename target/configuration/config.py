@@ -268,17 +268,6 @@ def serial_from_iqn(iqn: str) -> str:
     return str(10_000 + int.from_bytes(sha256(iqn.encode()).digest()[:4], "big") % 90_000)
 
 
-def parse_config(text: str, source: str, credentials_directory: str | None = None) -> ArrayConfig:
-    """Parse and validate the TOML ``text`` of a configuration file. Raises UserError.
-
-    ``source`` is the file's path, for error messages and relative paths. ``credentials_directory`` is the value of
-    systemd's ``$CREDENTIALS_DIRECTORY``, if it is set.
-    """
-    config = read_document(parse_toml(text, source), source, credentials_directory)
-    config.check()
-    return config
-
-
 def parse_toml(text: str, source: str) -> Document:
     """Parse the ``text`` of the file ``source`` without validating it. Raises UserError."""
     try:
@@ -289,7 +278,11 @@ def parse_toml(text: str, source: str) -> Document:
 
 
 def read_document(document: Document, source: str, credentials_directory: str | None = None) -> ArrayConfig:
-    """Convert a parsed file, like :func:`parse_config`, but without the checks across sections. Raises UserError."""
+    """Convert a parsed file, without the checks across sections. Raises UserError.
+
+    ``source`` is the file's path, for error messages and relative paths. ``credentials_directory`` is the value of
+    systemd's ``$CREDENTIALS_DIRECTORY``, if it is set.
+    """
     origin = Origin(source)
     sections = read_keys(list_sections(), _expand_credentials(document, credentials_directory, origin), origin)
     config = ArrayConfig(**asdict(sections.pop("array")), **sections)

@@ -6,8 +6,9 @@ from pathlib import Path
 
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from target.array.array import Array
-from target.configuration.config import ArrayConfig, parse_config
+from target.configuration.config import ArrayConfig
 from tests.support.array_reload import started_array
+from tests.support.configuration import parse_config
 
 SIZE_BYTES = 16 * REGION_BYTES
 OLD = b"old!" * 1024

@@ -2,11 +2,10 @@
 
 import argparse
 
-from target.assembly.config_source import ConfigSource
 from target.cli.array import serve
 from target.cli.command import SURPLUS_WORD, LocalCommand
 from target.cli.parser import OneLineParser
-from target.configuration.config import DEFAULT_PORTAL, ArrayConfig
+from target.configuration.config import DEFAULT_PORTAL
 from target.configuration.options import describe_setting, list_volume_settings
 
 VOLUME_SETTING_ADVICE = {
@@ -183,12 +182,6 @@ def parse_array_arguments(arguments: list[str]) -> argparse.Namespace:
     parser = OneLineParser("serve", {})
     add_array_arguments(parser)
     return parser.parse(arguments)
-
-
-def load_configuration(arguments: list[str]) -> tuple[ArrayConfig, str]:
-    """Return the configuration and the log level for these options of ``pairvol serve``. Raises UserError."""
-    options = parse_array_arguments(arguments)
-    return ConfigSource.from_options(options).build(), options.log_level
 
 
 COMMANDS = [

@@ -11,11 +11,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from hashlib import sha256
-from pathlib import Path
 
 from msgspec import field
 
-from storage_model.errors import UserError, fix_for_file
+from storage_model.errors import UserError
 from storage_model.formats import Stored, encode_json
 from storage_model.options.address import Address, is_loopback
 from storage_model.options.token import LIFETIME_SECONDS, SECRET_BYTES, JoinToken, certificate_fingerprint
@@ -168,14 +167,6 @@ def _try_flock(descriptor: int) -> bool:
     except OSError:
         return False
     return True
-
-
-def read_file(path: str | Path) -> bytes:
-    """Return the contents of a file. Raises UserError."""
-    try:
-        return Path(path).read_bytes()
-    except OSError as error:
-        raise UserError(f"{path}: {error.strerror}", fix=fix_for_file(error)) from None
 
 
 def name_target(site: str, serial: str) -> str:

@@ -50,7 +50,6 @@ Power loss: an array may take part in a tiebreak afterwards only if it had no un
 ``target.replication.replica.save_state`` keeps the evidence, and ``storage_model.pair.restart`` has the rules.
 """
 
-import logging
 from asyncio import Task, create_task, gather
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
@@ -77,8 +76,6 @@ from target.replication.replica.replica import Replica
 from target.replication.replica.replica_group import ReplicaGroup
 from target.replication.witness.registers import WitnessRegisters
 from target.runtime.background_tasks import BackgroundTasks
-
-log = logging.getLogger("pairvol.pair")
 
 
 class FailoverWitness(TiebreakRegisters, WitnessHealth, TakeoverRegisters, Protocol):

@@ -23,7 +23,6 @@ from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
 from storage_model.standards.scsi_task import ScsiStatus
 from target.cli.commands.config import find_examples
 from target.cli.main import main
-from target.configuration.config import parse_config
 from target.testing.harness.processes import free_port, running
 from target.testing.harness.waiting import wait_until
 from tests.support.array_command import (
@@ -34,6 +33,7 @@ from tests.support.array_command import (
     run,
 )
 from tests.support.array_process import HOST, STOP_SECONDS, ArrayProcess, running_array
+from tests.support.configuration import parse_config
 from tests.support.hand_written_sites import write_cdb
 from tests.support.raw_initiator import RawInitiator
 

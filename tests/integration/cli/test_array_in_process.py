@@ -18,7 +18,7 @@ from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
 from target.array import served_volume, store_stamps
 from target.array.array import Array
-from target.configuration.config import ArrayConfig, parse_config
+from target.configuration.config import ArrayConfig
 from target.health.monitor import HealthMonitor
 from target.scsi.unit.task import ScsiTask
 from target.state.metadata_store import MetadataStore
@@ -27,6 +27,7 @@ from target.testing.harness.waiting import wait_until
 from target.volumes.file_system import PageCache
 from target.volumes.file_volume import FileVolume
 from tests.support.array_reload import reload_array, started_array
+from tests.support.configuration import parse_config
 
 ARRAY = """
 [array]

@@ -10,7 +10,7 @@ from storage_model.nexus import ITNexus
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from target.api.health_report import Kind
 from target.array.array import Array
-from target.configuration.config import ArrayConfig, parse_config
+from target.configuration.config import ArrayConfig
 from target.health import monitor as health
 from target.iscsi.access import AccessRule
 from target.scsi.unit.lun_mask import LunMask
@@ -18,6 +18,7 @@ from target.scsi.unit.task import ScsiTask
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.array_reload import started_array
+from tests.support.configuration import parse_config
 from tests.support.management import connect_admin
 
 pytestmark = pytest.mark.slow

@@ -16,12 +16,13 @@ from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Buffer
 from target.array import served_volume
 from target.array.array import Array
-from target.configuration.config import ArrayConfig, parse_config
+from target.configuration.config import ArrayConfig
 from target.health.monitor import HealthMonitor
 from target.scsi.unit.task import ScsiTask, TaskOutcome, TaskResult
 from target.testing.harness.waiting import wait_until
 from target.volumes.file_volume import FileVolume
 from tests.support.array_reload import reload_array, started_array
+from tests.support.configuration import parse_config
 
 ARRAY = """
 [array]

@@ -21,11 +21,11 @@ from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import StatusFlag
 from storage_model.volume import MediumFailure
 from target.array.array import Array
-from target.configuration.config import parse_config
 from target.health.monitor import HealthMonitor
 from target.state.metadata_store import MetadataStore
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
+from tests.support.configuration import parse_config
 from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, hand_written_sites
 
 ANSWER_SECONDS = 8.0

@@ -12,9 +12,8 @@ import pytest
 from storage_model.errors import UserError
 from storage_model.options.secret import Secret, SecretSource
 from storage_model.process.secret_files import read_secret
-from target.cli.commands.serve import load_configuration
 from target.configuration.access import NO_AUTH, AccessConfig, ChapConfig, check_luns
-from target.configuration.config import parse_config, read_document
+from target.configuration.config import read_document
 from target.configuration.credentials import load_access_rules
 from target.configuration.options import parse_access_option
 from target.configuration.schema import Origin
@@ -22,6 +21,7 @@ from target.iscsi.access import AccessRule
 from target.iscsi.chap import ChapAccount
 from target.scsi.unit.lun_mask import LunMask, Role
 from target.testing.harness.processes import ROOT
+from tests.support.configuration import load_configuration, parse_config
 
 ACCOUNTS: dict[str, Any] = {
     "chap_user": "host",

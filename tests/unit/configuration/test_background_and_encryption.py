@@ -3,9 +3,8 @@
 import pytest
 
 from storage_model.errors import UserError
-from target.cli.commands.serve import load_configuration
-from target.configuration.config import parse_config
 from target.configuration.options import parse_volume_option
+from tests.support.configuration import load_configuration, parse_config
 
 FILE = """
 [array]

@@ -13,7 +13,7 @@ from storage_model.options.sizes import parse_size
 from storage_model.pair.states import FenceLevel
 from target.cli.table import load_commands
 from target.configuration.access import AccessConfig
-from target.configuration.config import ArrayConfig, check_iqn, parse_config, serial_from_iqn
+from target.configuration.config import ArrayConfig, check_iqn, serial_from_iqn
 from target.configuration.monitoring import EventsConfig
 from target.configuration.options import list_settings, parse_volume_option
 from target.configuration.pairs import PairConfig
@@ -21,6 +21,7 @@ from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.schema import parse_address
 from target.configuration.volumes import VolumeConfig
 from target.testing.harness.processes import ROOT
+from tests.support.configuration import parse_config
 
 GOOD = """
 [array]

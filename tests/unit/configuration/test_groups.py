@@ -4,7 +4,7 @@ import pytest
 
 from storage_model.errors import UserError
 from target.catalog.groups import Groups
-from target.configuration.config import parse_config
+from tests.support.configuration import parse_config
 
 CONFIG = """
 [array]

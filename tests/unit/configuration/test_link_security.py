@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 
 from storage_model.errors import UserError
-from target.configuration.config import parse_config
 from target.configuration.credentials import load_link_tls
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.schema import Origin, read_table
+from tests.support.configuration import parse_config
 from tests.support.link_certificates import Authority
 
 BASE = {"listen": "127.0.0.1:3262", "peer": "127.0.0.1:3272", "peer_serial": "30096"}

@@ -6,11 +6,11 @@ import pytest
 
 from storage_model.errors import UserError
 from target.array.unit_description import make_identity
-from target.cli.commands.serve import load_configuration
-from target.configuration.config import config_document, parse_config, read_document
+from target.configuration.config import config_document, read_document
 from target.configuration.options import parse_volume_option
 from target.configuration.reload import volume_changes
 from target.scsi.unit.logical_unit import UnitIdentity
+from tests.support.configuration import load_configuration, parse_config
 
 CONFIG = """
 array = {serial = "30095"}

@@ -5,7 +5,6 @@ from msgspec.structs import fields
 
 from storage_model.errors import UserError
 from storage_model.pair.states import PairState
-from target.configuration.config import parse_config
 from target.configuration.pair_parameters import (
     PAIR_KEYS,
     PairParameters,
@@ -13,6 +12,7 @@ from target.configuration.pair_parameters import (
     check_backing_store,
     find_conflicts,
 )
+from tests.support.configuration import parse_config
 
 CONFIG = """
 [array]

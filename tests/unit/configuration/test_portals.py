@@ -7,10 +7,9 @@ import pytest
 from storage_model.errors import UserError
 from storage_model.options.address import Address
 from storage_model.standards.scsi_target_port_groups import AccessState
-from target.cli.commands.serve import load_configuration
-from target.configuration.config import parse_config
 from target.configuration.portals import PortalGroupConfig, all_portal_groups
 from target.testing.harness.processes import ROOT
+from tests.support.configuration import load_configuration, parse_config
 
 HEAD = '[array]\nportals = ["127.0.0.1:3260"]\n[[volumes]]\nname = "v"\nsize = "1MiB"\n'
 GOOD = (

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from storage_model.errors import UserError
-from target.cli.commands.serve import load_configuration
+from tests.support.configuration import load_configuration
 
 CONFIG = """
 [array]

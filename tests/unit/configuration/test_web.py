@@ -6,11 +6,10 @@ import pytest
 
 from storage_model.errors import UserError
 from storage_model.options.address import Address
-from target.cli.commands.serve import load_configuration
 from target.cli.main import main
-from target.configuration.config import parse_config
 from target.configuration.monitoring import WebConfig
 from target.configuration.reload import volume_changes
+from tests.support.configuration import load_configuration, parse_config
 
 ARRAY = '[array]\n[[volumes]]\nname = "data"\nsize = "1MiB"\n'
 SECTION = ARRAY + '[http]\nlisten = "0.0.0.0:8080"\ntoken_file = "token"\nother = "http://b:8080"\n'

@@ -7,9 +7,9 @@ from unittest.mock import patch
 import pytest
 
 from target.api.health_report import Level
-from target.cli.commands.serve import load_configuration
 from target.scsi.unit.logical_unit import GatewayRole
 from tests.support.array_reload import started_array
+from tests.support.configuration import load_configuration
 from tests.support.health import format_status
 
 

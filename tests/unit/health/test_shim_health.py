@@ -3,9 +3,9 @@
 from storage_model.nexus import ITNexus
 from storage_model.protocol.pair_cdb import SHIM_INITIATOR_NAME
 from target.api.health_report import Kind
-from target.cli.commands.serve import load_configuration
 from target.scsi.unit.logical_unit import UnitIdentity
 from tests.support.array_reload import started_array
+from tests.support.configuration import load_configuration
 
 
 async def test_stale_lun_mapping_is_a_finding_for_a_host_but_not_for_a_shim() -> None:

@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 
 from storage_model.errors import UserError
 from storage_model.volume import InStandby, InTransition, MediumFailure
-from target.configuration.config import parse_config
 from target.configuration.options import parse_volume_option
 from target.volumes.network_volume import DoneCallback, NetworkVolume, ServerLost, build_extents
 from target.volumes.system_modules import import_system_module
+from tests.support.configuration import parse_config
 
 
 @given(st.lists(st.tuples(st.integers(0, 70), st.integers(1, 20))))

@@ -13,7 +13,6 @@ import pytest
 from storage_model.errors import UserError
 from storage_model.options.token import JoinToken
 from target.backup.vault.settings import load_settings
-from target.cli.commands.serve import load_configuration
 from target.cli.main import main
 from target.configuration.config import ArrayConfig
 from target.configuration.portals import all_portal_groups
@@ -21,6 +20,7 @@ from target.iscsi.access import NOBODY
 from target.management.setup import witness_access
 from target.management.setup.site_directory import Joins, SiteDirectory
 from target.testing.harness.processes import ROOT, free_port
+from tests.support.configuration import load_configuration
 
 Run = Callable[[str], dict]
 Refused = Callable[[str], str]
