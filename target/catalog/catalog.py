@@ -256,15 +256,19 @@ class Catalog(Stored, frozen=True):
     def without_volume(self, name: str) -> "Catalog":
         """Delete the entry of a volume whose removal is complete. Its hosts keep it at the sites that have kept it."""
         removal = self.volumes[name].removal
-        hosts: dict[str, Host] = {}
         assert removal is not None
         sites = sorted({*removal.kept_at, *self.kept.get(name, ())})
+
+        # One mapping has applied at both sites. The local volumes that remain each need their own.
+        hosts: dict[str, Host] = {}
         for key, host in self.hosts.items():
             mapped = {each for each in host.mappings if each.volume == name}
             kept = {VolumeMapping(site, name) for site in sites if mapped}
             hosts[key] = replace(host, mappings=host.mappings - mapped | kept)
+
         served_at = tuple(site for site in sites if site != removal.hidden_at)
         kept_at = self.kept | ({name: served_at} if served_at else {})
+
         sources = (removal.source,) if removal.source else served_at
         scheduled = self._with_schedules_at(name, sources)._with_schedules_at(removal.group, sources)
         return replace(
@@ -286,10 +290,13 @@ class Catalog(Stored, frozen=True):
         """Forget a local volume of ``site``, so that a later volume with its name does not inherit its hosts."""
         others = tuple(each for each in self.kept.get(name, ()) if each != site)
         catalog = replace(self, kept=_omit(self.kept, name) | ({name: others} if others else {}))
+
         if (entry := self.volumes.get(name)) is None:
             gone = {VolumeMapping(site, name)}
             hosts = {key: replace(host, mappings=host.mappings - gone) for key, host in self.hosts.items()}
             return catalog.with_hosts(hosts)
+
+        # A removal that is still in the catalog must not keep the volume at this site again.
         if entry.removal is None:
             return catalog
         kept_at = tuple(each for each in entry.removal.kept_at if each != site)
@@ -300,9 +307,11 @@ class Catalog(Stored, frozen=True):
         catalog = self
         for name in (name for name, entry in self.volumes.items() if entry.removal is not None):
             catalog = catalog.without_volume(name)
+
         schedules = {name: each for name, each in catalog.schedules.items() if each.site != site}
         backups = {name: each for name, each in catalog.backups.items() if each.site != site}
         catalog = replace(catalog, volumes={}, schedules=schedules, backups=backups)
+
         catalog = catalog.without_local_volumes(site, ())
         return catalog.with_hosts(
             {name: replace(host, near="") for name, host in catalog.hosts.items() if host.near == site}

@@ -56,8 +56,11 @@ def find_conflicts(catalog: Catalog, site: SiteInventory) -> tuple[Conflict, ...
     """Return the rules that ``site`` breaks once it has applied ``catalog``, and the values that merges overrode."""
     own = {each.volume: each for each in site.members}
     ordered = [Member.of(name, entry.settings) for name, entry in catalog.volumes.items() if entry.removal is None]
+
+    # A local volume keeps its name, so a replicated namesake never arrives at this site.
     blocked = [each for each in ordered if _is_namesake(catalog, site, own.get(each.volume))]
     groups = Groups((*site.members, *(each for each in ordered if each not in blocked)))
+
     return (
         *(_report_namesake(site, each) for each in blocked),
         *_check_pair_names(site, ordered),
@@ -122,6 +125,7 @@ def _check_limit(subject: str, excess: int, text: str, alternative: str, choice:
 
 
 def _check_counts(catalog: Catalog, site: SiteInventory, groups: Groups) -> Iterator[Conflict]:
+    """Yield a conflict for each table that has more entries than its limit."""
     for noun, count, limit, command in (
         ("volumes", len(groups.members), MAX_VOLUMES, "volume remove NAME"),
         ("access rules", len(catalog.hosts) + site.written_rule_count, MAX_ACCESS_RULES, "host remove IQN"),
@@ -194,6 +198,7 @@ def _check_pair_names(site: SiteInventory, ordered: Iterable[Member]) -> Iterato
 
 
 def _check_luns(site: SiteInventory, groups: Groups) -> Iterator[Conflict]:
+    """Yield a conflict for each volume whose LUN belongs to another volume or to an exported snapshot."""
     owners: dict[int, Member] = {}
     for member in groups.members.values():
         if (owner := owners.setdefault(member.lun, member)) is not member:
@@ -211,6 +216,7 @@ def _check_luns(site: SiteInventory, groups: Groups) -> Iterator[Conflict]:
 
 
 def _check_group(site: SiteInventory, groups: Groups, group: Group) -> Iterator[Conflict]:
+    """Yield the conflicts of ``group``: an ambiguous name, an exceeded limit, or members with different modes."""
     name = group.name
     if (namesake := groups.find_member(name)) is not None and namesake not in group.members:
         text = f"{name} is the name of a group, and of a volume outside that group at {site.name}"
@@ -221,9 +227,11 @@ def _check_group(site: SiteInventory, groups: Groups, group: Group) -> Iterator[
         yield Conflict(
             InstallationRule.NAME, name, text, "choose another name or --group", tuple(choices), _hold_both(name)
         )
+
     replicated = [each for each in group.members if each.mode is not Mode.LOCAL]
     if replicated:
         yield from _check_group_limits(site, name, replicated)
+
     if {Mode.ACTIVE_PASSIVE, Mode.ACTIVE_ACTIVE} <= group.modes:
         text = f"group {name} cannot have both active/active and active/passive volumes"
         others = tuple(_suggest_leaving(site, each) for each in replicated if each.mode is not replicated[0].mode)
@@ -271,10 +279,13 @@ def _list_kinds(catalog: Catalog) -> tuple[_Kind, _Kind]:
 
 
 def _check_schedules(catalog: Catalog, site: SiteInventory, groups: Groups, kind: _Kind) -> Iterator[Conflict]:
-    leaving = {each for name, entry in catalog.volumes.items() for each in (name, entry.settings.group)}
+    """Yield a conflict for each schedule that selects no volume, or a volume whose group has a schedule too."""
+    replicated_names = {each for name, entry in catalog.volumes.items() for each in (name, entry.settings.group)}
     selected = {name: _select_scheduled(site, groups, name, each) for name, each in kind.schedules.items()}
+
     for name, members in selected.items():
-        if not (members or name in leaving or kind.schedules[name].site == site.peer_serial):
+        may_exist_at_peer = name in replicated_names or kind.schedules[name].site == site.peer_serial
+        if not members and not may_exist_at_peer:
             text = f"{name} has a {kind.name}, but {site.name} has no such volume or group"
             yield Conflict(InstallationRule.SCHEDULE_SUBJECT, name, text, "", (kind.suggest_end(name),))
         elif members and (group := members[0].group) != name and members[0] in selected.get(group, ()):
@@ -298,12 +309,14 @@ def _select_scheduled(site: SiteInventory, groups: Groups, name: str, schedule: 
 
 
 def _check_hosts(catalog: Catalog) -> Iterator[Conflict]:
+    """Yield a conflict for each host whose CHAP accounts are unsafe or incomplete."""
     mutual_secrets = {host.mutual.secret for host in catalog.hosts.values() if host.mutual}
     for name, host in catalog.hosts.items():
         if host.chap and host.chap.secret in mutual_secrets:
             text = f"the CHAP secret of {name} cannot also be a mutual CHAP secret"  # RFC 7143 §9.2.1
             choice = "To replace it, and then configure the host", f"pairvol host set {name} --new-secret"
             yield Conflict(InstallationRule.CHAP, name, text, "give the host another one", (choice,))
+
         if host.mutual and not host.chap:
             choices = (
                 ("To require CHAP, and then configure the host", f"pairvol host set {name} --chap"),
@@ -318,6 +331,11 @@ def _check_hosts(catalog: Catalog) -> Iterator[Conflict]:
 
 
 def _list_overridden(catalog: Catalog, groups: Groups) -> Iterator[Conflict]:
+    """Yield a conflict for each value that a merge has overridden, with the command that accepts the outcome.
+
+    An entry is "schedule/NAME", "backup/NAME", "witness" or the name of a host. A schedule or backup in ``held``
+    deletes nothing until the operator has run that command.
+    """
     for entry, text in catalog.overridden.items():
         kind, _, name = entry.partition("/")
         held: tuple[str, ...] = ()
@@ -333,5 +351,6 @@ def _list_overridden(catalog: Catalog, groups: Groups) -> Iterator[Conflict]:
             command = "witness set TOKEN"
         else:
             command = f"host {'add' if entry in catalog.hosts else 'remove'} {entry}"
+
         choice = "To accept the present settings", f"pairvol {command}"
         yield Conflict(InstallationRule.OVERRIDDEN, f"{kind} of {name}" if name else entry, text, "", (choice,), held)

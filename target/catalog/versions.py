@@ -120,6 +120,8 @@ class CatalogVersion(Stored, frozen=True, dict=True):
         """Return the next version, which has ``catalog``. ``nonce`` must be random, and ``now`` is the Unix time."""
         latest = max((each.number for each in self.history), default=self.horizon)
         change = Change(max(latest + 1, int(now * 1000)), nonce)
+
+        # An unchanged fact keeps its stamp, so that it cannot override a concurrent change at the peer.
         before = self._index_facts()
         facts = {
             path: before[path] if path in before and before[path].value == value else _Fact(change, value)
@@ -133,12 +135,17 @@ class CatalogVersion(Stored, frozen=True, dict=True):
         theirs = other._index_facts()
         facts = {}
         for path in ours.keys() | theirs.keys():
-            both = [(side[path], rival) for side, rival in ((ours, other), (theirs, self)) if path in side]
-            unseen = [fact for fact, rival in both if not rival.includes(fact.stamp)]
-            if _keeps_larger_value(path) and len(unseen) == 2:
+            candidates = [(side[path], rival) for side, rival in ((ours, other), (theirs, self)) if path in side]
+            # If the rival includes the change of a fact, it has kept, replaced or deleted that fact knowingly.
+            unseen = [fact for fact, rival in candidates if not rival.includes(fact.stamp)]
+            is_concurrent = len(unseen) == 2
+            is_deleted = len(candidates) == 1 and not unseen
+
+            if is_concurrent and _keeps_larger_value(path):
                 facts[path] = max(unseen, key=lambda fact: (fact.value, fact.stamp))
-            elif unseen or len(both) == 2:
+            elif not is_deleted:
                 facts[path] = max(unseen or (ours[path], theirs[path]), key=lambda fact: fact.stamp)
+
         return _build_version(facts, self.history | other.history, max(self.horizon, other.horizon))
 
     def describe_overridden(self, other: "CatalogVersion") -> dict[str, str]:
@@ -149,11 +156,14 @@ class CatalogVersion(Stored, frozen=True, dict=True):
         catalog = self.merge(other).catalog
         merged = dict(_list_facts(catalog))
         replicated = {each for name, entry in catalog.volumes.items() for each in (name, entry.settings.group)}
+
         texts: dict[str, list[str]] = {}
         for version, rival in ((self, other), (other, self)):
             for path, fact in version._index_facts().items():
+                # Nothing is lost if the other site already knew the value, or if the merge has kept it.
                 if rival.includes(fact.stamp) or merged.get(path) == fact.value:
                     continue
+
                 kind, name = path[:2]
                 if kind in ("host", "setting"):
                     texts.setdefault(name, []).append(_describe_fact(path, fact.value))
@@ -173,7 +183,8 @@ class CatalogVersion(Stored, frozen=True, dict=True):
         """
 
         def is_kept(*parts: str) -> bool:
-            return not outline.has_deleted(path := " ".join(parts), self.stamps[path])
+            path = " ".join(parts)
+            return not outline.has_deleted(path, self.stamps[path])
 
         hosts = {
             name: replace(host, mappings=frozenset(each for each in host.mappings if is_kept("host", name, *each)))
@@ -247,8 +258,10 @@ def _list_facts(catalog: Catalog) -> Iterator[tuple[_Path, object]]:
         # The size is a fact of its own, so that a growth at one site cannot override a removal at the other.
         yield ("volume", name, "entry"), entry.with_size(0)
         yield ("volume", name, "size"), entry.settings.size_bytes
+
     for kind, table in _TABLES.items():
         yield from (((kind, name), value) for name, value in getattr(catalog, table).items())
+
     for name, schedule in catalog.schedules.items():
         yield (SCHEDULE, name), True
         yield from (((SCHEDULE, name, setting), getattr(schedule, setting)) for setting in _SCHEDULE_SETTINGS)
@@ -256,10 +269,12 @@ def _list_facts(catalog: Catalog) -> Iterator[tuple[_Path, object]]:
     for name, backup in catalog.backups.items():
         yield (BACKUP, name), True
         yield (BACKUP, name, "settings"), backup
+
     for name, sites in catalog.kept.items():
         yield from ((("kept", name, site), True) for site in sites)
     if catalog.witness is not None:
         yield ("setting", "witness"), catalog.witness
+
     for name, token in catalog.tokens.items():
         yield ("token", name), True
         yield _name_secret(name, token), token
@@ -270,7 +285,11 @@ def _list_facts(catalog: Catalog) -> Iterator[tuple[_Path, object]]:
 
 
 def _build_version(facts: dict[_Path, _Fact], history: frozenset[Change], horizon: int) -> CatalogVersion:
-    """Assemble the catalog. An entry that lacks one of its facts was removed during a concurrent change."""
+    """Assemble a version from its ``facts``. This is the inverse of :func:`_list_facts`.
+
+    The first two parts of a path name an entry. An entry that lacks one of its facts was removed during a concurrent
+    change, and is left out. That is why the branches count the facts.
+    """
     catalog = Catalog()
     for (kind, name), paths in groupby(sorted(facts), lambda path: path[:2]):
         values = {path[2:]: facts[path].value for path in paths}
@@ -285,6 +304,7 @@ def _build_version(facts: dict[_Path, _Fact], history: frozenset[Change], horizo
         elif kind == BACKUP and len(values) == 2:
             catalog.backups[name] = values["settings",]
         elif kind == "token" and () in values and len(values) > 1:
+            # Both sites may have replaced the secret. The latest real one wins over a placeholder.
             secrets = (facts[kind, name, *path] for path in values if path)
             catalog.tokens[name] = max(secrets, key=lambda fact: (fact.value.digest != _REPLACED, fact.stamp)).value
         elif kind == "kept":
@@ -294,6 +314,9 @@ def _build_version(facts: dict[_Path, _Fact], history: frozenset[Change], horizo
         elif kind == "host" and () in values and all((setting,) in values for setting in _HOST_SETTINGS):
             mappings = frozenset(VolumeMapping(*path) for path in values if len(path) == 2)
             catalog.hosts[name] = Host(mappings, **{setting: values[setting,] for setting in _HOST_SETTINGS})
-    horizon = max([horizon, *(change.number for change in sorted(history)[:-MAX_HISTORY])])
+
+    # The horizon stands for all changes that no longer fit into the history.
+    dropped = sorted(history)[:-MAX_HISTORY]
+    horizon = max([horizon, *(change.number for change in dropped)])
     stamps = {" ".join(path): facts[path].stamp for path, _ in _list_facts(catalog)}
     return CatalogVersion(catalog, stamps, frozenset(each for each in history if each.number > horizon), horizon)

@@ -34,6 +34,7 @@ def parse_network(text: object, where: str) -> Network:
         network = ip_network(str(text))
     except ValueError:
         raise UserError(f"{where}: {text!r} is not a network (such as 192.0.2.0/24 or 2001:db8::/32)") from None
+
     if isinstance(network, IPv6Network) and network.prefixlen >= 96:
         mapped = network.network_address.ipv4_mapped
         if mapped is None:
@@ -112,6 +113,7 @@ class ChapConfig(Table, frozen=True, kw_only=True):
         return None if user is None or secret is None else AccountConfig(user, secret)
 
     def check(self) -> None:
+        """Raise UserError unless each account has a user and exactly one source for its secret."""
         label = self.origin.label
         for name, user in (("chap", self.chap_user), ("mutual", self.mutual_user)):
             secret = self.find_secret(f"{name}_secret")
@@ -122,6 +124,7 @@ class ChapConfig(Table, frozen=True, kw_only=True):
                 raise UserError(f"{either} must be set")
             if secret is not None and secret.file is not None and secret.variable is not None:
                 raise UserError(f"{either} must be set, not both")
+
         if self.mutual_user is not None and self.chap_user is None:
             raise UserError(
                 f"{label('mutual_user')} requires {self.origin.spell('chap_user')}, because mutual CHAP is an extension"

@@ -212,18 +212,21 @@ class ArrayConfig(ArraySection, frozen=True, kw_only=True):
         return [describe_member(volume, pairs.get(volume.name)) for volume in self.volumes]
 
     def check(self) -> None:
+        """Raise UserError if the sections contradict each other. Each has already checked its own keys."""
         check_unique(self.volumes, "name", "lun", "ldev", "file")
         if not self.volumes and self.state_dir is None:
             raise UserError(
                 f"{self.source}: no [[volumes]]: an array without a state_dir serves at least one volume",
                 fix="add a [[volumes]] section with a name and a size",
             )
+
         self.http.check_is_enabled()
         check_pairs(self.pairs, self.volumes)
         check_luns(self.access, {volume.lun for volume in self.volumes})
         check_portal_groups(self.portal_groups, self.portals)
         if not all_portal_groups(self.portals, self.portal_groups):
             raise UserError(f"{self.origin.label('portals')} = [] must name at least one address")
+
         if self.remote_copy is not None:
             if not self.serial:
                 fix = "set it to the value of peer_serial on the peer"
@@ -234,6 +237,7 @@ class ArrayConfig(ArraySection, frozen=True, kw_only=True):
                 f"{self.source}: pairs need a [remote_copy] section with the address of the peer",
                 fix="pairvol config example site-a prints one",
             )
+
         highest = max((group.tag for group in self.portal_groups), default=0)
         if self.pairs and highest >= SECOND_ARRAY_PORT_OFFSET:
             raise UserError(
@@ -308,6 +312,7 @@ def _expand_credentials(value: Any, directory: str | None, origin: Origin, key: 
         return {name: _expand_credentials(item, directory, origin, prefix + name) for name, item in value.items()}
     if isinstance(value, list):
         return [_expand_credentials(item, directory, origin, key) for item in value]
+
     if not (isinstance(value, str) and key.endswith("_file") and (match := _PREFIX.match(value))):
         return value
     if directory is None:

@@ -48,12 +48,14 @@ def load_access_rules(
     luns = {volume.name: volume.lun for volume in volumes}
     for config in configs:
         _warn_about_rule(config, luns)
+
     rules = tuple(
         AccessRule(config.initiator, config.addresses, _build_lun_mask(config, luns), *_load_accounts(config))
         for config in configs
     )
     chap, mutual = _load_accounts(discovery)
     discovery_rule = AccessRule(chap=chap, mutual=mutual)
+
     _check_secrets_differ((*configs, discovery), (*rules, discovery_rule))
     return _disable_reflection(configs, rules, discovery_rule)
 
@@ -90,7 +92,7 @@ def _check_secrets_differ(configs: Sequence[ChapConfig], rules: Sequence[AccessR
 
     The rules from the catalog are left to :func:`_disable_reflection`, so that they cannot prevent a start.
     """
-    written = [each for each in zip(rules, configs, strict=True) if each[1].chap_secret_value is None]
+    written = [(rule, config) for rule, config in zip(rules, configs, strict=True) if config.chap_secret_value is None]
     initiators = {rule.chap.secret: config.origin for rule, config in written if rule.chap}
     for rule, config in written:
         if rule.mutual is not None and rule.mutual.secret in initiators:
@@ -115,21 +117,28 @@ def _disable_reflection(
 
 
 def load_link_tls(link: RemoteCopyConfig, serial: str) -> LinkTls | None:
-    """Load the link's credentials at the array ``serial``, or return None if it has none. Raises UserError."""
+    """Load the link's credentials at the array ``serial``, or return None if it has none. Raises UserError.
+
+    A site from ``init`` or ``join`` has them in its site record. A hand-written configuration names files.
+    """
     if link.key_pair is not None:
         try:
             return LinkTls.from_pem(link.key_pair, link.trusted, is_pinned=True)
         except (OSError, ValueError) as error:
             problem = f"the link's certificates in the site record are unusable: {error}"
             raise UserError(problem, fix="restore the state directory from a backup") from None
+
     if (config := link.tls) is None:
         return None
+
+    # Each file is first read alone, so that the error can name its key.
     check_private_key(config.private_key_file, link.origin.label("private_key_file"))
     for key, file in (("certificate_file", config.certificate_file), ("ca_file", config.ca_file)):
         try:
             Path(file).read_bytes()
         except OSError as error:
             raise UserError(f"{link.origin.label(key)}: {file}: {error.strerror}", fix=fix_for_file(error)) from None
+
     try:
         tls = LinkTls.from_files(config.certificate_file, config.private_key_file, config.ca_file)
     except (ssl.SSLError, ValueError) as error:
@@ -139,6 +148,7 @@ def load_link_tls(link: RemoteCopyConfig, serial: str) -> LinkTls | None:
             f"{link.origin.label(*config._fields)}: {files}: {reason}",
             fix="name files in PEM format, with the key that belongs to the certificate",
         ) from None
+
     if not names_array(tls.certificate, serial):
         owner = "the peer" if names_array(tls.certificate, link.peer_serial) else "another subject"
         raise UserError(
@@ -166,6 +176,7 @@ def load_witness(config: WitnessConfig, peer_host: str) -> WitnessClient:
         if not is_this_machine(peer_host) and not any(host == "localhost" or is_loopback(host) for host in hosts):
             return NoWitness(_SAME_MACHINE_REASON)
         log.warning("witness: all endpoints are local; unless they are tunnels, %s", _SAME_MACHINE_REASON)
+
     tls, password = load_witness_credentials(config)
     from target.replication.witness.etcd import Etcd  # imported lazily, because aiohttp is slow to import
     from target.replication.witness.member import Credentials
@@ -193,8 +204,10 @@ def _read_witness_certificates(config: WitnessConfig) -> tuple[KeyPair | None, s
 
 
 def _load_tls_context(config: WitnessConfig) -> ssl.SSLContext:
+    """Return the TLS context for connections to the witness. Raises UserError."""
     if config.private_key_file is not None:
         check_private_key(config.private_key_file, config.origin.label("private_key_file"))
+
     try:
         own, trusted = _read_witness_certificates(config)
         if trusted == "":  # the ssl module would trust the system's CAs instead
@@ -268,6 +281,7 @@ def changed_secrets(old: Mapping[str, bytes], new: Mapping[str, bytes]) -> list[
 
 
 def _list_files(config: ArrayConfig) -> Iterator[tuple[str, str]]:
+    """Yield the label and the path of each file with a secret or a certificate that ``config`` names."""
     sections = {
         "remote_copy": config.remote_copy,
         "witness": config.witness,
@@ -277,6 +291,7 @@ def _list_files(config: ArrayConfig) -> Iterator[tuple[str, str]]:
     for name, section in sections.items():
         values = {} if section is None else write_table(section)
         yield from ((f"{name}.{key}", file) for key, file in values.items() if key.endswith("_file"))
+
     for rule in (*config.access, config.discovery):
         for key, account in (("chap_secret_file", rule.chap), ("mutual_secret_file", rule.mutual)):
             if account is not None and account.secret.file is not None:

@@ -96,10 +96,14 @@ def _add_portals(config: ArrayConfig, setup: Setup) -> ArrayConfig:
     group = groups.get(tag, PortalGroupConfig(tag=tag))
     for table in (config, group):
         _refuse_keys(table, "portals", fix="pairvol site set --portal")
+
+    # Behind NAT, the site listens on a local address, and discovery must report the public one.
     portals = tuple(dict.fromkeys(map(setup.localize, setup.portals)))
     if portals != setup.portals:
         _refuse_keys(group, "advertise", fix="pairvol site set --portal")
         groups[tag] = group = replace(group, advertise=tuple(map(str, setup.portals)))
+
+    # The addresses of the default group are a key of [array], and those of any other are in its own section.
     if tag != DEFAULT_GROUP_TAG:
         groups[tag] = replace(group, portals=portals)
     return replace(config, portals=portals if tag == DEFAULT_GROUP_TAG else (), portal_groups=tuple(groups.values()))
@@ -129,6 +133,7 @@ def _add_web_ui(config: ArrayConfig, record: SiteRecord) -> ArrayConfig:
 
 
 def _add_volumes(config: ArrayConfig, record: SiteRecord) -> ArrayConfig:
+    """Return ``config`` with the volumes and pairs of the site record. Raises UserError if the file has one too."""
     named = [(each, each.name) for each in config.volumes] + [(each, each.volume) for each in config.pairs]
     for table, name in named:
         if name in record.volumes:
@@ -138,10 +143,11 @@ def _add_volumes(config: ArrayConfig, record: SiteRecord) -> ArrayConfig:
             )
     for name, volume in record.volumes.items():
         _check_volume(name, volume.settings)
+
     volumes = [derive_volume(name, each) for name, each in record.volumes.items()]
     pairs = [_derive_pair(name, each) for name, each in record.volumes.items() if each.origin is not None]
-    for each in volumes:
-        each.check()
+    for derived in volumes:
+        derived.check()
     return replace(config, volumes=(*config.volumes, *volumes), pairs=(*config.pairs, *pairs))
 
 

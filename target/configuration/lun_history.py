@@ -40,24 +40,40 @@ def assign_numbers(entries: Any, history: LunHistory) -> Any:
     """
     if not (history and isinstance(entries, list) and all(isinstance(entry, dict) for entry in entries)):
         return entries
+
+    # A volume is known by its name or, if it was renamed, by its file.
     names = {str(entry.get("name")) for entry in entries}
     by_name = {record.name: record for record in history}
     renamed = {record.file: record for record in history if record.file and record.name not in names}
     known = [by_name.get(str(entry.get("name"))) or renamed.get(str(entry.get("file"))) for entry in entries]
+
     numbered = [dict(entry) for entry in entries]
-    for key, lowest in (("lun", 0), ("ldev", 1)):
-        used = {entry[key] for entry in numbered if isinstance(entry.get(key), int)}
-        for is_removed in (False, True):  # a volume that returns must not displace one that has stayed
-            for entry, record in zip(numbered, known, strict=True):
-                if record and record.is_removed is is_removed and key not in entry and getattr(record, key) not in used:
-                    entry[key] = getattr(record, key)
-                    used.add(entry[key])
-        used |= {getattr(record, key) for record in history}
-        for position, entry in enumerate(numbered):
-            if key not in entry:
-                entry[key] = first_free(used, lowest + position, lowest)
-                used.add(entry[key])
+    _fill_in("lun", 0, numbered, known, history)
+    _fill_in("ldev", 1, numbered, known, history)
     return numbered
+
+
+def _fill_in(
+    key: str, lowest: int, entries: list[dict[str, Any]], records: list[LunRecord | None], history: LunHistory
+) -> None:
+    """Set the number ``key`` in the ``entries`` that lack it. ``records`` has the history of each entry, if any."""
+    used = {entry[key] for entry in entries if isinstance(entry.get(key), int)}
+
+    # Known volumes get their numbers back. One that returns must not displace one that has stayed, so it comes last.
+    for is_removed in (False, True):
+        for entry, record in zip(entries, records, strict=True):
+            if key in entry or record is None or record.is_removed is not is_removed:
+                continue
+            if (number := getattr(record, key)) not in used:
+                entry[key] = number
+                used.add(number)
+
+    # New volumes also avoid the numbers of removed ones, which hosts may have cached.
+    used |= {getattr(record, key) for record in history}
+    for position, entry in enumerate(entries):
+        if key not in entry:
+            entry[key] = first_free(used, lowest + position, lowest)
+            used.add(entry[key])
 
 
 def update_history(history: LunHistory, volumes: Iterable[VolumeConfig]) -> LunHistory:

@@ -49,9 +49,11 @@ def apply_options(config: ArrayConfig, options: Mapping[str, Any]) -> ArrayConfi
     ``options`` has the parsed arguments by their argparse names, with None for an option that was not given.
     """
     config = _override_portals(config, options)
+
     access = tuple(parse_access_option(text, number) for number, text in enumerate(options["access"] or ()))
     check_luns(access, {volume.lun for volume in config.volumes})
     config = replace(config, access=config.access + access, trace=tuple(options["trace"] or ()))
+
     if options["discovery"] is not None:
         config = replace(config, discovery=_parse_settings(ChapConfig, options["discovery"], "--discovery"))
     if options["login"]:
@@ -60,6 +62,7 @@ def apply_options(config: ArrayConfig, options: Mapping[str, Any]) -> ArrayConfi
         config = replace(config, http=_override(config.http, values, Origin(option_names=_HTTP_OPTIONS)))
     if values := _collect(options, _EVENTS_OPTIONS):
         config = replace(config, events=_override(config.events, values, Origin(option_names=_EVENTS_OPTIONS)))
+
     values = {key: value for key, value in _collect(options, _ARRAY_OPTIONS).items() if value}
     return replace(config, **read_keys(list_keys(ArraySection), values, Origin(option_names=_ARRAY_OPTIONS)))
 
@@ -116,24 +119,29 @@ def parse_access_option(text: str, number: int = 0) -> AccessConfig:
 
 def _parse_settings(table: type[_Table], text: str, where: str) -> _Table:
     """Parse ``NAME=VALUE,FLAG,…``. Raises UserError, which does not echo ``text``, because it may contain a secret."""
-    settings = dict(sorted(list_settings(table).items(), key=lambda item: (str, list, bool).index(item[1].kind)))
+    kinds = (str, list, bool)  # the order in which an error lists the settings
+    settings = dict(sorted(list_settings(table).items(), key=lambda item: kinds.index(item[1].kind)))
+
     values = Document()
     for item in text.split(","):
         name, _, value = item.partition("=")
         if (key := settings.get(name)) is None:
             known = ", ".join(describe_setting(*setting) for setting in settings.items())
             raise UserError(f"{where}: {name!r} is not one of {known}{did_you_mean(name, settings)}")
-        if bool(value) == (key.kind is bool):
+        needs_value = key.kind is not bool
+        if bool(value) != needs_value:
             raise UserError(
                 f"{where}: {name} {'takes no value' if value else f'needs a value ({name}=…)'}",
                 fix=f"write {name}{'' if value else '=VALUE'}",
             )
+
         if key.kind is list:
             values.setdefault(key.name, []).append(value)
         elif key.name in values:
             raise UserError(f"{where}: {name} is given twice", fix="omit one of them")
         else:
             values[key.name] = value or True
+
     return read_table(table, values, Origin(where, option_names={key.name: name for name, key in settings.items()}))
 
 
@@ -145,17 +153,21 @@ def parse_volume_option(text: str, position: int) -> VolumeConfig:
     """
     where = f"--volume {text}"
     values = _split_volume_option(text, where)
+
+    # These two flags stand for one key of the file.
     if "thin" in values and "full" in values:
         raise UserError(f"{where}: a volume is thin or full, not both", fix="omit one of them")
     for provisioning in ("thin", "full"):
         if values.pop(provisioning, False):
             values["provisioning"] = provisioning
+
     if "memory" in values and "file" in values:
         raise UserError(f"{where}: a volume is in memory or in a file, not both", fix="omit one of them")
     if values.keys().isdisjoint(("size", "file", "rbd", "nbd")):
         raise UserError(
             f"{where}: the size is missing", fix="give it first (such as 1GiB), or name an existing file=PATH"
         )
+
     labels = dict.fromkeys(("name", "size", "block", "physical", "rbd", "nbd"), where)  # their errors say enough
     origin = Origin(where, option_names={"max_transfer": "max-transfer"}, labels=labels)
     return read_table(VolumeConfig, {"name": f"volume{position}"} | values, origin, position)
@@ -173,14 +185,19 @@ def _split_volume_option(text: str, where: str) -> Document:
     settings = list_volume_settings()
     items = text.split(",")
     values = Document()
-    if (first := settings.get(items[0].partition("=")[0])) is None or first.kind is bool:
+    first = settings.get(items[0].partition("=")[0])
+    if first is None or first.kind is bool:
         values["size"] = items.pop(0)
+
     for item in items:
         name, _, value = item.partition("=")
-        if (key := settings.get(name)) is None or bool(value) == (key.kind is bool):
+        key = settings.get(name)
+        needs_value = key is not None and key.kind is not bool
+        if key is None or bool(value) != needs_value:
             known = ", ".join(describe_setting(*setting) for setting in settings.items())
             meant = "emulate" if name.endswith("profile") else name  # the closest spelling would be "file"
             raise UserError(f"{where}: {item!r} is not one of {known}{'' if key else did_you_mean(meant, settings)}")
+
         if key.name in values:
             raise UserError(f"{where}: {name} is given twice", fix="omit one of them")
         values[key.name] = _convert_number(key, value) if value else True
@@ -193,13 +210,17 @@ def _override_portals(config: ArrayConfig, options: Mapping[str, Any]) -> ArrayC
     has_too_many = any(
         len(values["portals"]) > MAX_PORTALS for tag, values in named.items() if tag != DEFAULT_GROUP_TAG
     )
+
+    # With --volume there is no file, so the portal in ``config`` is only the default, which any --portal ends.
     portals = () if options["volume"] and named else config.portals
     portals = named.pop(DEFAULT_GROUP_TAG, {"portals": portals})["portals"]
+
     groups = {group.tag: group for group in config.portal_groups}
     for tag, values in named.items():
         groups[tag] = replace(groups.get(tag, PortalGroupConfig(tag=tag)), **values)
     if has_too_many or len(groups) > MAX_PORTAL_GROUPS:
         raise UserError(f"--portal: at most {MAX_PORTAL_GROUPS} groups of {MAX_PORTALS} portals are possible")
+
     tags = {group.tag for group in all_portal_groups(portals, groups.values())}
     for text in options["advertise"] or ():
         if (tag := _split_tag(text, "--advertise")[1]) not in tags:

@@ -101,11 +101,13 @@ def _describe_missing_pair(source: str, name: str, stored: StoredPair) -> UserEr
 
 
 def _find_conflict(config: ArrayConfig, pair_number: int, volume_number: int, stored: StoredPair) -> UserError | None:
+    """Return an error for the first key that differs from the value with which the pair was created, if any."""
     pair = config.pairs[pair_number]
     volume = config.volumes[volume_number]
     original = stored.parameters
     size_bytes = min(volume.size_bytes or original.size_bytes, original.size_bytes)  # a volume may grow
     current = configured_parameters(config, pair, volume, original.volume, size_bytes)
+
     for key, field in PAIR_KEYS.items():
         value = getattr(current, field)
         expected = getattr(original, field)
@@ -115,9 +117,7 @@ def _find_conflict(config: ArrayConfig, pair_number: int, volume_number: int, st
                 f"{config.source}: {location} = {_format_toml(value)}, but pair {pair.name} ({stored.state.name}) was"
                 f" created with {_format_toml(expected)}",
                 fix=f"restore that value. To change it, run pairvol cci pairsplit -S -d {pair.name} first,"
-                " and create the pair"
-                " again"
-                " afterwards",
+                " and create the pair again afterwards",
             )
     return None
 
@@ -143,12 +143,14 @@ def check_backing_store(
     where = f"{volume.origin.label('file')} = {_format_toml(volume.file)}"
     if volume.remote_url is not None:
         where = f"{config.source}: {volume.remote_url}"
+
     stored = stored_pairs.get(name)
     if stored is not None and size_bytes < stored.parameters.size_bytes:
         raise UserError(
             f"{where} has {size_bytes} bytes, but pair {name} was created with {stored.parameters.size_bytes}",
             fix=f"restore the complete original file, or run {format_move(config, volume.name)}",
         )
+
     for other_name, other in stored_pairs.items():
         if volume_id and other.parameters.volume == volume_id and other_name != name:
             raise UserError(
@@ -169,6 +171,7 @@ def check_sizes(config: ArrayConfig, sizes: Mapping[str, int]) -> None:
                     f" {MAX_PAIRED_BYTES}",
                     fix="give a smaller size",
                 )
+
         size = sum(sizes[volume] for volume in volumes)
         if size > MAX_PAIRED_BYTES:
             raise UserError(

@@ -120,6 +120,7 @@ def check_pairs(pairs: Sequence[PairConfig], volumes: Sequence[VolumeConfig]) ->
     by_name = {volume.name: volume for volume in volumes}
     paired: set[str] = set()
     groups: dict[str, list[PairConfig]] = defaultdict(list)
+
     for pair in pairs:
         where = f"{pair.origin.label('volume')} = {pair.volume!r}"
         if pair.volume not in by_name:
@@ -127,11 +128,13 @@ def check_pairs(pairs: Sequence[PairConfig], volumes: Sequence[VolumeConfig]) ->
         if pair.volume in paired:
             raise UserError(f"{where} is in two pairs", fix="remove one of them")
         paired.add(pair.volume)
+
         if obstacle := by_name[pair.volume].pairing_obstacle:
             raise UserError(f"{where} {obstacle}", fix="remove that setting from the volume, or remove the pair")
         if by_name[pair.volume].group is not None:
             problem = f"{by_name[pair.volume].origin.label('group')} is set, but the volume has a pair"
             raise UserError(problem, fix="move the key to its [[pairs]] section")
+
         members = groups[pair.group]
         members.append(pair)
         if pair.is_active_active is not members[0].is_active_active:

@@ -82,10 +82,13 @@ def all_portal_groups(portals: Sequence[Address], groups: Iterable[PortalGroupCo
 def check_portal_groups(groups: Sequence[PortalGroupConfig], portals: Sequence[Address]) -> None:
     """Raise UserError if groups share a tag or an address, or one redirects to itself. ``portals`` are group 1's."""
     check_unique(groups, "tag")
+
+    # Port 0 selects a free port, so such an address may be repeated.
     tag_by_address = {address: DEFAULT_GROUP_TAG for address in portals if address.port}
     for group in groups:
         if group.tag != DEFAULT_GROUP_TAG and not 1 <= len(group.portals) <= MAX_PORTALS:
             raise UserError(f"{group.origin.label('portals')} must name 1 to {MAX_PORTALS} addresses")
+
         for address in group.portals:
             if address in tag_by_address:
                 where = group.origin.label("portals")
@@ -95,6 +98,7 @@ def check_portal_groups(groups: Sequence[PortalGroupConfig], portals: Sequence[A
                 )
             if address.port:
                 tag_by_address[address] = group.tag
+
         group_portals = portals if group.tag == DEFAULT_GROUP_TAG else group.portals
         if group.redirect in (*map(format_address, group_portals), *group.advertise):
             raise UserError(

@@ -37,12 +37,15 @@ def volume_changes(old: ArrayConfig, new: ArrayConfig) -> VolumeChanges:
     before = {volume.name: volume for volume in old.volumes}
     after = {volume.name: volume for volume in new.volumes}
     removed = tuple(volume for volume in old.volumes if volume.name not in after)
+
     _check_array_unchanged(old, new)
     for volume in new.volumes:
         if volume.name in before:
             _check_volume_unchanged(before[volume.name], volume, new.source)
             if old.is_shared_image(before[volume.name]) != new.is_shared_image(volume):
                 raise _not_reloadable_error(new.source, f"pair membership of {volume.remote_url}")
+
+    # A reload opens the added volumes before it closes the removed ones.
     freed = {volume.file: volume.name for volume in removed if volume.file is not None}
     added = tuple(volume for volume in new.volumes if volume.name not in before)
     for volume in added:
@@ -51,6 +54,7 @@ def volume_changes(old: ArrayConfig, new: ArrayConfig) -> VolumeChanges:
                 f"{new.source}: volume {volume.name} has the file of {freed[volume.file]}, which is still served",
                 fix="remove the old volume in one reload and add the new one in a second",
             )
+
     return VolumeChanges(tuple(volume for volume in new.volumes if volume.name in before), added, removed)
 
 
@@ -102,14 +106,17 @@ def changed_copy_rates(old: ArrayConfig, new: ArrayConfig) -> dict[str, int | No
 
 
 def _check_array_unchanged(old: ArrayConfig, new: ArrayConfig) -> None:
+    """Raise UserError for a change outside the volumes that a reload cannot apply."""
     for key in list_fixed_changes(old, new):
         raise _not_reloadable_error(new.source, _LABEL_BY_SECTION.get(key.name, f"array.{key.name}"))
+
     if old.pairs and new.remote_copy is None:
         raise UserError(
             f"{new.source}: [remote_copy] cannot be removed with its pairs", fix="first remove the pairs and reload"
         )
     if old.remote_copy and new.remote_copy and new.remote_copy.peer_serial != old.remote_copy.peer_serial:
         raise _not_reloadable_error(new.source, "remote_copy.peer_serial")
+
     before, after = ({group.tag for group in _portal_groups(config)} for config in (old, new))
     for tag in sorted(before ^ after):
         raise UserError(
@@ -157,6 +164,7 @@ def check_new_size(config: VolumeConfig, size_bytes: int, file_bytes: int, sourc
     wanted = file_bytes if config.size_bytes is None else config.size_bytes
     if config.rbd is not None:  # an image is served in full, also after rbd resize
         wanted = max(wanted, file_bytes)
+
     where = f"{source}: volume {config.name}"
     if wanted == size_bytes and file_bytes == size_bytes:
         return size_bytes
@@ -174,15 +182,19 @@ def describe_changes(old: ArrayConfig, new: ArrayConfig) -> list[str]:
     """Return one line for each added or removed section and each changed key, such as ``volume db: added``."""
     before = dict(_label_tables(_make_document(_omit_unchanged(old, new))))
     after = dict(_label_tables(_make_document(_omit_unchanged(new, old))))
+
     lines = [f"{label}: removed" for label in before if label not in after]
     for label, table in after.items():
         if label not in before:
             lines.append(f"{label}: added")
             continue
         for key in before[label] | table:
-            values = [json.dumps(each[key]) if key in each else "unset" for each in (before[label], table)]
-            if values[0] != values[1]:
-                lines.append(f"{label}: {key}: {values[0]} -> {values[1]}")
+            old_text = json.dumps(before[label][key]) if key in before[label] else "unset"
+            new_text = json.dumps(table[key]) if key in table else "unset"
+            if old_text != new_text:
+                lines.append(f"{label}: {key}: {old_text} -> {new_text}")
+
+    # Neither of these changes shows in a key.
     if is_closed(new) and not is_closed(old):
         lines.append("access rules: none is left, so no initiator can log in")
     if not lines and old.access != new.access:

@@ -200,6 +200,7 @@ def read_keys(keys: Mapping[str, Key], values: Document, origin: Origin) -> dict
             raise UserError(f"{origin.label(name)} is not a known key", fix=fix)
         if name not in keys:
             raise UserError(f"{origin.label(name)} is not a known key{suggest_name(name, keys)}")
+
     converted = {}
     for name, key in keys.items():
         if name in values:
@@ -213,12 +214,14 @@ def read_keys(keys: Mapping[str, Key], values: Document, origin: Origin) -> dict
 
 
 def _read_value(key: Key, value: Any, origin: Origin) -> Any:
+    """Return the value of a field for the TOML ``value`` of ``key``. Raises UserError."""
     label = origin.label(key.name)
     converted = key.find(Converted)
     if key.kind is list and isinstance(value, dict):  # a common TOML mistake
         raise UserError(f"{origin.label(f'[{key.name}]')} must be written with two brackets, [[{key.name}]]")
     if not (origin.is_option and converted):  # an option's value is text, which the key's own parser describes best
         _check_value(key, value, label, origin)
+
     if key.section is not None:
         return _read_section(key, value, origin)
     if RELATIVE_PATH in key.markers and not origin.is_option:

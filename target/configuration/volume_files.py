@@ -44,6 +44,7 @@ def check_not_misplaced(config: ArrayConfig, volume: VolumeConfig) -> None:
     base = base_directory(config)
     if volume.is_managed or volume.file is None or config.state_dir is None or os.path.exists(base / volume.file):
         return
+
     used = {os.path.basename(each.file) for each in config.volumes if each.file is not None}
     for candidate in _candidate_paths(config, volume.file, used):
         if os.path.isfile(candidate):

@@ -257,35 +257,40 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
         return {"lun": position, "ldev": position + 1}
 
     def check(self) -> None:
+        """Raise UserError if the block lengths, the size, the transfer limit or the store contradict each other."""
         label = self.origin.label
         block = self.block_length
         physical = self.physical_block_length
         # READ CAPACITY(16) reports the physical block length as an exponent (SBC-3 5.16.2).
-        if physical is not None and (physical & (physical - 1) or not block <= physical <= MAX_PHYSICAL_BLOCK_BYTES):
+        if physical is not None and (physical.bit_count() != 1 or not block <= physical <= MAX_PHYSICAL_BLOCK_BYTES):
             raise UserError(
                 f"{label('physical')}: a physical block of {physical} bytes is not possible",
                 fix=f"give a power of two from {block} to {MAX_PHYSICAL_BLOCK_BYTES}",
             )
+
         if self.memory and self.file is not None:
             raise UserError(f"{label('memory')} = true, but file = {self.file!r}", fix="set only one of them")
         if self.size_bytes is None and self.file is None and self.remote_url is None:
             raise UserError(f"{label('size')} is missing", fix="it is required unless file, rbd or nbd is set")
         if self.size_bytes is not None:
             check_whole_blocks(self.size_bytes, block, label("size"))
-        if (limit := self.max_transfer_bytes) is not None and (
-            limit % block or not 0 < limit <= MAXIMUM_TRANSFER_BYTES
-        ):
+
+        limit = self.max_transfer_bytes
+        if limit is not None and (limit % block or not 0 < limit <= MAXIMUM_TRANSFER_BYTES):
             raise UserError(
                 f"{label('max_transfer')}: a limit of {limit} bytes is not possible",
                 fix=f"give a multiple of {block}, up to {format_exact_size(MAXIMUM_TRANSFER_BYTES)}",
             )
+
         self._check_remote_store(label("rbd" if self.nbd is None else "nbd"))
 
     def _check_remote_store(self, where: str) -> None:
+        """Raise UserError if an RBD or NBD store is malformed, or has a setting that only a local store supports."""
         if self.rbd is None and (self.ceph_conf or self.ceph_user):
             raise UserError(f"{where}: the Ceph configuration file and user require rbd=POOL/IMAGE")
         if self.remote_url is None:
             return
+
         if self.file or self.memory or (self.rbd and self.nbd):
             raise UserError(f"{where}: set only one of file, memory, rbd and nbd")
         if self.rbd is not None and not _IMAGE.fullmatch(self.rbd):
@@ -294,6 +299,7 @@ class VolumeConfig(Table, frozen=True, kw_only=True):
             raise UserError(
                 f"{where}: nbd must be a URI such as nbd://HOST/NAME or nbd+unix://?socket=PATH, not {self.nbd!r}"
             )
+
         if self.size_bytes is not None and not self.is_managed:
             raise UserError(f"{where}: the server determines the size of an RBD or NBD volume", fix="omit the size")
         if self.encrypted:

@@ -34,6 +34,7 @@ def parse_endpoint(value: object, where: str) -> WitnessEndpoint:
             f"{where}: a witness token is not a URL",
             fix="omit [witness], and run pairvol witness set TOKEN once the arrays are connected with TLS",
         )
+
     try:
         url = urlsplit(text)
         port = url.port or DEFAULT_PORT
@@ -80,16 +81,18 @@ class WitnessConfig(Table, frozen=True, kw_only=True):
         return self.find_secret("password")
 
     def check(self) -> None:
+        """Raise UserError if the endpoints, the TLS files or the account are incomplete."""
         label = self.origin.label
         spell = self.origin.spell
         if not 0 < len(self.endpoints) <= MAX_ENDPOINTS:
             raise UserError(f"{label('endpoints')} must name 1 to {MAX_ENDPOINTS} members of an etcd cluster")
+
         if (self.certificate_file is None) != (self.private_key_file is None):
             raise UserError(f"{label('certificate_file')} and {spell('private_key_file')} must be set together")
-        if (self.ca_file or self.certificate_file or self.trusted or self.key_pair) and not all(
-            endpoint.tls for endpoint in self.endpoints
-        ):
+        has_tls_settings = self.ca_file or self.certificate_file or self.trusted or self.key_pair
+        if has_tls_settings and not all(endpoint.tls for endpoint in self.endpoints):
             raise UserError(f"{label('endpoints')} must be https:// URLs if TLS files are set")
+
         if self.password_file is not None and self.password_env is not None:
             raise UserError(f"{label('password_file')} or password_env may be set, but not both")
         if bool(self.user) != (self.password is not None):
