@@ -125,16 +125,19 @@ async def add_volume(context: Context, request: VolumeAddRequest) -> VolumeResul
     settings = parse_settings(context, request, wanted)
     if settings.mode is Mode.LOCAL:
         return await _add_local(context, request, wanted, settings)
+
     async with changing_catalog(context, needs_peer=True) as change:
         with suppress(UserError):  # this command cancels a removal that is stuck, or reports it
             await change.wait_for_removal(name)
         settings = parse_settings(context, request, wanted)  # again, because the group may have changed meanwhile
+
         before = await inspect_sites(change.sites, name)
         _check_same_options(context, request)
         settings = replace(settings, size_bytes=await _find_size(context, request, wanted, before))
         for site, file in zip(before, (request.file, None), strict=True):
             _check_existing(site, request, settings, file)
             _check_wwid_unused(site, request)
+
         if addition := await plan_addition(change, before, name, settings, request):
             await context.present(addition.plan)
             await replicate(change, name, addition)
@@ -142,6 +145,8 @@ async def add_volume(context: Context, request: VolumeAddRequest) -> VolumeResul
             await context.present(Plan())
             await _resume(change, name)
         after = await inspect_sites(change.sites, name)
+
+    # The initial copy can take hours, so the command waits for it without the lock.
     result = warn_of_manual_failover(describe_result(name, before, after), request.fence)
     return await wait_until_protected(context, result)
 
@@ -154,20 +159,19 @@ def parse_volume(context: Context, request: VolumeAddRequest) -> VolumeConfig:
         values["provisioning"] = "full"
     if request.size is not None:
         values["size"] = str(parse_volume_size(request.size, "size", "--{key} {value}"))
+
     stores = [_OPTION_NAMES[key] for key in ("file", "nbd", "rbd") if key in keys]
     paths = [path for path in (request.file, request.ceph_conf) if path is not None]
     if stores or paths:
         context.require_local(stores[0] if stores else "--ceph-conf")
-    for is_invalid, message in (
-        (stores[1:], f"{' and '.join(stores)} are different backing stores; give only one"),
-        (not all(map(os.path.isabs, paths)), "--file and --ceph-conf must be absolute paths"),
-        (
-            request.write_protected and not stores,
-            "--write-protected requires --file, --nbd or --rbd; add one, such as --file /srv/disk.img",
-        ),
-    ):
-        if is_invalid:
-            raise UserError(message, fix="")
+    if len(stores) > 1:
+        raise UserError(f"{' and '.join(stores)} are different backing stores; give only one", fix="")
+    if not all(map(os.path.isabs, paths)):
+        raise UserError("--file and --ceph-conf must be absolute paths", fix="")
+    if request.write_protected and not stores:
+        problem = "--write-protected requires --file, --nbd or --rbd; add one, such as --file /srv/disk.img"
+        raise UserError(problem, fix="")
+
     if not stores:
         values["file"] = f"{request.name}.img"
     return read_table(VolumeConfig, values, Origin(option_names=_OPTION_NAMES))
@@ -185,21 +189,22 @@ def parse_settings(context: Context, request: VolumeAddRequest, wanted: VolumeCo
     """Return the settings for both sites, with 0 for a LUN or a size that is not given. Raises UserError."""
     mode = request.mode
     lun = request.lun
-    for is_invalid, message in (
-        (
-            request.quorum and context.array.peer is None,
+    identity = _parse_identity(request)
+    if request.quorum and context.array.peer is None:
+        raise UserError(
             "--quorum requires two sites; add the second with the pairvol join command that pairvol site token prints,"
             " or omit the option",
-        ),
-        (lun is not None and not 0 <= lun <= MAX_LUN, f"--lun {lun} must be 0 to {MAX_LUN}"),
-        (
-            _parse_identity(request) is not None and request.file is None,
+            fix="",
+        )
+    if lun is not None and not 0 <= lun <= MAX_LUN:
+        raise UserError(f"--lun {lun} must be 0 to {MAX_LUN}", fix="")
+    if identity is not None and request.file is None:
+        raise UserError(
             f"{_name_identity(request)} requires --file, which has the disk's data; add it, such as"
             " --file /srv/disk.img",
-        ),
-    ):
-        if is_invalid:
-            raise UserError(message, fix="")
+            fix="",
+        )
+
     if request.quorum and wanted.pairing_obstacle:
         problem = f"volume {request.name} cannot be a quorum disk: it {wanted.pairing_obstacle}"
         raise UserError(problem, fix="omit that option, or --quorum")
@@ -208,6 +213,8 @@ def parse_settings(context: Context, request: VolumeAddRequest, wanted: VolumeCo
         if wanted.write_protected:
             raise UserError(problem, fix="in place of --write-protected, give its hosts pairvol host add --read-only")
         raise UserError(problem, fix="replicate a volume without that setting, or keep this one with --local")
+
+    # The fence depends on the mode and the group, and the read mode on the fence.
     group = _choose_group(context, request)
     settings = describe_settings(wanted, None, wanted.size_bytes or 0)
     settings = replace(settings, lun=lun or 0, mode=mode, group=group, tuning=_choose_tuning(context, request))
@@ -258,11 +265,13 @@ async def _find_size(
     """
     if wanted.size_bytes is not None:
         return wanted.size_bytes
+
     if sites[0].facts.volume is None and (request.file or wanted.remote_url):
         is_needed = request.nbd is None or request.mode is not Mode.LOCAL
         return await measure_backend(wanted, context.array.config) if is_needed else 0
     for _, volume in list_replicas(sites):
         return volume.settings.size_bytes
+
     fix = f"give it after the name, such as {_EXAMPLE_SIZE}, or name an existing store with --file, --nbd or --rbd"
     raise UserError(f"the size of volume {request.name} is missing", fix=fix)
 
@@ -294,16 +303,19 @@ def _check_existing(site: InspectedSite, request: VolumeAddRequest, settings: Vo
         raise UserError(f"{where}, but is offline", fix="see pairvol health")
     if volume.pending is Pending.RESTORE:
         raise UserError(f"{where}, and is being restored", fix="see pairvol job list")
-    found = asdict(summarize_volume(name, volume)) | {"file": volume.location}
+
+    # The summaries are compared by key. A wanted value of None accepts any existing one.
+    existing = asdict(summarize_volume(name, volume)) | {"file": volume.location}
     wanted = asdict(summarize_volume(name, replace(volume, settings=settings))) | {"file": file}
     identity = _parse_identity(request) if volume.has_pair or (file and volume.pending is None) else None
     wanted["wwid"] = identity and identity.linux_wwid
     wanted["reads"] = request.reads
-    found["tuning"] = f"({volume.settings.tuning.describe() or DEFAULT})"
+    existing["tuning"] = f"({volume.settings.tuning.describe() or DEFAULT})"
     wanted["tuning"] = f"({settings.tuning.describe() or DEFAULT})" if request.tuning else None
     wanted["lun"] = request.lun if volume.has_pair or settings.mode is Mode.LOCAL else None
+
     is_replicated_now = not volume.has_pair and settings.mode is not Mode.LOCAL
-    for key, value in found.items():
+    for key, value in existing.items():
         if wanted[key] in (None, value) or (key in _SETTABLE_KEYS and is_replicated_now):
             continue
         fix = "repeat the original options"
@@ -358,14 +370,19 @@ async def _examine_file(path: Path, settings: VolumeSettings) -> _NewStore:
 async def _choose_own_store(
     context: Context, request: VolumeAddRequest, settings: VolumeSettings
 ) -> tuple[_NewStore, Store]:
-    """Return the store of a new volume at this site, as the plan and as the record need it. Raises UserError."""
+    """Return the store of a new volume at this site, as the plan and as the record need it. Raises UserError.
+
+    It is the file of ``--file``, or the site's default store, or the server's store of ``--nbd`` or ``--rbd``.
+    """
     volume = open_volume(context, request.name)
     if request.file is not None:
         path = await volume.choose_file(settings, request.file, is_read_only=request.write_protected)
         return await _examine_file(path, settings), Store(file=str(path))
+
     if request.nbd is None and request.rbd is None:
         store = await volume.choose_store(settings)
         return _NewStore(store.location, Content.EMPTY, allocated_bytes=0), store
+
     store = Store(**{key: getattr(request, key) for key in _STORE_KEYS})
     for other in context.reloader.config.volumes:
         if (other.remote_url, other.ceph_conf) == (store.location, store.ceph_conf):
@@ -445,11 +462,14 @@ async def _add_local(
     async with context.this_site():
         (here,) = await inspect_sites([context], volume.name)
         others = await inspect_peer(context, volume.name)
+
         _check_same_options(context, request)
         settings = replace(settings, size_bytes=await _find_size(context, request, wanted, [here]))
         _check_existing(here, request, settings, request.file)
         for site in (here, *others):
             _check_wwid_unused(site, request)
+
+        # If the volume exists, the command is a repetition, and only completes what an interruption has left.
         if here.facts.volume is not None:
             _check_not_half_removed(here, here.facts.volume, volume.name)  # it may be half erased
             is_hidden = here.facts.volume.pending is not None
@@ -458,15 +478,19 @@ async def _add_local(
             change = CatalogChange(context, None)
             check_not_in_catalog(change, volume.name)
             settings = replace(settings, lun=_choose_unpaired_lun(context, [here, *others], volume.name, request.lun))
+
             membership = plan_membership(context, [here], volume.name, settings)
             new, store = await _choose_own_store(context, request, settings)
             exposure = plan_inherited_hosts(change, volume.name, [here], here)
             space = await _plan_filling(here, new.path, settings, 0)
             await context.present(_plan_store(here, new, settings) + space + exposure + membership)
+
             with context.job.protected():
                 await volume.create(
                     settings, store, is_hidden=identity is not None, is_read_only=request.write_protected
                 )
+
+        # A migrated disk stays hidden until it has its identity, so that hosts never see another WWID.
         with context.job.protected():
             await _import_identity(context, volume.name, identity)
             await volume.set_pending(None)
@@ -506,16 +530,20 @@ async def plan_addition(
     replicas = list_replicas(sites)
     if _is_paired(change, name, replicas):
         return None
+
     physical = next((volume.settings.physical for _, volume in replicas), settings.physical)
     requested_lun = None if request is None else request.lun
     settings = replace(settings, lun=_choose_lun(change, sites, name, requested_lun), physical=physical)
     plan = plan_membership(context, sites, name, settings)
+
     stores: dict[str, _NewStore] = {}
     with_data: list[InspectedSite] = []
     unchecked: list[InspectedSite] = []
     replaced = _find_replaced(replicas)
     dead_hosts = list_dead_hosts(sites, name, replicas)
     plan += Plan(losses=tuple(describe_lost_registration(name, host) for host in dead_hosts))
+
+    # Each site gets a new store, or contributes its existing volume. Their content decides which is the source.
     for site in sites:
         if (volume := site.facts.volume) is None:
             if request is not None and site is sites[0] and (request.file or request.nbd or request.rbd):
@@ -532,6 +560,7 @@ async def plan_addition(
             with_data.append(site)
         elif content is Content.UNKNOWN:
             unchecked.append(site)
+
     identity = None if request is None else _parse_identity(request)
     if identity is not None:
         check_peer_supports(context, name, identity.encode())
@@ -547,14 +576,18 @@ async def plan_addition(
         plan += _plan_lun_change(site, volume, name, settings.lun)
 
     plan += await _plan_initial_copy(sites, source, name, settings, stores, unchecked)
+
     creation = Creation(
         source.facts.serial,
         after_epoch=max(site.facts.epoch for site in sites),
         is_empty=not (replicas or with_data or unchecked),
         should_overwrite=replaced is not None,
     )
-    adopted_at = (*(site.facts.serial for site, _ in replicas), *([sites[0].facts.serial] if own_store else []))
+    adopted_at = tuple(site.facts.serial for site, _ in replicas)
+    if own_store:
+        adopted_at += (sites[0].facts.serial,)
     entry = VolumeEntry(settings, creation, adopted_at)
+
     action = f"replicate volume {name} from {source.facts.name}, in group {settings.group}"
     plan += Plan((action,), list_read_losses(name, settings))
     if name not in change.catalog.volumes:
@@ -626,12 +659,15 @@ def _check_adoption(site: InspectedSite, volume: VolumeSurvey, name: str, settin
     check_is_managed(site, volume, name, f"run pairvol cci paircreate {name}" if volume.has_pair else adoption)
     if volume.is_offline:
         raise UserError(f"{where} is offline", fix="see pairvol health")
+
     if volume.pairing_obstacle:
         problem = f"{where} cannot be replicated: it {volume.pairing_obstacle}"
         raise UserError(problem, fix="add another volume without that setting, and copy the data at a host")
-    if len({(each.block, each.is_thin, each.is_quorum) for each in (volume.settings, settings)}) > 1:
+    own = volume.settings
+    if (own.block, own.is_thin, own.is_quorum) != (settings.block, settings.is_thin, settings.is_quorum):
         problem = f"{where} has another block size, provisioning or quorum setting"
         raise UserError(problem, fix=f"if its data is not needed, first run pairvol volume remove {name} there")
+
     if volume.pending is Pending.RESTORE:
         raise UserError(f"{where} is being restored", fix="see pairvol job list")
     _check_not_half_removed(site, volume, name)
@@ -663,7 +699,8 @@ def _choose_source(
     settings: VolumeSettings,
 ) -> InspectedSite:
     """Choose the P-VOL's site: that of the data, of the hosts, of an existing volume, of the group, or this one."""
-    replicas = list_replicas(site for site in sites if site is not _find_replaced(list_replicas(sites)))
+    replaced = _find_replaced(list_replicas(sites))
+    replicas = list_replicas(site for site in sites if site is not replaced)
     if len(with_data) > 1:
         fix = f"volume remove {name} at the site whose data you do not need"
         if any(volume.has_pair for _, volume in replicas):  # that would remove both volumes
@@ -672,10 +709,12 @@ def _choose_source(
             f"volume {name} has data at both sites, and pairing would overwrite one of them",
             fix=f"run pairvol {fix}, and then repeat this command",
         )
+
     used = [site for site, volume in replicas if volume.used_by]
     candidates = with_data or used or [site for site, _ in replicas] or sites
     group_site = find_group_site(context, sites, name, settings.group)
     source = next((site for site in candidates if site is group_site), candidates[0])
+
     for site, volume in replicas:
         if site is not source and volume.used_by:
             raise UserError(
@@ -691,14 +730,15 @@ def find_group_site(context: Context, sites: Sequence[InspectedSite], name: str,
     replicas = () if context.array.peer is None else context.array.peer.replicas
     members = (each for each in replicas if each.is_member and each.group.name == each.identity.group == group)
     roles = {each.role for each in members if each.identity.name != name}
-    return sites[PairRole.P_VOL not in roles] if len(roles) == 1 else None
+    if len(roles) != 1:
+        return None
+    return sites[0] if PairRole.P_VOL in roles else sites[1]
 
 
 def check_group_site(site: InspectedSite | None, source: InspectedSite, name: str, settings: VolumeSettings) -> None:
     """Raise UserError if a new P-VOL at ``source`` cannot join a group whose P-VOLs are at ``site``."""
-    if (
-        site is not None and site is not source and settings.mode is not Mode.ACTIVE_ACTIVE
-    ):  # that kind follows its group
+    follows_its_group = settings.mode is Mode.ACTIVE_ACTIVE
+    if site is not None and site is not source and not follows_its_group:
         raise UserError(
             f"volume {name} is at {source.facts.name}, but the primaries of group {settings.group} are at"
             f" {site.facts.name}",
@@ -717,12 +757,15 @@ async def replicate(change: CatalogChange, name: str, addition: Addition) -> Non
     entry = addition.entry
     volume = open_volume(change.context, name)
     is_new = name not in change.catalog.volumes
-    for site in change.sites if addition.dead_hosts else ():
-        await site.run(drop_registrations, _DeadHostsRequest(name, addition.dead_hosts))
+    if addition.dead_hosts:
+        for site in change.sites:
+            await site.run(drop_registrations, _DeadHostsRequest(name, addition.dead_hosts))
     with change.context.job.protected():
         if addition.own_store is not None:  # paths stay out of the catalog, so the reconciler adopts this store
             await volume.create(entry.settings, addition.own_store, is_hidden=True)
         await _import_identity(change.context, name, addition.identity)
+
+    # The undo below needs the state from before the commit.
     local_group = "" if volume.config is None else volume.config.group or ""
     is_own_file_new = volume.config is not None and volume.config.pending is Pending.CREATE
     try:
@@ -730,6 +773,7 @@ async def replicate(change: CatalogChange, name: str, addition: Addition) -> Non
     except Unfinished:
         raise
     except UserError:
+        # A site has refused the entry. It is taken back only if this command has added it, and no pair exists.
         if is_new and (volume.control is None or volume.control.replica.role is PairRole.SMPL):
             # The cause of the refusal matters more than a failure here, and volume remove undoes the rest.
             with suppress(UserError), change.context.job.protected():
@@ -756,6 +800,7 @@ def describe_result(name: str, before: Sequence[InspectedSite], after: Sequence[
 
     if not (replicas := list_replicas(after)):
         raise UserError(f"volume {name} has been removed by a reload", fix="see pairvol events")
+
     sites = (VolumeAtSite(site.facts.name, each.settings.lun, each.location, each.urls) for site, each in replicas)
     summary = asdict(summarize_volume(name, replicas[0][1]))
     has_new_group = bool(before) and is_new_group(before, name, replicas[0][1].settings.group)
@@ -773,10 +818,12 @@ async def wait_until_protected(context: Context, result: VolumeResult) -> Volume
                 f"volume {result.name} has been removed or unpaired by another command",
                 fix="see pairvol events, and repeat the command if necessary",
             )
+
         replica = control.replica
-        warning, patience_seconds = _assess(context, replica)
+        warning, timeout_seconds = _assess(context, replica)
         is_copying = replica.state is PairState.COPY and replica.is_connected
-        if not warning or (0.0 if is_copying else wait.idle_seconds) >= patience_seconds:
+        waited_seconds = 0.0 if is_copying else wait.idle_seconds  # a copy may take any time
+        if not warning or waited_seconds >= timeout_seconds:
             is_protected = failover_state.get_protection(replica) is Protection.PROTECTED
             return replace(
                 result,
@@ -784,6 +831,7 @@ async def wait_until_protected(context: Context, result: VolumeResult) -> Volume
                 is_protected=is_protected,
                 warning=warning or result.warning,
             )
+
         progress = Progress(f"waiting: {failover_state.get_protection(replica).describe(replica.sites.peer)}")
         if replica.state is not PairState.PAIR:
             progress = measure_progress([build_pair_status(replica)])
@@ -791,7 +839,11 @@ async def wait_until_protected(context: Context, result: VolumeResult) -> Volume
 
 
 def _assess(context: Context, replica: Replica) -> tuple[str, float]:
-    """Return why the pair is not protected yet, or "", and how many seconds it is worth waiting for that to change."""
+    """Return why the pair is not protected yet, or "", and how many seconds it is worth waiting for that to change.
+
+    The pair must first be in sync, or armed if it is a quorum disk. Automatic failover then needs an arbiter. The time
+    is 0 unless the cause is likely to end by itself.
+    """
     config = context.array.config
     protection = failover_state.get_protection(replica)
     if not replica.is_connected:
@@ -805,6 +857,7 @@ def _assess(context: Context, replica: Replica) -> tuple[str, float]:
         return f"not replicated, because the pair is split; run pairvol pair resync {replica.identity.name}", 0.0
     if replica.state is not PairState.PAIR and not is_armed:
         return "not replicated, because an error has suspended the pair; see pairvol health", SETTLE_SECONDS
+
     if protection in (Protection.PROTECTED, Protection.NONE):
         return "", 0.0
     if config.witness is None and not replica.identity.is_active_active:
@@ -812,6 +865,7 @@ def _assess(context: Context, replica: Replica) -> tuple[str, float]:
         return text, SETTLE_SECONDS if failover_state.awaits_arbiter(replica) else 0.0
     if config.witness is None:
         return "no automatic failover, because there is no witness; run pairvol witness set TOKEN", 0.0
+
     reason = protection.describe(config.peer_site_name, config.site_name)
     needs_witness = protection in (Protection.WITNESS_UNUSABLE, Protection.WITNESS_UNUSABLE_AT_PEER)
     seconds = WITNESS_SECONDS if needs_witness else SETTLE_SECONDS

@@ -116,6 +116,8 @@ def describe_volume(context: Context, volume: SiteVolume) -> VolumeSurvey:
 
     records = array.snapshots.table.list_records(volume=own.name)
     snapshots = [each for each in records if each.is_usable and not each.kind.is_temporary]
+    shared = [each for each in snapshots if len(array.snapshots.table.list_records(number=each.number)) > 1]
+
     return VolumeSurvey(
         settings,
         location=str(volume.path or own.remote_url or "memory"),
@@ -132,9 +134,7 @@ def describe_volume(context: Context, volume: SiteVolume) -> VolumeSurvey:
         used_by=tuple(volume.list_users()),
         is_named_by_lun=any(own.lun in (rule.luns or ()) for rule in config.access),
         has_snapshots=bool(snapshots),
-        group_snapshots=tuple(
-            each.name for each in snapshots if array.snapshots.table.list_records(number=each.number)[1:]
-        ),
+        group_snapshots=tuple(each.name for each in shared),
         pairing_obstacle=own.pairing_obstacle,
     )
 
@@ -161,11 +161,13 @@ def summarize_volume(name: str, facts: VolumeSurvey) -> VolumeSummary:
 
 @step("volume.inspect", is_read_only=True)
 async def inspect_site(context: Context, request: VolumeRequest) -> SiteSurvey:
+    """Return this site's state of the volume, which need not exist, and the names, LUNs and WWIDs in use here."""
     array = context.array
     config = context.reloader.config
     history = context.reloader.lun_history
     volume = open_volume(context, request.name)
     await array.volumes.usage.measure_new_volume(volume.name)  # volume add ends with this step at each site
+
     is_known = volume.config is not None and volume.config.lun in array.units
     return SiteSurvey(
         context.site,
@@ -249,6 +251,7 @@ async def list_volumes(context: Context, request: Request) -> VolumeListResult:
     rows = []
     served = context.array.volumes
     await served.usage.measure()
+
     for volume in sorted(context.reloader.config.volumes, key=lambda volume: volume.lun):
         if volume.lun in context.array.units:  # a reload may be removing it
             facts = describe_volume(context, open_volume(context, volume.name))

@@ -56,9 +56,11 @@ def _check_rules(context: Context, sites: Sequence[InspectedSite], name: str, se
     if settings.mode is not Mode.LOCAL:
         volumes[name] = VolumeEntry(settings, Creation(""))
     after = replace(before, volumes=volumes)
+
     inventories = [site.facts.inventory for site in sites]
     member = Member.of(name, settings)
-    if not any(each.volume == name and each.group == member.group for site in inventories for each in site.members):
+    present_groups = {each.group for site in inventories for each in site.members if each.volume == name}
+    if member.group not in present_groups:
         for inventory in inventories:
             _check_can_join(Groups(inventory.members), member)
     for inventory in inventories:
@@ -72,6 +74,7 @@ def _check_can_join(groups: Groups, member: Member) -> None:
     """
     if (group := groups.by_name.get(member.group)) is None:
         return
+
     if member.is_quorum and (disks := [each.volume for each in group.members if each.is_quorum]):
         raise UserError(
             f"group {group.name} already has the quorum disk {disks[0]}, and can follow only one owner",

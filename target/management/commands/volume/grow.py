@@ -66,6 +66,8 @@ async def grow_volume(context: Context, request: VolumeGrowRequest) -> VolumeGro
     volume = _require_volume(context, _SizeRequest(request.name))
     absent_site = None
     volume.require().check_is_managed("raise its size there or enlarge its store, and run pairvol config reload")
+
+    # Only a replicated volume has an origin in the catalog. The reconcilers then enlarge its stores.
     if volume.origin is None:
         async with context.this_site():
             before, size_bytes = await _present_plan(context, [context], _SizeRequest(volume.name), wanted)
@@ -83,12 +85,15 @@ async def grow_volume(context: Context, request: VolumeGrowRequest) -> VolumeGro
             before, size_bytes = await _present_plan(
                 context, change.sites, _SizeRequest(volume.name), wanted, absent_site
             )
+
             await _commit_size(change, volume.name, entry.settings.size_bytes, size_bytes)
             if absent_site and (control := volume.control) is not None:
                 with context.job.protected():
                     await control.growth.grow_alone(size_bytes)
+
         if not absent_site or context.array.volumes.require(volume.name).unit.volume.size_bytes < size_bytes:
             await _wait_for_pair(context, volume, size_bytes)
+
     old_bytes = min(each.served_bytes for each in before)
     unit = context.array.units[volume.require().lun]
     sites = tuple(each.site for each in before)
@@ -136,8 +141,10 @@ async def _commit_size(change: CatalogChange, name: str, old_bytes: int, size_by
 
 def _choose_size(facts: list[SizeFacts], wanted: int | None) -> int:
     """Return the new size of the volume. Raises UserError if a site cannot have it."""
-    fixed = [each.backing_bytes for each in facts if not each.is_extendable]
-    size_bytes = wanted or min(fixed, default=max(each.backing_bytes for each in facts))
+    # By default, the smallest store that the array cannot extend sets the size, or else the largest store.
+    fixed_sizes = [each.backing_bytes for each in facts if not each.is_extendable]
+    size_bytes = wanted or min(fixed_sizes, default=max(each.backing_bytes for each in facts))
+
     for each in facts:
         if size_bytes < each.served_bytes:
             raise UserError(
@@ -161,6 +168,7 @@ async def _wait_for_pair(context: Context, volume: SiteVolume, size_bytes: int) 
     wait = Wait(context)
     retried_at = clock() + 2 * RETRY_SECONDS  # an earlier problem may have been fixed before this command
     pending = f"volume {name} has grown, but hosts do not see that yet"
+
     while True:
         try:
             peer = await context.peer.run(measure, request)
@@ -170,11 +178,13 @@ async def _wait_for_pair(context: Context, volume: SiteVolume, size_bytes: int) 
         control = volume.control
         if control is None or min(local.served_bytes, peer.served_bytes) >= size_bytes:
             return
+
         if (problem := local.problem or peer.problem) and clock() > retried_at:
             raise UserError(f"{pending}: {problem}", fix="remove the cause, and repeat the command")
         is_progressing = local.is_progressing and peer.is_progressing
         if not is_progressing and wait.idle_seconds > SUSPENDED_TIMEOUT_SECONDS:
             raise UserError(f"{pending}: it grows after its resync", fix="see pairvol health")
+
         progress = Progress(f"waiting for the resync of {name}, which is {control.replica.state.label}")
         if control.growth.is_possible:
             done_bytes = max(local.copied_bytes, peer.copied_bytes, local.served_bytes) - local.served_bytes
@@ -192,21 +202,22 @@ def _require_volume(context: Context, request: _SizeRequest) -> SiteVolume:
 
 @step("volume.measure", is_read_only=True)
 async def measure(context: Context, request: _SizeRequest) -> SizeFacts:
+    """Return the sizes of the volume at this site, and the progress of its growth."""
     volume = _require_volume(context, request)
     store_bytes, is_extendable = await volume.measure_store()
     served = context.array.volumes.require(volume.name)
     control = volume.control
     return SizeFacts(
-        context.site,
-        volume.name,
-        str(volume.path or served.config.remote_url or "memory"),
-        served.unit.volume.size_bytes,
-        served.size_bytes,
-        store_bytes,
-        is_extendable,
-        0 if control is None else control.growth.copied_to,
-        "" if control is None else control.growth.problem,
-        control is not None and (control.growth.is_possible or control.replica.state is PairState.COPY),
+        site=context.site,
+        name=volume.name,
+        location=str(volume.path or served.config.remote_url or "memory"),
+        served_bytes=served.unit.volume.size_bytes,
+        volume_bytes=served.size_bytes,
+        backing_bytes=store_bytes,
+        is_extendable=is_extendable,
+        copied_bytes=0 if control is None else control.growth.copied_to,
+        problem="" if control is None else control.growth.problem,
+        is_progressing=control is not None and (control.growth.is_possible or control.replica.state is PairState.COPY),
     )
 
 
@@ -221,10 +232,13 @@ async def plan_growth(context: Context, request: _SizeRequest) -> Plan:
     check_whole_blocks(size_bytes, config.block_length, "size")
     if size_bytes <= facts.volume_bytes:
         return Plan()
+
+    # Catching up with a larger peer is always allowed, because the repair may need it.
     if (control := volume.control) is not None and size_bytes > _find_peer_size(control):
         _check_needs_no_repair(control)
     sizes = {name: each.size_bytes for name, each in array.volumes.items()}
     check_sizes(array.config, sizes | {volume.name: size_bytes})
+
     plan = Plan((f"grow volume {volume.name} at {context.site} to {format_bytes(size_bytes)}",))
     if volume.path is None or not facts.is_extendable:
         return plan

@@ -36,27 +36,36 @@ async def add_or_import_volume(context: Context, request: VolumeAddRequest) -> V
     """Add a volume. If the request has an image, first copy that, without holding a lock."""
     if request.image is None:
         return await add.add_volume(context, request)
-    await _check_options(context, request, source := Path(request.image))
+
+    source = Path(request.image)
+    await _check_options(context, request, source)
     settings = _parse_settings(context, request)
+
     image = await access_store(source, partial(DiskImage.examine, source))
     text = f"hosts can read any file of this machine that {source} names as a backing file, data file or extent"
     exposure = Loss(LossKind.DATA, str(source), text)
     if image.has_references and not context.consent.covers(exposure):  # qemu-img opens them even to check the image
         await context.present(Plan((f"import {source}",), (exposure,)))
+
     named_files = await report_while(context, image.check(), lambda: f"checking {source}")
     image_bytes, data_bytes = await report_while(context, image.measure(), lambda: f"measuring {source}")
     content = await image.identify_content(image_bytes)
+
+    # A partition table counts in blocks, so the volume needs the block size of the original disk.
     if request.block is None and content is not None:
         request = replace(request, block=_choose_block_size(source, content))
         settings = _parse_settings(context, request)
     warnings = (*_warn_of_files(source, named_files), *_list_warnings(image, image_bytes, content, settings.block))
     found = "unknown content" if content is None else content.description
     description = f"{image.format_name}, {settings.block}-byte blocks, {found}"
+
     settings = replace(settings, size_bytes=_choose_size(settings, source, image_bytes))
     path = await open_volume(context, request.name).choose_file(settings, request.file)
     temporary = await access_store(path, partial(_choose_temporary, path))
     if await access_store(source, lambda: source.resolve() == temporary.resolve()):
         raise UserError(f"--from {source}: the import needs that name for its copy", fix="rename the image")
+
+    # From here on, the request is an ordinary one for an existing file.
     request = replace(request, image=None, size=str(settings.size_bytes), file=str(path))
     losses = tuple(Loss(LossKind.DATA, str(source), warning) for warning in warnings)
     copy = Plan((f"copy {source} ({description}) to {path}",), losses)
@@ -80,11 +89,13 @@ def _parse_settings(context: Context, request: VolumeAddRequest) -> VolumeSettin
 
 
 async def _check_options(context: Context, request: VolumeAddRequest, source: Path) -> None:
+    """Raise UserError unless the import of ``source`` goes to a new file, for a new volume."""
     context.require_local("--from")
     if not source.is_absolute():
         raise UserError("--from must be an absolute path")
     if excluded := [key for key in _EXCLUDED_KEYS if getattr(request, key)]:
         raise UserError(f"--from cannot be combined with --{min(excluded).replace('_', '-')}", fix="omit one of them")
+
     if open_volume(context, request.name).config is not None:
         raise _explain_existing(request.name, context.site)
     if request.file is None and (pool := context.record.default_store.pool):
@@ -125,6 +136,7 @@ def _list_warnings(image: DiskImage, image_bytes: int, content: DiskContent | No
     if content is None:
         yield f"hosts may get no usable disk: blkid finds no partition table or file system in {image.path}"
         return
+
     subject = f"the {content.description} in {image.path}"
     if content.needed_bytes > image_bytes:
         sizes = f"needs {content.needed_bytes} bytes, and the image has {image_bytes}"

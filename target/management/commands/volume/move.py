@@ -17,6 +17,7 @@ from storage_model.errors import ErrorCode, UnknownName, UserError, suggest_name
 from storage_model.pair.record import PairRefused
 from storage_model.pair.request import PairRequest
 from storage_model.pair.states import PairRole, PairState, PairVerb
+from storage_model.protocol.pair_status import PairStatus
 from target.api.command import Request
 from target.api.commands.pair import UsageRequest
 from target.api.commands.stores import VOLUME_MOVE, VolumeMoveRequest, VolumeMoveResult
@@ -103,6 +104,8 @@ async def move_volume(context: Context, request: VolumeMoveRequest) -> VolumeMov
     is_here = not request.site or config.is_this_site(request.site)
     if request.file is not None and not is_here:
         raise _refuse_file(config.peer_site_name)
+
+    # If the file is the volume's own store at a new place, nothing needs to be copied.
     if request.file is not None:
         if not context.is_local:
             raise _refuse_file(context.site)
@@ -119,6 +122,8 @@ async def move_volume(context: Context, request: VolumeMoveRequest) -> VolumeMov
         before = await gather_usage(context, UsageRequest((pair.name,)))
         result = await site.run(replace_store, _Order(pair.name, store, plan.losses))
     context.progress(f"{result.site}: the replica of {result.name} is in {result.file}")
+
+    # The locks have been released, because the copy can take hours.
     control = _require_control(context, pair.name) if request.no_wait else await _wait_for_copy(context, pair.name)
     after = await gather_usage(context, UsageRequest((pair.name,)))
     changes = after.find_wwid_changes(before, [control.status()])
@@ -140,6 +145,8 @@ async def replace_store(context: Context, request: _Order) -> VolumeMoveResult:
         raise UserError(f"nothing was changed, because now {loss.text}", fix="see pairvol health")
     volume = open_volume(context, move.volume.name)
     location = move.store.location
+
+    # An interrupted run may have switched the store, but not yet written the record or started the resync.
     if move.is_done:
         control = _require_control(context, request.pair)
         if find_store(_find_replica(context.reloader.config, volume.name)[0], volume.base) != move.store:
@@ -147,12 +154,14 @@ async def replace_store(context: Context, request: _Order) -> VolumeMoveResult:
         if control.replica.is_quarantined:
             await context.array.restores.abandon(volume.name)
             await start_rebuild(control, asyncio.sleep, force=move.discards_writes)
-        return VolumeMoveResult(volume.name, context.site, location, None, False, "")
+        return VolumeMoveResult(volume.name, context.site, location, old=None, is_changed=False, state="")
+
     old = find_store(move.volume, volume.base)
     volume_id = await create_store(move.volume, move.store, move.size_bytes)
     async with context.intending(resume_move, request.pair, replace(request, store=move.store)):
         await _switch(context, move, volume_id)
-    return VolumeMoveResult(volume.name, context.site, location, None if old is None else old.location, True, "")
+    old_location = None if old is None else old.location
+    return VolumeMoveResult(volume.name, context.site, location, old=old_location, is_changed=True, state="")
 
 
 @intent("volume move")
@@ -165,11 +174,12 @@ async def resume_move(context: Context, request: _Order) -> None:
 
     if not has_begun():
         return
-    if loss := _find_unconfirmed_loss(
-        await _prepare_move(context, request), request
-    ):  # without a lock, because it waits
+
+    move = await _prepare_move(context, request)  # without a lock, because it waits
+    if loss := _find_unconfirmed_loss(move, request):
         log.warning("pair %s: volume move cancelled, because now %s; see pairvol health", request.pair, loss.text)
         return
+
     async with context.both_sites():
         if has_begun():
             await context.run(replace_store, request)
@@ -233,6 +243,13 @@ def _require_control(context: Context, pair: str) -> PairControl:
 
 
 async def _prepare_move(context: Context, order: _Order) -> _Move:
+    """Choose the new store of this site's replica, and plan the move to it. Raises UserError.
+
+    The command can be repeated, so there are three cases:
+    - The replica has its new store, and its rebuild has started or ended. The plan is empty.
+    - It has the new store, but is still quarantined. Only the rebuild remains.
+    - It has its old store, or is offline and so has no ``control``. It needs a store and a rebuild.
+    """
     config = context.reloader.config
     array = context.array
     site = context.site
@@ -243,12 +260,8 @@ async def _prepare_move(context: Context, order: _Order) -> _Move:
         raise UserError(f"pair {name} is not configured", fix="see pairvol volume list")
     volume = next(each for each in (*array.config.volumes, *config.volumes) if each.name == pair.volume)
     control = _find_control(context, name)
-    offline = array.units[volume.lun].offline
-    status = control.status() if control is not None else None if offline is None else offline.status
-    if status is None or status.state is PairState.SMPL:
-        raise UserError(
-            f"pair {name} has not been created, so there is no second copy", fix=f"run pairvol cci paircreate {name}"
-        )
+    status = _require_status(context, name, volume, control)
+
     site_volume = open_volume(context, volume.name)
     place = context.record.default_store
     old = find_store(volume, site_volume.base)
@@ -261,6 +274,7 @@ async def _prepare_move(context: Context, order: _Order) -> _Move:
         if store not in (None, old):
             volume.check_is_managed(_HAND_WRITTEN_FIX)
         store = old
+
     is_generated = old is not None and _is_generated(old, volume.name, place)
     is_done = control is not None and is_intact and await _is_replaced(control.replica, old, store, is_generated)
     if control is not None and not is_done and (is_intact or is_stalled(array.volumes[volume.name].store)):
@@ -269,6 +283,7 @@ async def _prepare_move(context: Context, order: _Order) -> _Move:
         if order.store is None and control.replica.state is not PairState.COPY:
             volume.check_is_managed(_HAND_WRITTEN_FIX)  # nothing shows that this store is a new one
         return _Move(volume, pair, old, size_bytes, Plan(), is_done=True)
+
     losses = await _list_lost_writes(context, name, must_settle=not is_done)
     discards_writes = bool(losses)
     space: list[SpaceNeed] = []
@@ -285,6 +300,7 @@ async def _prepare_move(context: Context, order: _Order) -> _Move:
             data_bytes = await context.peer.run(measure_data, VolumeRequest(name)) if volume.is_thin else size_bytes
             space += await list_store_needs(array, path, data_bytes)
         losses += list_snapshot_losses(array.snapshots.table.list_records(volume=volume.name), site)
+
     if control is not None and (restore := find_unfinished(array.volumes, volume.name)) is not None:
         losses += list_abort_losses(array, restore.volumes)
     if control is not None and not status.is_active_active:  # an active/active group moves to the peer as a whole
@@ -292,16 +308,26 @@ async def _prepare_move(context: Context, order: _Order) -> _Move:
         losses += filter(None, [find_resync_tear([status], group, status.peer_name)])
     losses += list_overwrite_losses(content, store.location)
     if is_intact and status.replication_state is PairState.PAIR:
-        losses.append(
-            Loss(
-                LossKind.REDUNDANCY, volume.name, f"volume {volume.name} has only one replica until the copy has ended"
-            )
-        )
+        text = f"volume {volume.name} has only one replica until the copy has ended"
+        losses.append(Loss(LossKind.REDUNDANCY, volume.name, text))
+
     action = f"copy volume {volume.name} from {config.peer_site_name} to {store.location} at {site}"
     if status.is_active_active and status.role is PairRole.P_VOL:
         action += f", and make {config.peer_site_name} the primary site of group {pair.group}"
     plan = Plan((action,), tuple(dict.fromkeys(losses)), tuple(space))
     return _Move(volume, pair, store, size_bytes, plan, is_done, discards_writes)
+
+
+def _require_status(context: Context, name: str, volume: VolumeConfig, control: PairControl | None) -> PairStatus:
+    """Return the status of the pair ``name``, even if its volume is offline. Raises UserError unless it is paired."""
+    offline = context.array.units[volume.lun].offline
+    offline_status = None if offline is None else offline.status
+    status = offline_status if control is None else control.status()
+    if status is None or status.state is PairState.SMPL:
+        raise UserError(
+            f"pair {name} has not been created, so there is no second copy", fix=f"run pairvol cci paircreate {name}"
+        )
+    return status
 
 
 async def _list_lost_writes(context: Context, name: str, *, must_settle: bool) -> list[Loss]:
@@ -315,6 +341,8 @@ async def _list_lost_writes(context: Context, name: str, *, must_settle: bool) -
     while True:
         control = _find_control(context, name)
         replica = None if control is None else control.replica
+
+        # No automatic resync comes for a replica that is offline or split, so waiting would not help.
         is_final = replica is None or replica.state is PairState.PSUS or wait.idle_seconds > CATCH_UP_SECONDS
         try:
             defect = await context.peer.run(check_source, _PairRequest(name))
@@ -331,6 +359,7 @@ async def _list_lost_writes(context: Context, name: str, *, must_settle: bool) -
                 )
             if is_final or not losses:
                 return losses
+
         await wait.pause(f"waiting for the resync of pair {name}")
 
 
@@ -369,12 +398,14 @@ async def _switch(context: Context, move: _Move, volume_id: str) -> None:
         async with locked_for_store_change(control, force=force):
             yield
 
+    # The peer becomes the source of the rebuild, so it first takes the P-VOLs by a planned swap.
     is_ready_p_vol = (
         control is not None and control.replica.is_failover_ready and control.replica.role is PairRole.P_VOL
     )
     if is_ready_p_vol and pair.is_active_active:
         with suppress(UserError):  # the handover in guard remains, which may fail commands at the peer
             await context.peer.run(take_p_vols, _PairRequest(pair.name))
+
     async with hosts_held(array, volume):
         await switch_store(context, volume, move.store, move.size_bytes, volume_id, guard)
         if (successor := _find_control(context, pair.name)) is None:
@@ -385,8 +416,11 @@ async def _switch(context: Context, move: _Move, volume_id: str) -> None:
         if control is not None:
             await array.restores.abandon(volume.name)
         await start_rebuild(successor, asyncio.sleep, force=force)
-    for name, replica in list(successor.group.replicas.items()) if control is None else ():
-        # Such a store was replaced while the group stayed offline.
+    if control is not None:
+        return
+
+    # The group was offline until now, so the stores that earlier moves have replaced still need their rebuild.
+    for name, replica in list(successor.group.replicas.items()):
         if replica.is_quarantined and await scan_content(replica.volume) is Content.EMPTY:
             await start_rebuild(_require_control(context, name), asyncio.sleep, force=False)
 
@@ -407,6 +441,8 @@ async def _wait_for_copy(context: Context, name: str) -> PairControl:
         control = _require_control(context, name)
         status = build_pair_status(control.replica)
         is_copying = control.replica.state is PairState.COPY
+
+        # The copy has ended, has failed, or does not show at this site yet.
         if not is_copying:
             is_done = status.state in (PairState.PAIR, PairState.PSUS)
             if is_done and not control.replica.record.quarantined:

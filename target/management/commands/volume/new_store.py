@@ -68,6 +68,7 @@ async def choose_new_store(volume: SiteVolume, place: DefaultStore, size_bytes: 
         old = volume.path
         if place == DefaultStore() and old is not None and await access_store(old, partial(_is_missing_file, old)):
             place = DefaultStore(str(old.parent))
+
     config = volume.require()
     original = make_absolute(place.make_store(volume.name, 1), volume.base)  # a number marks a store as a replacement
     taken = {*volume.list_locations(), str(volume.path), config.remote_url or "", original.location}

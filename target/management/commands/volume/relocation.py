@@ -38,6 +38,7 @@ async def try_relocate(context: Context, name: str, location: str) -> VolumeMove
     volume = next((each for each in config.volumes if each.name == name), None)
     if volume is None:
         return None
+
     site_volume = open_volume(context, name)
     old = find_store(volume, site_volume.base)
     store = _make_store(volume, location)
@@ -52,7 +53,9 @@ async def try_relocate(context: Context, name: str, location: str) -> VolumeMove
             raise UserError(f"volume {name} is being served from the deleted file {old.location}", fix=DELETED_FILE_FIX)
         if store == old:
             await context.present(Plan())
-            return VolumeMoveResult(name, context.site, location, None, False, "online", is_copied=False)
+            return VolumeMoveResult(
+                name, context.site, location, old=None, is_changed=False, state="online", is_copied=False
+            )
         raise UserError(
             f"volume {name} is being served from {old.location}, so a copy of that may lack writes",
             fix="stop the array, copy the store and its side files, rename or disconnect the original, start the"
@@ -74,7 +77,7 @@ async def try_relocate(context: Context, name: str, location: str) -> VolumeMove
     await site_volume.set_place(store, lambda _: files.copy_entry(volume, place, found.volume_id))
     log.info("volume %s: place of its store %s -> %s", name, old.location, location)
     state = f"still offline: {cause}" if (cause := find_cause(array, name)) else "online"
-    return VolumeMoveResult(name, context.site, location, old.location, True, state, is_copied=False)
+    return VolumeMoveResult(name, context.site, location, old.location, is_changed=True, state=state, is_copied=False)
 
 
 def _make_store(volume: VolumeConfig, location: str) -> Store:

@@ -67,33 +67,41 @@ async def remove_volume(context: Context, request: VolumeRemoveRequest) -> Volum
         own = sites[0].facts.volume
         entry = change.catalog.volumes.get(name)
         is_local = own is not None and not own.has_pair
-        replicas = list_replicas(sites[:1]) if is_local else [each for each in list_replicas(sites) if each[1].has_pair]
+        # A local volume of this name at the peer is another volume, and stays.
+        paired = [(site, survey) for site, survey in list_replicas(sites) if survey.has_pair]
+        replicas = list_replicas(sites[:1]) if is_local else paired
         if not (replicas or entry or sites[0].facts.was_removed):
             guess = did_you_mean(name, sites[0].facts.volumes_by_lun.values())
             raise UnknownName(
                 f"there is no volume {name} at {context.site}{guess or suggest_name(name, context.array.volumes)}", name
             )
+
         await check_disks(replicas, name)
         plan = Plan()
         dead_hosts = list_dead_hosts(sites, name, replicas)
-        for site, each in replicas:
-            check_is_removable(site, each, name)
-            plan += await plan_removal(site, each, name, should_erase=request.erase)
+        for site, survey in replicas:
+            check_is_removable(site, survey, name)
+            plan += await plan_removal(site, survey, name, should_erase=request.erase)
         plan += Plan(losses=tuple(describe_lost_registration(name, host) for host in dead_hosts))
         is_replicated = not is_local and bool(replicas or entry)
         emptied = _list_emptied_names(change, name, replicas)
         plan += _plan_schedule_ends(change.catalog, emptied)
-        await context.present(plan + plan_absent_peer(change, name) if is_replicated else plan)
+        if is_replicated:
+            plan += plan_absent_peer(change, name)
+        await context.present(plan)
+
         if is_local:
             await _remove_local(context, volume, _LocalRemoval(name, request.erase, emptied), dead_hosts)
         elif is_replicated:
             await unpair(change, name, replicas, Removal((), request.erase, dead_hosts, ended_schedules=emptied))
         elif request.erase:
             context.note("nothing was erased; if an earlier removal has kept the data, delete its store by hand")
+
         if emptied:
             is_deferred = is_replicated and change.absent_site
             outcome = f"end when {change.absent_site} has removed the volume" if is_deferred else "have ended"
             context.note(f"the schedules of {', '.join(emptied)} {outcome}")
+
     stores = (RemovedStore(site.facts.name, each.location, request.erase) for site, each in replicas)
     return VolumeRemoveResult(name, tuple(stores), change.absent_site if is_replicated else None)
 
@@ -175,6 +183,8 @@ async def check_removal(context: Context, request: _RemovalRequest) -> tuple[Los
     if request.erase:
         await _check_erasable(context, volume)
     losses = list(list_snapshot_losses(context.array.snapshots.table.list_records(volume=volume.name), context.site))
+
+    # A volume that still reads from a recovery point has data that its own store lacks.
     config = volume.require()
     point = config.source_point
     is_backed = point is not None and point.is_backing and config.pending is None
@@ -183,6 +193,7 @@ async def check_removal(context: Context, request: _RemovalRequest) -> tuple[Los
     elif is_backed:
         text = f"the store of volume {volume.name} at {context.site} becomes unusable, because it is not flattened"
         losses.append(Loss(LossKind.DATA, volume.name, text))
+
     if find_imposed_removal(context, volume.name) is not None and volume.has_served_alone:
         text = f"volume {volume.name} loses any writes that {context.site} has acknowledged alone"
         losses.append(Loss(LossKind.DATA, volume.name, text))
@@ -206,6 +217,7 @@ async def _check_erasable(context: Context, volume: SiteVolume) -> None:
         location = volume.path or volume.require().remote_url
         raise UserError(f"volume {volume.name} is offline, so {location} may not be its store", fix="omit --erase")
     await served.check_responds()
+
     if isinstance(served.store, RbdVolume):
         await _check_has_only_own_snapshots(served.store)
     elif served.backend.regular_file is None:
@@ -241,6 +253,7 @@ def plan_absent_peer(change: CatalogChange, name: str) -> Plan:
 async def _remove_local(
     context: Context, volume: SiteVolume, removal: _LocalRemoval, dead_hosts: Sequence[str]
 ) -> None:
+    """Hide a local volume from its hosts, and remove it. After a crash, the stored intent completes that."""
     before = volume.require().pending
     with context.job.protected():
         async with context.intending(resume_removal, volume.name, removal):
@@ -291,6 +304,7 @@ async def unpair(
         removal = replace(removal, kept_at=(*removal.kept_at, earlier.alone_at))  # with its hosts and the WWID
     if change.peer is None:
         removal = replace(removal, alone_at=context.array.config.serial)
+
     try:
         await change.remove_volume(name, replace(before, removal=removal))
     except Unfinished:
@@ -301,6 +315,8 @@ async def unpair(
             with suppress(UserError):
                 await change.commit(lambda catalog: catalog.with_volume(name, before), name_volume(name))
         raise
+
+    # A reconciler cancels the removal if the replica to keep is no longer the current primary.
     if is_same_pair() and change.catalog.volumes[name].removal is None:
         raise UserError(
             f"the primary replica of {name} has moved or failed during the command, so nothing was changed",

@@ -60,6 +60,7 @@ async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResul
     name = check_name(request.name, "volume name")
     if request.new_wwid:
         return await _renew_wwid(context, request)
+
     group = context.array.volumes.groups.find_group(name)
     if group and request.group in (None, name) and _needs_each_member(group, request.mode):
         return await _set_members(context, group, request)
@@ -72,6 +73,7 @@ async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResul
     async with changing_catalog(context, needs_peer=request.mode is not Mode.LOCAL and not stays_local) as change:
         with suppress(UserError):  # a removal that is stuck is reported below
             await change.wait_for_removal(name)
+
         before = await inspect_sites(change.sites, name)
         replicas = list_replicas(before)
         modes = [request.mode or each.settings.mode for _, each in replicas]
@@ -79,33 +81,52 @@ async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResul
             raise UnknownName(
                 f"there is no volume {name} at {context.site}{suggest_name(name, context.array.volumes)}", name
             )
-        volume = replicas[0][1]
-        ordered = _find_ordered(change, name, volume.settings)
-        settings = _merge_settings(context, ordered, request)
-        if request.tuning and settings.mode is Mode.LOCAL and name in change.catalog.volumes:
-            raise UserError(f"volume {name} cannot become local and change its tuning at once", fix="run two commands")
 
-        if settings.mode is Mode.LOCAL and not volume.is_paired and _find_reconfiguration(change, name):
-            await _abandon_reconfiguration(change, name)
-        elif settings.mode is Mode.LOCAL and volume.has_pair:
-            await _stop_replicating(change, before, name, settings)
-        elif settings.mode is Mode.LOCAL and settings != volume.settings:
-            await _configure_local(change, replicas[0], name, settings)
-        elif volume.has_pair and settings.mode is not volume.settings.mode:
-            await _replicate_again(change, before, name, settings)
-        elif volume.has_pair and not settings == ordered == volume.settings:
-            await context.present(await _plan_settings(change, before, name, settings))
-            await _commit_settings(change, {name: settings})
-        elif settings.mode is not Mode.LOCAL and (addition := await add.plan_addition(change, before, name, settings)):
-            await context.present(addition.plan)
-            await add.replicate(change, name, addition)
-        else:
-            await context.present(Plan())
+        settings = await _change_volume(change, before, request)
+
         sites = change.sites[:1] if settings.mode is Mode.LOCAL else change.sites
         result = add.describe_result(name, before[: len(sites)], await inspect_sites(sites, name))
+
     if settings.mode is Mode.LOCAL or _is_only_tuning(request):
         return result
     return await add.wait_until_protected(context, warn_of_manual_failover(result, request.fence))
+
+
+async def _change_volume(
+    change: CatalogChange, sites: Sequence[InspectedSite], request: VolumeSetRequest
+) -> VolumeSettings:
+    """Plan and apply ``request`` for one existing volume, and return its new settings. Raises UserError.
+
+    A volume that is to be local abandons an interrupted change of its mode, or loses its pair, or only gets another
+    record. One that is to be replicated gets a new pair for a new mode, or keeps its pair, or gets its first.
+    """
+    context = change.context
+    name = request.name
+    replicas = list_replicas(sites)
+    volume = replicas[0][1]
+    ordered = _find_ordered(change, name, volume.settings)
+    settings = _merge_settings(context, ordered, request)
+    ends_local = settings.mode is Mode.LOCAL
+    if request.tuning and ends_local and name in change.catalog.volumes:
+        raise UserError(f"volume {name} cannot become local and change its tuning at once", fix="run two commands")
+
+    if ends_local and not volume.is_paired and _find_reconfiguration(change, name):
+        await _abandon_reconfiguration(change, name)
+    elif ends_local and volume.has_pair:
+        await _stop_replicating(change, sites, name, settings)
+    elif ends_local and settings != volume.settings:
+        await _configure_local(change, replicas[0], name, settings)
+    elif volume.has_pair and settings.mode is not volume.settings.mode:
+        await _replicate_again(change, sites, name, settings)
+    elif volume.has_pair and not settings == ordered == volume.settings:
+        await context.present(await _plan_settings(change, sites, name, settings))
+        await _commit_settings(change, {name: settings})
+    elif not ends_local and (addition := await add.plan_addition(change, sites, name, settings)):
+        await context.present(addition.plan)
+        await add.replicate(change, name, addition)
+    else:
+        await context.present(Plan())
+    return settings
 
 
 def _is_only_tuning(request: VolumeSetRequest) -> bool:
@@ -165,7 +186,10 @@ async def _set_members(context: Context, group: Group, request: VolumeSetRequest
 
 
 def _select_group(context: Context, request: VolumeSetRequest) -> list[str]:
-    """Return the replicated volumes of a group if ``request`` applies to them all. Raises UserError."""
+    """Return the replicated volumes of a group if ``request`` applies to them all. Raises UserError.
+
+    It does if it names the group, or sets the fence of a paired member, and keeps the mode and the group.
+    """
     groups = context.array.volumes.groups
     named = groups.members.get(request.name)
     control = open_volume(context, request.name).control
@@ -220,6 +244,7 @@ def _find_ordered(change: CatalogChange, name: str, in_force: VolumeSettings) ->
 
 
 def _merge_settings(context: Context, settings: VolumeSettings, request: VolumeSetRequest) -> VolumeSettings:
+    """Return ``settings`` with those of ``request``, and with the defaults that follow from them. Raises UserError."""
     mode = request.mode or settings.mode
     if request.group is not None:
         group = check_name(request.group, "--group")
@@ -245,6 +270,7 @@ def _check_source(site: InspectedSite, volume: VolumeSurvey, name: str) -> None:
             fix=f"run the command at the other site, or first run pairvol pair swap {group} here (if that site is"
             f" lost: pairvol pair takeover {group})",
         )
+
     if volume.is_half_copied:  # only the pair records that, so backups would resume without it
         raise UserError(
             f"the data of volume {name} at {site.facts.name} is from a copy that never finished",
@@ -290,11 +316,13 @@ async def _abandon_reconfiguration(change: CatalogChange, name: str) -> None:
     serial = context.array.config.serial
     order = _find_reconfiguration(change, name)
     assert order is not None
+
     losses = [Loss(LossKind.REDUNDANCY, name, f"volume {name} is not replicated again, and each site keeps its own")]
     if order.hidden_at == serial:
         text = f"volume {name} at {context.site} has a new WWID, and lacks all writes since its pair was deleted"
         losses.append(Loss(LossKind.DATA, name, text))
     await context.present(Plan((f"make volume {name} a local volume at {context.site}",), tuple(losses)))
+
     entry = replace(change.catalog.volumes[name], removal=Removal(order.kept_at, dead_hosts=order.dead_hosts))
     await change.commit(lambda catalog: catalog.with_volume(name, entry), name_volume(name))
     await open_volume(context, name).set_pending(None)
@@ -303,10 +331,13 @@ async def _abandon_reconfiguration(change: CatalogChange, name: str) -> None:
 async def _stop_replicating(
     change: CatalogChange, sites: Sequence[InspectedSite], name: str, settings: VolumeSettings
 ) -> None:
+    """Delete the pair. This site keeps its replica as a local volume, and the peer stops serving its own."""
     replicas = [(site, volume) for site, volume in list_replicas(sites) if volume.has_pair]
     (here, own), *others = replicas
     _check_source(here, own, name)
     membership = plan_membership(change.context, [here], name, settings)
+
+    # The local volume keeps the pair's WWID, so the peer must not serve other data under it.
     if (earlier := find_imposed_removal(change.context, name)) is not None and earlier.is_kept_alone:
         raise UserError(f"the other site has kept volume {name} and its WWID", fix="see pairvol health")
     control = open_volume(change.context, name).control
@@ -316,6 +347,7 @@ async def _stop_replicating(
             fix="repeat the command when the tiebreak is decided; see pairvol health",
         )
     await check_disks(replicas, name)
+
     dead_hosts = list_dead_hosts(sites, name, replicas)
     losses = (
         Loss(LossKind.REDUNDANCY, name, f"volume {name} exists only at {here.facts.name}"),
@@ -326,6 +358,7 @@ async def _stop_replicating(
         check_is_removable(site, volume, name)
         plan += await plan_removal(site, volume, name)
     await change.context.present(plan + plan_absent_peer(change, name))
+
     kept_at = (here.facts.serial,)
     removal = Removal(kept_at, dead_hosts=dead_hosts, source=here.facts.serial, group=settings.group)
     await unpair(change, name, replicas, removal)
@@ -346,7 +379,7 @@ async def plan_overwriting(context: Context, request: VolumeRequest) -> Plan:
 
 def _list_paired(sites: Sequence[InspectedSite], name: str) -> list[tuple[InspectedSite, VolumeSurvey]]:
     """Return both replicas, the P-VOL first. Raises UserError unless they are paired, and commands may change them."""
-    replicas = sorted(list_replicas(sites), key=lambda each: each[1].role is not PairRole.P_VOL)
+    replicas = sorted(list_replicas(sites), key=lambda replica: replica[1].role is not PairRole.P_VOL)
     if len(replicas) < 2 or not all(volume.is_paired for _, volume in replicas):
         raise UserError(f"volume {name} is not paired at both sites", fix="see pairvol health")
     for site, volume in replicas:
@@ -387,6 +420,8 @@ async def _plan_settings(
     control = open_volume(context, name).control
     if (before := change.catalog.volumes.get(name)) is None or before.removal is not None or control is None:
         raise UserError(f"an earlier command is removing the pair of {name}", fix="see pairvol health")
+
+    # Unlike the tuning, the other settings come into force with an epoch, which needs a pair that is in sync.
     needs_epoch = replace(settings, tuning=in_force.tuning) != in_force
     if plan.actions and not needs_epoch:
         return plan
@@ -402,6 +437,7 @@ async def _plan_settings(
             fix="repeat the command when all volumes of the group are in sync; see pairvol health",
         )
     await check_disks(replicas, name)
+
     action = f"give volume {name} group {settings.group}, {settings.fence.describe()} and {settings.reads} reads"
     losses = add.list_read_losses(name, settings, in_force.reads)
     return _plan_group(change, sites, name, settings) + Plan((action,), losses) + plan
@@ -430,6 +466,7 @@ async def _replicate_again(
     (source, p_vol), (target, s_vol) = replicas
     _check_source(source, p_vol, name)
     await check_disks(replicas, name)
+
     membership = _plan_group(change, sites, name, settings)
     dead_hosts = list_dead_hosts(sites, name, replicas)
     copy = f"the replica of {name} at {target.facts.name}"
@@ -442,6 +479,8 @@ async def _replicate_again(
     )
     plan = Plan((f"make volume {name} {settings.mode}, in group {settings.group}",), losses) + membership
     await context.present(plan + await target.site.run(plan_overwriting, VolumeRequest(name)))
+
+    # One order covers both the deletion and the new pair, so that the reconcilers complete an interrupted command.
     kept_at = source.facts.serial, target.facts.serial
     order = Reconfiguration(
         kept_at, dead_hosts=dead_hosts, hidden_at=target.facts.serial, source=source.facts.serial, settings=settings
