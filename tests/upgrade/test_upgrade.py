@@ -32,7 +32,7 @@ from tests.upgrade.frozen import (
     CHAP_HOST,
     QUORUM,
     FrozenVersion,
-    SitesWithVault,
+    UpgradeSites,
     installation_in,
     run_tar,
 )
@@ -75,7 +75,7 @@ def version(request: pytest.FixtureRequest) -> FrozenVersion:
 
 
 @pytest.fixture
-async def sites(tmp_path: Path) -> AsyncIterator[SitesWithVault]:
+async def sites(tmp_path: Path) -> AsyncIterator[UpgradeSites]:
     async with installation_in(tmp_path) as installation:
         yield installation
         assert not [each.log for each in installation.programs if "Traceback" in each.log]
@@ -95,7 +95,7 @@ def test_frozen_description_matches_the_formats_whose_number_is_unchanged(versio
 
 
 async def test_frozen_state_is_served_with_the_same_data_wwids_and_reservation(
-    sites: SitesWithVault, version: FrozenVersion
+    sites: UpgradeSites, version: FrozenVersion
 ) -> None:
     berlin, paris, expected = *sites.both, sites.unpack(version)
     for site in sites.both:
@@ -131,7 +131,7 @@ async def test_frozen_state_is_served_with_the_same_data_wwids_and_reservation(
 class Writer:
     """A multipath host that writes each free block of ``lun`` once, and retries a failed write at the other site."""
 
-    def __init__(self, sites: SitesWithVault, lun: int) -> None:
+    def __init__(self, sites: UpgradeSites, lun: int) -> None:
         self._sites = sites
         self._lun = lun
         self.acknowledged = bytearray()
@@ -172,7 +172,7 @@ def old(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 
 @pytest.mark.parametrize("order", [("berlin", "paris"), ("paris", "berlin")], ids="-".join)
 async def test_rolling_upgrade_loses_no_write(
-    sites: SitesWithVault, old: tuple[FrozenVersion, Path], order: tuple[str, str]
+    sites: UpgradeSites, old: tuple[FrozenVersion, Path], order: tuple[str, str]
 ) -> None:
     """Follow target/docs/upgrading.md. berlin opens the link, so the order decides which version does that."""
     expected = sites.unpack(old[0])
@@ -233,7 +233,7 @@ async def test_rolling_upgrade_loses_no_write(
     "old", [each for each in VERSIONS_WITH_CODE if each.numbers["link"] < AUTO_FAILOVER_VERSION], indirect=True, ids=str
 )
 async def test_existing_cluster_gets_automatic_failover_only_by_command_after_both_upgrades(
-    sites: SitesWithVault, old: tuple[FrozenVersion, Path], order: tuple[str, str]
+    sites: UpgradeSites, old: tuple[FrozenVersion, Path], order: tuple[str, str]
 ) -> None:
     """The group has two quorum disks and two fence levels, which commands no longer allow."""
     sites.unpack(old[0])
