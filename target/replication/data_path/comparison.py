@@ -86,11 +86,15 @@ async def compare_regions(replica: Replica, regions: Sequence[int], flags: Diges
     """Like :func:`find_differences`, but also return the unreadable regions or blocks. Raises LinkDown."""
     if replica.peer.pair is None:
         raise LinkDown(f"{replica.sites.peer} no longer serves the pair")
+
     offset, mask = encode_regions(regions)
     units = list_units(regions, flags.unit_bytes, replica.size_bytes)
+    # Request first, so that both arrays read their disks at the same time.
     answer = replica.link.request(replica.make_frame(FrameType.DIGEST, offset, 0, flags, mask))
     local = await _read_digests(replica, regions, flags)
     reply = await answer
+
+    # Equal digests prove nothing about a disk that has lost writes, because they may come from its cache.
     if DigestFlag.RESYNC in flags and (reply.flags == Answer.REFUSED or not _can_compare(replica)):
         if is_comparing(replica):
             log.info(
@@ -100,10 +104,12 @@ async def compare_regions(replica: Replica, regions: Sequence[int], flags: Diges
             )
         replica.copy.set_comparison_epoch(None)
         return Differences(units, [])
+
     if len(check_done(replica, reply).payload) != len(local):
         raise LinkDown(f"{replica.sites.peer} sent {len(reply.payload)} bytes of digests instead of {len(local)}")
     if DigestFlag.RESYNC in flags:
         replica.copy.count_compared(digest_bytes=len(local))
+
     peer = bytes(reply.payload)
     differing = find_differing(units, local, peer)
     unreadable = find_unreadable(units, local, peer) if differing else []
@@ -123,10 +129,13 @@ async def copy_differences(
     async def copy_readable(start: int, end: int) -> None:
         skipped.extend(await replica.copy.unreadable.copy_readable(start, end - start, copy))
 
-    await gather_all(copy_readable(*extent) for extent in _split_reads(_to_extents(replica, blocks, BLOCK_BYTES)))
+    reads = _split_reads(_to_extents(replica, blocks, BLOCK_BYTES))
+    await gather_all(copy_readable(*extent) for extent in reads)
+
     complete = complete_regions(regions, skipped)
     mark_in_sync(replica, complete)
-    replica.copy.count_compared(copied=len({offset // REGION_BYTES for offset in blocks}.intersection(complete)))
+    differing_regions = {offset // REGION_BYTES for offset in blocks}
+    replica.copy.count_compared(copied=len(differing_regions.intersection(complete)))
     return skipped
 
 
@@ -151,11 +160,13 @@ async def _read_digests(replica: Replica, regions: Sequence[int], flags: DigestF
     """Return the concatenated digests of the local ``regions``, which are in one span. Raises VolumeError."""
     unit_bytes = flags.unit_bytes
     extents = _to_extents(replica, [region * REGION_BYTES for region in regions], REGION_BYTES)
+
     async with replica.copy.scan_slots if len(regions) > MAX_UNQUEUED_REGIONS else nullcontext():
         pieces, unreadable = await _read_allocated(replica, extents, flags)
         compute = partial(compute_digests, pieces, unit_bytes)
         is_small = sum(len(data) for _, data in pieces) <= MAX_INLINE_BYTES
         digests: dict[int, bytes] = compute() if is_small else await replica.hooks.run_in_thread(compute)
+
     for start, end in unreadable:
         digests |= dict.fromkeys(range(start - start % unit_bytes, end, unit_bytes), UNREADABLE)
     return b"".join([digests.get(offset, ZEROS) for offset in list_units(regions, unit_bytes, replica.size_bytes)])
@@ -169,10 +180,14 @@ async def _read_allocated(
     is_p_vol = replica.role is PairRole.P_VOL
     # In PAIR, the pair can fail over from a stalled P-VOL. The link times out the reads of an S-VOL.
     disk = replica.watched_disk if is_p_vol and not is_resync else replica.volume
+
     if isinstance(disk, ScannableVolume):
-        is_target = is_p_vol is (replica.record.committed.source is Side.S_VOL)
+        is_source_s_vol = replica.record.committed.source is Side.S_VOL
+        is_target = is_p_vol == is_source_s_vol
         with suppress(MediumFailure):  # the reads below locate the error
             return await disk.read_allocated(extents, is_uncached=is_target and DigestFlag.UNCACHED in flags), ()
+
+    # Find the allocated ranges, rounded outwards to whole blocks.
     allocated: list[tuple[int, int]] = []
     position = extents[0][0]
     end = extents[-1][1]
@@ -180,7 +195,10 @@ async def _read_allocated(
         for extent in await disk.block_status(position, end - position):
             position = extent.offset_bytes + extent.length_bytes
             if extent.is_mapped:
-                allocated.append((extent.offset_bytes & -BLOCK_BYTES, position + -position % BLOCK_BYTES))
+                aligned_start = extent.offset_bytes & -BLOCK_BYTES
+                aligned_end = position + -position % BLOCK_BYTES
+                allocated.append((aligned_start, aligned_end))
+
     pieces: list[tuple[int, Buffer]] = []
     unreadable: list[tuple[int, int]] = []
     for start, end in _split_reads(intersect_extents(extents, merge_extents(allocated))):

@@ -64,23 +64,29 @@ class ConfirmedReads:
         """
         replica = self._replica
         epoch = replica.record.committed.epoch
+
         if replica.role is PairRole.S_VOL:
             data = await source(offset_bytes, length_bytes)
         else:
+            # The lock excludes a write that the S-VOL still lacks, and that a takeover would discard.
             held = await replica.range_lock.acquire(offset_bytes, length_bytes)
             try:
                 data = await source(offset_bytes, length_bytes)
             finally:
                 replica.range_lock.release(held)
+
         if replica.disk_health.has_lost_writes:
             await local_disk.handle_disk_error(replica, MediumFailure("the disk has lost acknowledged writes"))
             return None
         if replica.group.is_partitioned or replica.record.committed.epoch != epoch:
             return None  # the data may yet be discarded, or may already have been replaced
+
+        # No round trip is needed if the peer cannot have taken over.
         if self.is_covered_by_lease([(offset_bytes, length_bytes)]):
             return data
         if replica.current.wins_by_default:  # even if a write to the range has started since
             return data
+
         future: Future[Frame | LinkDown] = Future()
         self._queue_confirm([(offset_bytes, length_bytes)], partial(_resolve_future, future))
         reply = await future
@@ -113,21 +119,23 @@ class ConfirmedReads:
         """
         replica = self._replica
         heartbeat = self._replica.peer.heartbeat
-        if (
-            not replica.can_read_by_lease
-            or heartbeat is None
-            or not (heartbeat.has_lease or replica.current.wins_by_default)
-            or replica.group.is_partitioned
-        ):
+        if not replica.can_read_by_lease or heartbeat is None:
             return False
+
+        excludes_takeover = heartbeat.has_lease or replica.current.wins_by_default
+        if not excludes_takeover or replica.group.is_partitioned:
+            return False
+
         return replica.range_lock.is_free(extents)
 
     def _queue_confirm(self, extents: Sequence[tuple[int, int]], on_reply: Callable[[Frame | LinkDown], None]) -> None:
-        if is_new := not self._unsent or len(self._unsent[-1].extents) + len(extents) > MAX_CONFIRM_EXTENTS:
+        is_new = not self._unsent or len(self._unsent[-1].extents) + len(extents) > MAX_CONFIRM_EXTENTS
+        if is_new:
             self._unsent.append(_Batch())
         batch = self._unsent[-1]
         batch.extents += extents
         batch.callbacks.append(on_reply)
+
         if len(extents) >= _MIN_READS_TO_SEND_AT_ONCE:
             self._send_queued()
         elif is_new:
@@ -143,6 +151,8 @@ class ConfirmedReads:
         if replica.peer.pair is None:
             replica.link.call_soon(partial(self._on_reply, batch, LinkDown(f"{replica.sites.peer} is unreachable")))
             return
+
+        # A read of the P-VOL needs no ranges, because its own array has already excluded overlapping writes.
         of_s_vol = replica.role is PairRole.S_VOL
         payload = encode_extents(batch.extents) if of_s_vol else b""
         replica.link.send_request(
@@ -169,31 +179,35 @@ async def check_up_to_date(replica: Replica) -> None:
     """
     if not (replica.identity.is_active_active or replica.is_failover_ready):
         return
+
     for _ in range(_MAX_CONFIRM_ATTEMPTS):
         await replica.group.wait_for_tiebreak()
         if _is_authoritative(replica):
             return
+
         if replica.is_connected:
             with suppress(LinkDown):
                 reply = await replica.link.request(replica.make_frame(FrameType.CONFIRM))
-                if reply.flags in (Answer.DONE, Answer.REFUSED) and reply.reservation_seq <= replica.reservation_seq:
+                # REFUSED only means that the peer is not mirroring. It carries the peer's reservation number.
+                is_same_epoch = reply.flags in (Answer.DONE, Answer.REFUSED)
+                if is_same_epoch and reply.reservation_seq <= replica.reservation_seq:
                     return
                 async with replica.change_lock:  # this array may be saving the peer's newer state
                     continue
+
         await replica.group.handle_link_loss(replica, f"{replica.sites.peer} is unreachable")
     raise PairRefused(Refusal.BUSY if replica.is_connected else Refusal.PEER_UNREACHABLE)
 
 
 def _is_authoritative(replica: Replica) -> bool:
+    """Return True if the local owner and reservations count as current without the peer's confirmation."""
     if replica.record.is_restoring:
         return False
     if replica.role is not PairRole.P_VOL:
         return replica.role is PairRole.SMPL
-    return (
-        replica.current.wins_by_default
-        if replica.is_failover_ready
-        else not (replica.is_fenced or replica.is_quarantined or replica.record.is_role_in_doubt)
-    )
+    if replica.is_failover_ready:
+        return replica.current.wins_by_default
+    return not (replica.is_fenced or replica.is_quarantined or replica.record.is_role_in_doubt)
 
 
 async def handle_confirm(replica: Replica, frame: Frame) -> Frame:
@@ -203,14 +217,17 @@ async def handle_confirm(replica: Replica, frame: Frame) -> Frame:
     writes that overlap the frame's byte ranges have completed. Raises RemoteProtocolError.
     """
     if frame.epoch > replica.record.committed.epoch:
-        async with (
-            replica.change_lock
-        ):  # wait until the peer's newer epoch is saved here, or the peer would retry at once
+        # Wait until the peer's newer epoch is saved here, or the peer would retry at once.
+        async with replica.change_lock:
             pass
+
+    # A write holds its range until both replicas have it, so taking the lock once waits for that write.
     lock = replica.range_lock
     extents = decode_extents(frame.payload) if frame.payload else ()
-    for extent in () if lock.is_free(extents) else extents:
-        lock.release(await lock.acquire(*extent))
+    if not lock.is_free(extents):
+        for extent in extents:
+            lock.release(await lock.acquire(*extent))
+
     # Check the state last, because it may have changed during the waits.
     if frame.epoch != replica.record.committed.epoch:
         return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)

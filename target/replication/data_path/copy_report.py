@@ -43,12 +43,14 @@ async def handle_report(replica: Replica, frame: Frame) -> None:
     if frame.epoch > replica.record.committed.epoch:
         async with replica.change_lock:  # this array may be saving that epoch
             pass
+
     replica.peer.note_report(frame.epoch, report)
     is_copying = replica.state is PairState.COPY and frame.epoch == replica.record.committed.epoch
     if is_copying and replica.role is PairRole.S_VOL:
         _send_host_load(replica)
 
     def merge(record: PairRecord) -> Extents:
+        """Return the mismatches to store: normally those that either array knows of."""
         if record.committed.epoch != frame.epoch or record.state is PairState.SMPL:
             return record.mismatches
         if replica.role is PairRole.S_VOL and divergence.can_verify(replica):

@@ -114,14 +114,18 @@ class CommandForwarder:
         if replica.peer.pair is None or replica.peer.heartbeat is None:
             await self._wait_for_peer(writes=writes)
             return _BUSY_OUTCOME if writes else None
+
         beat = replica.peer.heartbeat.last_received if beat is None else beat
         payload = replace(command, reservation_version=replica.reservation_seq).encode()
         frame = replica.make_frame(FrameType.FORWARD, beat, command.data_in_length, payload=payload)
+
+        # A command that writes one known range completes as soon as the S-VOL has that write.
         extent = command.find_awaited_extent(replica.volume.block_length)
         if extent is not None:
             return await self._forward_awaited(frame, extent, is_repeatable=command.is_repeatable)
         if writes:
             return await self._finish_write(replica.link.request(frame))
+
         outcome = await self._receive_outcome(replica.link.request(frame))
         return None if outcome is None or outcome.status is OUTCOME_UNKNOWN else outcome
 
@@ -160,10 +164,12 @@ class CommandForwarder:
         reply: asyncio.Future[Frame | LinkDown] = asyncio.Future()
         good = ForwardedOutcome(ScsiStatus.GOOD, transfer_length_bytes=extent.transfer_bytes)
         on_applied = partial(_set_reply, reply, Frame(FrameType.ANSWER, payload=good.encode()))
+
         with self._awaited_writes.expect(extent.offset_bytes, extent.length_bytes, on_applied) as write:
             self._replica.link.send_request(frame, partial(_set_reply, reply))
             if is_repeatable:
                 return await self._finish_write(reply)
+
             outcome = await self._receive_outcome(reply) or _BUSY_OUTCOME
             if outcome.status is not OUTCOME_UNKNOWN:
                 return outcome
@@ -176,10 +182,12 @@ class CommandForwarder:
             reply = await pending_reply
         except LinkDown as error:
             reply = error
+
         if isinstance(reply, LinkDown):
             await replica.group.handle_link_loss(replica, str(reply) or "the replication link went down")
             await asyncio.sleep(0)  # let the link's own handler of the loss run first
             return _UNKNOWN_OUTCOME
+
         if reply.flags == Answer.DONE:
             return ForwardedOutcome.decode(reply.payload)
         async with replica.change_lock:  # wait for the swap that made the peer refuse
@@ -193,12 +201,14 @@ class CommandForwarder:
         """
         replica = self._replica
         command = ForwardedCommand.decode(frame.payload, frame.data_in_length)
+
         if frame.epoch > replica.record.committed.epoch:
             await self._wait_for_growth()
         if replica.peer.heartbeat is None or replica.role is not PairRole.P_VOL:
             return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
         if not self._is_admission_current(frame, command.reservation_version):
             return Frame(FrameType.ANSWER, payload=_BUSY_OUTCOME.encode())
+
         return self._make_answer(frame.request, await self._unit.execute(command))
 
     def _make_answer(self, request: int, outcome: ForwardedOutcome) -> Frame:
@@ -232,21 +242,28 @@ class CommandForwarder:
         replica = self._replica
         unit = self._unit
         number, reservation_version, writes = ForwardedBatch.decode(frame.payload, frame.write_count)
+
         if frame.epoch > replica.record.committed.epoch:
             await self._wait_for_growth()
         if replica.peer.heartbeat is None or replica.role is not PairRole.P_VOL:
             replica.link.send(Frame(FrameType.ANSWER, request=frame.request, flags=Answer.STALE_EPOCH))
             return
+
         self._check_ranges(writes)
+        # Reply BUSY, so that the hosts retry, if the admission is outdated or too many batches are in progress.
         is_current = self._is_admission_current(frame, reservation_version)
         size = self._incoming_limit.try_acquire(len(frame.payload)) if is_current else None
         if size is None:
             replica.link.send(Frame(FrameType.ANSWER, request=frame.request, payload=_BUSY_OUTCOME.encode()))
             return
+
+        # The peer has kept the data, so the replicated writes only refer to it.
         refer = partial(self._refer_to_kept, self._link_losses, frame.epoch, number)
         start = partial(self._p_vol.submit_writes, writes, kept=partial(refer, 0, len(writes)))
         done = partial(self._on_writes_done, frame.request, size)
         fua = frame.flags & _FUA != 0
+
+        # Try the fast path, and fall back to the general path if the batch must wait.
         if not unit.submit_writes(writes, start, done, fua=fua):
             done(await unit.execute_writes(writes, partial(self._write, writes, refer), fua=fua))
 

@@ -65,6 +65,7 @@ class ForwardedWrites:
             return False
         if len(writes) > MAX_WRITES_PER_FRAME:
             return False
+
         size = self.limit.try_acquire(sum([len(data) for _, data in writes]))
         if size is None:
             return False
@@ -92,6 +93,7 @@ class ForwardedWrites:
         self._last_number = number = (self._last_number + 1) % _BATCH_NUMBER_MODULUS
         payload = ForwardedBatch(number, replica.reservation_seq, writes).encode()
         self._kept[number] = _KeptBatch(payload, len(writes), len(writes), on_reply)
+
         frame = replica.make_frame(_FORWARD_WRITES, beat, len(writes), _FUA if fua else 0, payload)
         replica.link.send_request(frame, partial(self._on_reply, number))
 
@@ -120,16 +122,22 @@ class ForwardedWrites:
 
 
 def _decode_error(reply: Frame | LinkDown, peer: str) -> Exception | None:
-    """Return the ``BatchVolume`` result for the answer to FORWARD_WRITES."""
+    """Return the ``BatchVolume`` result for the answer to FORWARD_WRITES.
+
+    None means success. NotStarted means that nothing was written, and InTransition that the host must retry because the
+    outcome is unknown. Any other error is the one with which the write has failed at the peer.
+    """
     if isinstance(reply, LinkDown):
         return InTransition("the link failed during a forwarded write; the host must retry")
     if reply.flags != _DONE:
         return NotStarted(f"{peer} does not have the primary")
+
     try:
         outcome = ForwardedOutcome.decode(reply.payload)
         sense = decode_sense(outcome.sense) if outcome.status is ScsiStatus.CHECK_CONDITION else None
     except (RemoteProtocolError, ValueError) as error:
         return InTransition(str(error))
+
     if outcome.status is ScsiStatus.GOOD:
         return None
     if outcome.was_refused:

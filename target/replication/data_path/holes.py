@@ -43,7 +43,9 @@ async def find_holes(volume: Volume | DiskWatchdog, start: int, end: int) -> tup
         holes += ((each.offset_bytes, each.offset_bytes + each.length_bytes) for each in extents if not each.is_mapped)
         scanned += len(extents)
         start = extents[-1].offset_bytes + extents[-1].length_bytes
-    return tuple((low, high) for low, high in merge_extents(holes) if high - low >= REGION_BYTES), start
+
+    large_holes = tuple((low, high) for low, high in merge_extents(holes) if high - low >= REGION_BYTES)
+    return large_holes, start
 
 
 async def is_hole(volume: Volume, offset_bytes: int, length_bytes: int) -> bool:
@@ -85,9 +87,14 @@ async def send_sparse(replica: Replica, offset_bytes: int, data: Buffer, flags: 
     view = memoryview(data)
     frames = []
     for run, is_zero in split_at_zeros(find_zero_mask(data), len(data)):
-        payload = b"" if is_zero else data if len(run) == len(data) else view[run.start : run.stop]
-        kind = flags | WriteFlag.ZEROS if is_zero else flags
+        if is_zero:
+            payload: Buffer = b""
+            kind: int = flags | WriteFlag.ZEROS
+        else:
+            payload = data if len(run) == len(data) else view[run.start : run.stop]
+            kind = flags
         frames.append(replica.make_frame(FrameType.WRITE, offset_bytes + run.start, len(run), kind, payload))
+
     if len(frames) == 1:
         await request_done(replica, frames[0])
     else:

@@ -105,6 +105,7 @@ _NOT_CURRENT = frozenset(
 
 def classify_access(replica: Replica) -> AccessCase:
     """Return the access case of ``replica``. If several apply, the most restrictive one is returned."""
+    # Conditions that block all I/O, in any role.
     if replica.is_quarantined:
         return AccessCase.QUARANTINED
     if replica.record.is_restoring:
@@ -115,32 +116,39 @@ def classify_access(replica: Replica) -> AccessCase:
         return AccessCase.FENCED
     if failover_state.is_isolated(replica):
         return AccessCase.ISOLATED
+
     if replica.role is PairRole.S_VOL:
         if replica.is_active_active_s_vol:
             return _classify_active_active_s_vol(replica)
         if replica.state in (PairState.COPY, PairState.PSUE):
             return AccessCase.S_VOL_NOT_CURRENT
         return AccessCase.S_VOL_WRITABLE if replica.record.is_s_vol_writable else AccessCase.S_VOL
+
+    # A P-VOL or an unpaired volume whose last change or copy is unfinished.
     if replica.role is PairRole.P_VOL and replica.record.is_role_in_doubt:
         return AccessCase.ROLE_IN_DOUBT
     if replica.state is PairState.PSUE and replica.is_fetching:
         return AccessCase.P_VOL_INCONSISTENT
     if replica.record.is_owner_in_doubt or (replica.role is PairRole.P_VOL and replica.record.is_source_in_doubt):
         return AccessCase.OWNER_IN_DOUBT
+
     if replica.role is PairRole.SMPL:
         return AccessCase.SMPL
     if replica.state is not PairState.PSUE:
         return AccessCase.P_VOL
+
+    # A P-VOL that a fault has suspended. Fence level STATUS allows writes once the peer has recorded that.
     if replica.group.is_yielding:
         return AccessCase.P_VOL_YIELDING
     fence = replica.record.effective_fence
-    stops = fence is FenceLevel.DATA or (fence is FenceLevel.STATUS and not replica.peer.is_suspended)
-    return AccessCase.P_VOL_FENCE_LEVEL if stops else AccessCase.P_VOL
+    blocks_writes = fence is FenceLevel.DATA or (fence is FenceLevel.STATUS and not replica.peer.is_suspended)
+    return AccessCase.P_VOL_FENCE_LEVEL if blocks_writes else AccessCase.P_VOL
 
 
 def _classify_active_active_s_vol(replica: Replica) -> AccessCase:
     """Return the access case of an active/active S-VOL. Unless it can take over, it is only as usable as the P-VOL."""
     record = replica.record
+
     if replica.is_failover_ready:
         return AccessCase.S_VOL_ACTIVE_ACTIVE
     if not replica.is_connected:
@@ -162,14 +170,18 @@ def check_current(replica: Replica, access: MediumAccess) -> None:
     case = classify_access(replica)
     if case not in _NOT_CURRENT:
         return
-    if (
-        case is AccessCase.S_VOL_NOT_CURRENT
-        and not replica.identity.is_active_active
-        and (replica.identity.is_won_by_claim or (access is MediumAccess.NONE and replica.is_connected))
+
+    # Only the data of an active/passive S-VOL is stale: reservations work over the link, and a claim decides a
+    # quorum RESERVE.
+    is_passive_s_vol = case is AccessCase.S_VOL_NOT_CURRENT and not replica.identity.is_active_active
+    if is_passive_s_vol and (
+        replica.identity.is_won_by_claim or (access is MediumAccess.NONE and replica.is_connected)
     ):
-        return  # only the data is stale: reservations work over the link, and a claim decides a quorum RESERVE
+        return
+
     rule = ACCESS_TABLE[case]
-    _VERDICT_HANDLERS[rule.writes if access is MediumAccess.WRITE else rule.reads](replica)
+    verdict = rule.writes if access is MediumAccess.WRITE else rule.reads
+    _VERDICT_HANDLERS[verdict](replica)
 
 
 def access_status(replica: Replica, nexus: ITNexus, *, writes: bool) -> ScsiStatus:
@@ -182,6 +194,7 @@ def access_status(replica: Replica, nexus: ITNexus, *, writes: bool) -> ScsiStat
         status = _quorum_write_status(replica, nexus)
         if status is not _GOOD:
             return status
+
     if replica.role is PairRole.S_VOL:
         if writes:
             check_write(replica)
@@ -225,9 +238,12 @@ async def check_ready(replica: Replica) -> None:
             raise unconfirmed_path_error(refused) from None
         except (NotReady, HoldTimedOut):
             raise path_unavailable() from None
+
+    # A closed gate is a pair change in progress, after which the replica may be readable again.
     if not _is_readable(replica) and replica.host_gate.close_count:
         await replica.host_gate.enter()
         replica.host_gate.leave()
+
     if not _is_readable(replica):
         raise path_unavailable()
 

@@ -57,7 +57,9 @@ class LocalWrites:
         """
         progress = self.by_offset[offset_bytes] = LocalWrite(task.nexus is PEER_NEXUS)
         clock = self._replica.peer.clock
-        last_chance = clock() + HOST_COMMAND_TIMEOUT_SECONDS - MAX_IO_HOLD_SECONDS  # to start another hold
+        # After this time, another wait for a tiebreak could outlast the host's command timeout.
+        last_chance = clock() + HOST_COMMAND_TIMEOUT_SECONDS - MAX_IO_HOLD_SECONDS
+
         try:
             for _ in range(_MAX_ATTEMPTS):
                 try:
@@ -65,10 +67,14 @@ class LocalWrites:
                 except _RETRYABLE:
                     if not progress.may_be_applied:
                         raise
-                if clock() > last_chance or not await self._keeps_p_vol() or task.is_aborted or not can_repeat():
+
+                if clock() > last_chance or not await self._keeps_p_vol():
+                    break
+                if task.is_aborted or not can_repeat():  # either may have changed during the tiebreak
                     break
         finally:
             del self.by_offset[offset_bytes]
+
         raise OutcomeUnknown("replication failed during the write")
 
     async def _keeps_p_vol(self) -> bool:
@@ -145,6 +151,8 @@ class AwaitedWrites:
                 await replica.group.wait_for_tiebreak()
         if write.is_applied:
             return True
+
+        # A takeover discards the writes that only the peer has.
         has_taken_over = replica.record.committed.superseded == replica.identity.peer_serial
         if has_taken_over and replica.role is PairRole.P_VOL and not write.may_have_arrived:
             return False

@@ -134,14 +134,18 @@ class PrimaryVolume:
                     skipped = await self.fetch(offset_bytes, length_bytes)
             finally:
                 replica.host_gate.leave()
+
             for start in skipped:
                 if offset_bytes - SKIP_BYTES < start < offset_bytes + length_bytes:
                     raise MediumFailure(_PEER_CANNOT_READ, offset_bytes=max(start, offset_bytes))
+
+            # In an active/active pair, a failed write may have put the range out of sync since the fetch.
             if not (replica.is_fetching and replica.identity.is_active_active):
                 break
             data = await self._read_fetched(offset_bytes, length_bytes, skipped)
             if data is not None:
                 return data
+
         try:
             return await replica.watched_disk.read(offset_bytes, length_bytes)
         except VolumeError as error:
@@ -176,12 +180,18 @@ class PrimaryVolume:
         extents = []
         length = 0
         for offset, data in writes:
-            extents.append((offset, size := len(data)))
+            size = len(data)
+            extents.append((offset, size))
             length += size
+
         can_start = (replica.is_mirror_source or replica.can_write_alone) and replica.is_stable and not gate.close_count
-        if not (can_start and len(writes) <= MAX_WRITES_PER_FRAME and replica.range_lock.try_acquire(extents)):
+        if not can_start or len(writes) > MAX_WRITES_PER_FRAME:
             return False
+        if not replica.range_lock.try_acquire(extents):  # _apply releases it
+            return False
+
         batch = _Batch(writes, extents, length, _FUA if fua else 0, kept)
+        # Forwarded writes are never combined, because a FORWARDED frame refers to one batch of the peer.
         if gate.in_flight and kept is None and 2 * length <= MAX_BATCH_BYTES:
             self._collect(batch, done)
         else:
@@ -190,6 +200,7 @@ class PrimaryVolume:
         return True
 
     def _collect(self, batch: _Batch, done: _Done) -> None:
+        """Add ``batch`` to the one that starts at the end of this event-loop iteration, or begin the next one."""
         if self._collected is not None:
             earlier, callbacks = self._collected
             fits = earlier.length_bytes + batch.length_bytes <= MAX_BATCH_BYTES and earlier.flags == batch.flags
@@ -200,6 +211,7 @@ class PrimaryVolume:
                 callbacks.append(done)
                 return
             self._start_collected()
+
         self._replica.host_gate.enter_nowait()
         self._collected = batch, [done]
         self._replica.link.call_soon(self._start_collected)
@@ -236,12 +248,17 @@ class PrimaryVolume:
         """
         flags = (_FUA if fua else 0) | (_ATOMIC if atomic else 0)
         flags |= (_ZEROS if data is None else 0) | (_ALLOCATE if allocate else 0)
+
+        # Fetch first, because a later fetch of the region would overwrite this write.
         if self._replica.is_fetching:
             await self.fetch(offset_bytes, length_bytes)
-        if extents := await self._replica.range_lock.acquire(offset_bytes, length_bytes):
+
+        extents = await self._replica.range_lock.acquire(offset_bytes, length_bytes)  # _apply releases it
+        if extents:
             writes = () if data is None else [(offset_bytes, data)]
             once = self.local_writes.by_offset.get(offset_bytes)
-            await self._apply(_Batch(writes, extents, length_bytes if writes or allocate else 0, flags, kept, once))
+            written_bytes = length_bytes if writes or allocate else 0
+            await self._apply(_Batch(writes, extents, written_bytes, flags, kept, once))
 
     async def skip_holes(self, pieces: Pieces) -> Pieces:
         """Return the ``pieces`` of a P-VOL or an unpaired volume that need no unmap. The caller holds the write gate.
@@ -283,19 +300,27 @@ class PrimaryVolume:
         clean = self._replica.saving.clean
         clean.begin_write()
         try:
+            # The clean mark states that a power loss removes no write, so it must be cleared before this one.
             if clean.may_be_set:
                 await clean.clear()
+
+            # Repeat the access check, unless the pair is mirroring undisturbed.
             if not (replica.is_mirror_source and replica.is_stable) or replica.group.is_isolated:
                 if replica.role is not PairRole.P_VOL:  # the roles were swapped while the write waited
                     raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)
                 check_write(replica)
-            await (self._mirror if replica.state in MIRRORED_STATES else self._write_unmirrored)(batch)
+
+            if replica.state in MIRRORED_STATES:
+                await self._mirror(batch)
+            else:
+                await self._write_unmirrored(batch)
         except MediumFailure as error:  # of the volume or of the state directory
             local_disk.raise_if_failing_over(replica, error)
             raise
         finally:
             clean.end_write()
             replica.range_lock.release(batch.extents)
+
         if replica.dirty.needs_checkpoint:
             self.start_checkpoint()
 
@@ -322,9 +347,8 @@ class PrimaryVolume:
             and replica.record.effective_fence is FenceLevel.DATA
             and replica.dirty.bitmap
         ):
-            await (
-                self.check_fence_level()
-            )  # dirty regions were acknowledged by both arrays, but the peer may not have flushed them
+            # Both arrays have acknowledged the dirty regions, but the peer may not have flushed them.
+            await self.check_fence_level()
 
     async def checkpoint(self) -> bool:
         """Flush both replicas, then clear the dirty bits of the regions that are now durably equal on both.
@@ -336,6 +360,7 @@ class PrimaryVolume:
             clock = replica.copy.throttle.clock
             started_at = clock()
             is_flushed = False
+
             replica.dirty.begin_checkpoint()
             try:
                 with suppress(VolumeError):  # the failed flush has already suspended the pair
@@ -385,6 +410,7 @@ class PrimaryVolume:
         replica = self._replica
         pending_reply = replica.link.request(replica.make_frame(_FLUSH))
         await local_disk.flush(replica)
+
         try:
             reply = await pending_reply
             if reply.flags == _DONE:
@@ -392,6 +418,7 @@ class PrimaryVolume:
             reason = f"{replica.sites.peer} failed a flush ({reply.answer_name})"
         except LinkDown as error:
             reason = str(error)
+
         await replica.group.suspend(replica, reason)
         return False
 
@@ -403,21 +430,26 @@ class PrimaryVolume:
         """
         replica = self._replica
         dirty = self._replica.dirty
+
+        # The intent must be durable before either disk changes, so that the resync after a crash finds the regions.
         regions = list_regions(batch.extents)
         if not dirty.try_begin_write(regions):
             await dirty.begin_write(regions)
         dirty.count_written(batch.length_bytes)
-        once = batch.once
+
         # Send in parallel with the local write, unless the peer may rely on the P-VOL having the data.
+        once = batch.once  # set if the command's outcome is tracked, as for COMPARE AND WRITE
         is_local_first = replica.current.may_use_leases or once is not None or batch.kept is not None
         if self._filter is not None and self._filter.is_checked and self._filter.must_wait(batch.extents):
             is_local_first = True  # the copy to a snapshot may need the old data of a bad block from the peer
+
         try:
             pending_reply = None if is_local_first else self._send(batch)
             await self._write_local(batch)
             if once is not None:
                 once.may_be_applied = True
                 batch.flags |= _OF_FORWARDED_COMMAND if once.is_forwarded else 0
+
             reply = await (pending_reply or self._send(batch))
             fault = "" if reply.flags == _DONE else describe_mirror_failure(reply, replica.sites)
             if fault:
@@ -427,39 +459,47 @@ class PrimaryVolume:
         except LinkDown as error:
             fault = describe_mirror_failure(error, replica.sites)
         except BaseException as error:
+            # The local write has failed or was cancelled, but the peer may have applied the batch.
             dirty.end_write(regions, equal=False)
             if once is not None and isinstance(error, DiskStalled):
-                once.may_be_applied = True
+                once.may_be_applied = True  # a stalled write can still reach the disk
             if isinstance(error, VolumeError):
                 await local_disk.handle_disk_error(replica, error)
                 local_disk.raise_if_failing_over(replica, error)
             elif isinstance(error, Exception):
                 await replica.group.suspend(replica, f"local disk error: {error}")
             raise
+
         dirty.end_write(regions, equal=not fault)
         if fault:
+            # The S-VOL must stop counting as in sync before a write is acknowledged without it (I4).
             await replica.group.suspend(replica, fault)
             await self.admit_unmirrored_write()
 
     def _send(self, batch: _Batch) -> Awaitable[Frame]:
         """Send ``batch`` to the peer, or only a reference to the data that the peer has kept. Return the reply."""
         replica = self._replica
+        # Writes to regions that a running resync has yet to copy are not sent.
         if self.deferral.epoch is not None and batch.writes:
             batch = self._omit_deferred(batch)
             if not batch.writes:
                 reply: eager.EagerFuture[Frame] = eager.EagerFuture()
                 reply.complete(_DEFERRED)
                 return reply
+
         offset, length = batch.extents[0]
         # While fetching, a dirty bit means that the S-VOL has the valid data, whichever array fails. The S-VOL must
         # therefore write with FUA. The P-VOL need not, because any data that it loses is fetched again.
-        flags = batch.flags | _FUA if not replica.is_stable and replica.is_fetching else batch.flags
+        needs_fua = not replica.is_stable and replica.is_fetching
+        flags = batch.flags | _FUA if needs_fua else batch.flags
+
         if batch.kept is not None and (reference := batch.kept()):
             frame = replica.make_frame(_FORWARDED, 0, 0, flags, reference)
         elif len(batch.writes) > 1:
             frame = replica.make_frame(_WRITES, 0, len(batch.writes), flags, encode_writes(batch.writes))
         else:
             frame = replica.make_frame(_WRITE, offset, length, flags, batch.writes[0][1] if batch.writes else b"")
+
         try:
             return replica.link.request(frame)
         except Exception as error:  # after any error, only the P-VOL gets the writes
@@ -469,9 +509,11 @@ class PrimaryVolume:
         """Return ``batch`` without the writes that are left to the resync, and release their share of the link."""
         if batch.once is not None or batch.flags & _ATOMIC:
             return batch  # the S-VOL's array must learn the outcome, or must get all of the data or none
+
         writes = self.deferral.select_mirrored(batch.writes)
         if len(writes) == len(batch.writes) or (writes and batch.kept is not None):
             return batch  # a FORWARDED frame cannot omit single writes
+
         extents = [(offset, len(data)) for offset, data in writes]
         length = sum(size for _, size in extents)
         if batch.kept is None:
@@ -522,13 +564,13 @@ class PrimaryVolume:
         replica = self._replica
         if not (replica.is_joining or replica.state is PairState.PSUS):  # no tiebreak decides for such a pair
             await replica.group.wait_for_tiebreak(inside=True)
+
+        # Fence level STATUS allows writes once the peer has recorded the suspension, so try to notify it.
         is_status = replica.record.effective_fence is FenceLevel.STATUS
-        if (
-            is_status
-            and not (replica.is_fetching or replica.peer.is_suspended)
-            and await peer_requests.send_suspended(replica)
-        ):
+        must_notify = is_status and not (replica.is_fetching or replica.peer.is_suspended)
+        if must_notify and await peer_requests.send_suspended(replica):
             replica.peer.note_state(PairState.PSUE)
+
         check_unmirrored_write(replica)
 
     def _check_fetched(self) -> None:
@@ -545,6 +587,7 @@ class PrimaryVolume:
         dirty = self._replica.dirty
         regions = dirty.bitmap.regions(offset_bytes, length_bytes)
         first = dirty.next_out_of_sync(regions.start, regions.stop)
+
         skipped: list[int] = []
         while first is not None:
             run = dirty.next_out_of_sync_run(first, regions.stop - first)
@@ -564,12 +607,15 @@ class PrimaryVolume:
             missing = [region for region in run if dirty.is_out_of_sync(region)]
             if is_comparing(replica):
                 return await self._fetch_differences(missing)
+
+            # Copy only the missing regions. One in between is in sync, and may be newer here.
+            extents = merge_extents((region * REGION_BYTES, (region + 1) * REGION_BYTES) for region in missing)
             skipped: list[int] = []
-            # A region in between is in sync and may be newer here.
-            for start, end in merge_extents((each * REGION_BYTES, (each + 1) * REGION_BYTES) for each in missing):
+            for start, end in extents:
                 for at in range(start, end, MAX_READ_LENGTH):
                     length = min(at + MAX_READ_LENGTH, end, replica.size_bytes) - at
                     skipped += await replica.copy.unreadable.copy_readable(at, length, self.fetch_bytes)
+
             for region in complete_regions(missing, skipped):
                 dirty.on_copied(range(region, region + 1))
                 replica.copy.count_fetched(regions=1)
@@ -596,6 +642,7 @@ class PrimaryVolume:
         replica = self._replica
         if replica.state is PairState.PSUE:
             raise NotReady("the region is only on the secondary, and the pair is suspended")
+
         try:
             reply = await replica.link.request(self._replica.make_frame(FrameType.READ, start, length, WriteFlag.ZEROS))
         except LinkDown as error:
@@ -603,11 +650,15 @@ class PrimaryVolume:
             raise NotReady(f"the region is only on the secondary, which is unreachable: {error}") from None
         if reply.flags == Answer.UNREADABLE:
             raise SourceUnreadable(_PEER_CANNOT_READ)
+
+        # The reply omits the regions that contain only zeros, and lists them in a mask.
         runs = split_at_zeros(reply.zero_mask, length)
         data = memoryview(reply.payload)
-        if reply.flags != Answer.DONE or len(data) != sum(len(run) for run, is_zero in runs if not is_zero):
+        expected_bytes = sum(len(run) for run, is_zero in runs if not is_zero)
+        if reply.flags != Answer.DONE or len(data) != expected_bytes:
             await replica.group.suspend(replica, f"{replica.sites.peer} failed a read ({reply.answer_name})")
             raise NotReady(f"the region is only on the secondary, and {replica.sites.peer} cannot read it")
+
         replica.copy.count_fetched(length_bytes=len(data))
         for run, is_zero in runs:
             if is_zero:
@@ -629,9 +680,11 @@ def list_regions(extents: Extents) -> Collection[int]:
     if len(extents) == 1 and extents[0][1] > REGION_BYTES:  # an unmap can have millions of regions
         ((offset, length),) = extents
         return range(offset // REGION_BYTES, (offset + length - 1) // REGION_BYTES + 1)
+
     regions: list[int] = []
     for offset, length in extents:
-        regions.append(region := offset // REGION_BYTES)
+        region = offset // REGION_BYTES
+        regions.append(region)
         if offset + length > (region + 1) * REGION_BYTES:
             regions += range(region + 1, (offset + length - 1) // REGION_BYTES + 1)
     return regions

@@ -52,12 +52,15 @@ class PairedVolume:
     def __init__(self, replica: Replica, primary: PrimaryVolume, secondary: SecondaryVolume) -> None:
         self._replica = replica
         self._direct = replica.volume if isinstance(replica.volume, DirectVolume) else None
+
+        # Callers detect the optional interfaces by these attributes, so they exist only if the volume has them.
         if isinstance(replica.volume, VectoredVolume):
             self._vectored = replica.volume
             self.readv_now = self._readv_now
         if replica.identity.has_atomic_writes:
             self.write_atomic = self._write_atomic
             self.erase_atomic_journal = cast(AtomicVolume, replica.volume).erase_atomic_journal
+
         self._atomic_writes = secondary.atomic_writes
         self._primary = primary
         self._secondary = secondary
@@ -77,13 +80,11 @@ class PairedVolume:
             return None
         if self._atomic_writes.is_in_use:
             return None
+
         data = self._direct.read_now(offset_bytes, length_bytes)
-        return (
-            data
-            if self._replica.can_read_locally
-            or self._confirmed_reads.is_covered_by_lease([(offset_bytes, length_bytes)])
-            else None
-        )
+        if self._replica.can_read_locally or self._confirmed_reads.is_covered_by_lease([(offset_bytes, length_bytes)]):
+            return data
+        return None
 
     def file_range_now(self, offset_bytes: int, length_bytes: int) -> FileRange | None:
         """Return a file range for a zero-copy send, or None unless the replica can be read without further checks.
@@ -136,6 +137,7 @@ class PairedVolume:
             raise InTransition(f"the primary has moved to {replica.sites.peer}; the host must retry")
         if replica.is_fenced or replica.group.is_yielding:
             check_read(replica)
+
         try:
             if replica.role is PairRole.P_VOL:
                 return await self._primary.read(offset_bytes, length_bytes)
@@ -171,9 +173,11 @@ class PairedVolume:
         if not (replica.is_mirror_source or replica.forwards_writes):
             local = self._primary if replica.role is _P_VOL else self._secondary
             return replica.can_write_alone and local.submit_writes(writes, done, fua=fua)
+
         length = sum(map(len, map(_DATA, writes)))
         if not replica.link.scheduler.try_admit(length):
             return False
+
         writer = self._secondary.forwarded_writes if replica.forwards_writes else self._primary
         if writer.submit_writes(writes, done, fua=fua):
             return True
@@ -234,29 +238,38 @@ class PairedVolume:
         atomic: bool = False,
         allocate: bool = False,
     ) -> None:
+        """Enter the write gate, and route a host's write by the role that the replica has by then.
+
+        If ``data`` is None, the range is unmapped or, with ``allocate``, filled with zeros.
+        """
         replica = self._replica
         admitted = replica.record.basis
         was_paired = replica.role is not PairRole.SMPL
+
         if replica.host_gate.close_count:
             await replica.host_gate.enter()
         else:
             replica.host_gate.enter_nowait()
+
         try:
+            # A pair change during the wait at the gate may have voided the access check. The host must then retry.
             if replica.record.committed.owner != admitted.owner:
-                raise CheckCondition(
-                    SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE
-                )  # the owner changed after the access check, so the host must retry
+                raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)
             if was_paired and replica.record.basis.wwid != admitted.wwid:
                 raise InTransition("the WWID has changed since the access check")
+
             role = replica.role
             if role is PairRole.P_VOL:
                 await self._primary.write(offset_bytes, length_bytes, data, fua=fua, atomic=atomic, allocate=allocate)
                 return
+
             if was_paired:
                 self._check_wwid_kept()
             if replica.is_active_active_s_vol:
                 raise InTransition(f"the primary has moved to {replica.sites.peer}; the host must retry")
             check_write(replica)
+
+            # Only the local volume is written: it is an S-VOL that was split read-write, or is unpaired.
             if role is PairRole.S_VOL:
                 await self._secondary.write(offset_bytes, length_bytes, data, fua=fua, atomic=atomic, allocate=allocate)
             elif allocate:
@@ -301,17 +314,19 @@ class PairedVolume:
         replica = self._replica
         while True:
             if replica.is_failover_mirror:
-                found = await self._confirmed_reads.read(confirmed_source, offset_bytes, length_bytes)
-                if found is not None:
-                    return found
+                result = await self._confirmed_reads.read(confirmed_source, offset_bytes, length_bytes)
+                if result is not None:
+                    return result
+
+                # The peer did not confirm. Let the tiebreak or the pair change end before the next attempt.
                 await replica.group.wait_for_tiebreak()
                 async with replica.change_lock:
                     self._check_read_again()
             else:
                 began_in = replica.record.committed.epoch, replica.state
-                found = await unconfirmed_source(offset_bytes, length_bytes)
+                result = await unconfirmed_source(offset_bytes, length_bytes)
                 if not replica.has_auto_failover or began_in == (replica.record.committed.epoch, replica.state):
-                    return found
+                    return result
                 self._check_read_again()
 
     def _check_read_again(self) -> None:

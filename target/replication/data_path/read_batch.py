@@ -55,6 +55,8 @@ class ReadBatches:
             return False
         if self._needs_range_lock() and not replica.range_lock.is_free(extents):
             return False
+
+        # Take what the cache has without blocking. Only the rest goes to the disk.
         read_now = self._direct.read_now
         results = [read_now(offset, length) for offset, length in extents]
         batch = _Batch(extents, results, done, self._get_phase())
@@ -79,7 +81,10 @@ class ReadBatches:
         return self._replica.is_failover_mirror and self._replica.role is PairRole.P_VOL
 
     def _read_uncached(self, batch: _Batch, missing: list[int]) -> bool:
-        """Start to read the ``missing`` extents from the disk, under the range lock and the disk watchdog."""
+        """Start to read the ``missing`` extents from the disk, under the range lock and the disk watchdog.
+
+        ``missing`` has indexes into the batch. Return False if the reads could not be started.
+        """
         watchdog = self._replica.watched_disk
         lock = self._replica.range_lock
         extents = [batch.extents[index] for index in missing]
@@ -90,12 +95,13 @@ class ReadBatches:
 
         def on_read(result: Sequence[Buffer] | Exception) -> None:
             watchdog.end_io(io)
-            if not io.has_timed_out:
+            if not io.has_timed_out:  # otherwise the watchdog has called finish
                 finish(result)
 
-        locked = list(dict.fromkeys(extents)) if self._needs_range_lock() else ()
+        locked = list(dict.fromkeys(extents)) if self._needs_range_lock() else ()  # a duplicate would conflict
         if self._batch_volume is None or watchdog.is_stalled or not lock.try_acquire(locked):
             return False
+
         if not self._batch_volume.submit_reads(extents, on_read):
             lock.release(locked)
             return False

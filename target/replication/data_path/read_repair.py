@@ -49,16 +49,19 @@ class ReadRepair:
             return await self._read_local(offset_bytes, length_bytes)
         except VolumeError as error:
             fault = error
+
         if isinstance(fault, MediumFailure) and self._has_mismatch(offset_bytes, length_bytes):
             raise fault  # the repair could overwrite the good replica
         if replica.role is PairRole.S_VOL and isinstance(fault, MediumFailure):
             await self._preserve(offset_bytes, length_bytes)
-        data = b"".join(
-            [
-                await self._read_from_peer(start, min(MAX_READ_LENGTH, offset_bytes + length_bytes - start), fault)
-                for start in range(offset_bytes, offset_bytes + length_bytes, MAX_READ_LENGTH)
-            ]
-        )
+
+        end = offset_bytes + length_bytes
+        pieces = [
+            await self._read_from_peer(start, min(MAX_READ_LENGTH, end - start), fault)
+            for start in range(offset_bytes, end, MAX_READ_LENGTH)
+        ]
+        data = b"".join(pieces)
+
         if not replica.watched_disk.is_stalled:
             self._log(fault, offset_bytes, length_bytes)
             await self._repair_local(epoch, offset_bytes, data)
@@ -70,7 +73,8 @@ class ReadRepair:
         is_p_vol = replica.role is PairRole.P_VOL
         held = await replica.range_lock.acquire(offset_bytes, length_bytes) if is_p_vol else ()
         try:
-            if replica.state is not PairState.PAIR or (replica.role is PairRole.P_VOL) is not is_p_vol:
+            has_changed_role = (replica.role is PairRole.P_VOL) != is_p_vol
+            if replica.state is not PairState.PAIR or has_changed_role:
                 raise fault
             return await self.read(offset_bytes, length_bytes)
         except InTransition:  # no failover follows, so a retry would not help
@@ -83,10 +87,13 @@ class ReadRepair:
 
         The caller holds the range lock.
         """
+        if self._has_mismatch(offset_bytes, length_bytes):
+            return  # the repair could overwrite the good replica
+
         replica = self._replica
         epoch = replica.record.committed.epoch
         end = offset_bytes + length_bytes
-        for start in () if self._has_mismatch(offset_bytes, length_bytes) else range(offset_bytes, end, _PAGE_BYTES):
+        for start in range(offset_bytes, end, _PAGE_BYTES):
             length = min(_PAGE_BYTES, end - start)
             reply = await replica.link.request(replica.make_frame(FrameType.READ, start, length))
             try:
@@ -96,6 +103,7 @@ class ReadRepair:
                     self._log(fault, start, length)
                     await self._repair_local(epoch, start, reply.payload)
                 continue
+
             if reply.flags == Answer.MEDIUM_FAILURE:
                 log.error(
                     "pair %s: %s cannot read the block at byte %d; rewriting it",
@@ -153,8 +161,10 @@ class ReadRepair:
             or replica.record.committed.epoch != epoch
         ):
             return  # the repair is optional, and the data may be stale by now
-        if (offset_bytes | len(data)) & _PAGE_OFFSET_MASK:
-            return
+        is_page_aligned = not (offset_bytes | len(data)) & _PAGE_OFFSET_MASK
+        if not is_page_aligned:
+            return  # a partial write would have to read the bad page first
+
         replica.host_gate.enter_nowait()
         try:
             await replica.watched_disk.write([(offset_bytes, data)])
@@ -171,6 +181,7 @@ class ReadRepair:
         replica = self._replica
         offset = frame.offset_bytes
         length = frame.length_bytes
+
         if (
             replica.host_gate.close_count
             or frame.epoch != replica.record.committed.epoch
@@ -180,12 +191,15 @@ class ReadRepair:
             return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
         if length > MAX_READ_LENGTH or offset + length > replica.size_bytes:
             return Frame(FrameType.ANSWER, flags=Answer.MEDIUM_FAILURE)
+
         replica.host_gate.enter_nowait()
         try:
+            # Hold the lock until the S-VOL is rewritten, so that the repair cannot overwrite a newer host write.
             held = await replica.range_lock.acquire(offset, length)
             try:
                 data = await replica.watched_disk.read(offset, length)
-                if not (offset | length) & _PAGE_OFFSET_MASK:
+                is_page_aligned = not (offset | length) & _PAGE_OFFSET_MASK
+                if is_page_aligned:
                     await self._repair_peer(offset, data)
             finally:
                 replica.range_lock.release(held)

@@ -88,6 +88,8 @@ class SecondaryVolume:
         """
         replica = self._replica
         replica.hooks.on_peer_write(frame.length_bytes)  # a batch has its write count there, so it counts as short
+
+        # Anything that may have to wait, or to be rejected, is left to the general path.
         direct = self._direct
         if (
             direct is None
@@ -99,12 +101,14 @@ class SecondaryVolume:
             or frame.epoch != replica.record.committed.epoch
         ):
             return False
+
         replica.peer_gate.enter_nowait()
         replica.saving.clean.begin_write()
         try:
             writes = self._decode_writes(frame)
             if not direct.write_now(writes):
                 return False
+
             if replica.state is _PAIR:  # in COPY, the write may belong to the copy
                 self._host_load.commands += len(writes)
             if frame.type is _FORWARDED:
@@ -159,9 +163,12 @@ class SecondaryVolume:
             raise MediumFailure(
                 f"WRITE of {frame.length_bytes} bytes is malformed: its payload has {len(payload)} bytes"
             )
+
         has_large_write = False
         for offset, data in writes:
-            has_large_write = (length := len(data)) > _MAX_INLINE_WRITE_BYTES or has_large_write
+            length = len(data)
+            if length > _MAX_INLINE_WRITE_BYTES:
+                has_large_write = True
             if not length or offset + length > size_bytes:
                 raise MediumFailure(
                     f"{frame.type.name} of {len(data)} bytes at offset {offset} is empty or out of range: the volume"
@@ -176,14 +183,21 @@ class SecondaryVolume:
         P-VOL.
         """
         replica = self._replica
+
+        # The S-VOL's array sends these two requests, for its hosts' flushes and for its bad blocks.
         if frame.type is FrameType.FLUSH and replica.role is PairRole.P_VOL:
             return await self._flush_p_vol(frame)
         if frame.type is FrameType.READ and replica.role is PairRole.P_VOL:
             is_for_snapshot = frame.flags & WriteFlag.PRESERVED
-            return await (self.snapshot_reads if is_for_snapshot else self.read_repair).handle_read(frame)
+            reader = self.snapshot_reads if is_for_snapshot else self.read_repair
+            return await reader.handle_read(frame)
+
         if frame.type is FrameType.DISK_PROBE and replica.peer_gate.in_flight:
             return Frame(FrameType.ANSWER, flags=Answer.DISK_STALLED)  # an earlier write or probe is still pending
+
         reply = await self._replicate(frame)
+
+        # The peer is about to acknowledge a write that this replica lacks.
         if frame.type is FrameType.STATE and frame.flags & StateFlag.STALE:
             # Take the change lock outside the gate, because a pair change holds that lock while it drains the gate.
             async with replica.change_lock:  # orders this save with a concurrent forced takeover
@@ -192,26 +206,35 @@ class SecondaryVolume:
         return reply
 
     async def _replicate(self, frame: Frame) -> Frame:
+        """Execute the peer's frame at the S-VOL inside the peer gate, and turn any error into a reply.
+
+        The reply is STALE_EPOCH if the frame does not fit the epoch (I5), the role or the pair state.
+        """
         replica = self._replica
         await replica.peer_gate.enter()
         try:
             if frame.epoch != replica.record.committed.epoch or replica.role is not PairRole.S_VOL:
                 return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
+
             if frame.type is not FrameType.STATE:
-                states = _GROWING_STATES if frame.flags & _GROWTH else MIRRORED_STATES
-                is_expected = replica.state in (_PROBED_STATES if frame.type is FrameType.DISK_PROBE else states)
-                if not (
-                    is_expected
-                    or (frame.type in (FrameType.DIGEST, FrameType.HOLES) and divergence.can_verify(replica))
-                ):
+                if frame.type is FrameType.DISK_PROBE:
+                    is_expected = replica.state in _PROBED_STATES
+                elif frame.flags & _GROWTH:
+                    is_expected = replica.state in _GROWING_STATES
+                else:
+                    is_expected = replica.state in MIRRORED_STATES
+                if not is_expected and frame.type in (FrameType.DIGEST, FrameType.HOLES):
+                    is_expected = divergence.can_verify(replica)
+                if not is_expected:
                     return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
                 replica.watched_disk.check_not_stalled()  # an abandoned write could overwrite this one
+
             return await self._execute(frame)
         except VolumeError as error:
             if replica.disk_health.has_lost_writes:
                 await local_disk.handle_disk_error(replica, error)
-            full = isinstance(error, SpaceExhausted)
-            return Frame(FrameType.ANSWER, flags=Answer.SPACE_EXHAUSTED if full else Answer.MEDIUM_FAILURE)
+            is_full = isinstance(error, SpaceExhausted)
+            return Frame(FrameType.ANSWER, flags=Answer.SPACE_EXHAUSTED if is_full else Answer.MEDIUM_FAILURE)
         except (RemoteProtocolError, ValueError):
             return Frame(FrameType.ANSWER, flags=Answer.MEDIUM_FAILURE)
         finally:
@@ -229,6 +252,7 @@ class SecondaryVolume:
         )
         if frame.epoch != replica.record.committed.epoch or not has_all:
             return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
+
         try:
             await local_disk.flush(replica)
         except VolumeError:
@@ -236,6 +260,7 @@ class SecondaryVolume:
         return Frame(FrameType.ANSWER)
 
     async def _execute(self, frame: Frame) -> Frame:
+        """Dispatch a frame that the S-VOL has admitted, and return the reply. The caller is inside the peer gate."""
         replica = self._replica
         if frame.type is FrameType.STATE:
             if frame.pair_state == PairState.COPY:
@@ -243,12 +268,14 @@ class SecondaryVolume:
             self.awaited_writes.on_resync()
             followed = await self._apply_state(PairState(frame.pair_state), frame.epoch)
             return Frame(FrameType.ANSWER, flags=Answer.DONE if followed else Answer.STALE_EPOCH)
+
         if frame.type is FrameType.DISK_PROBE:
             await self._probe_disk(frame)
             return Frame(FrameType.ANSWER)
         if frame.type is FrameType.FLUSH:
             await replica.saving.clean.flush(replica.record, replica.volume.flush)
             return Frame(FrameType.ANSWER)
+
         if frame.type is FrameType.READ:
             return await self._read(frame)
         if frame.type in (FrameType.DIGEST, FrameType.HOLES):
@@ -257,8 +284,12 @@ class SecondaryVolume:
             if frame.type is FrameType.DIGEST:
                 return await answer_digests(replica, frame)
             return await answer_holes(replica.volume, frame)
+
+        # Any other frame is a write or an unmap.
         if frame.flags & _GROWTH and frame.offset_bytes < replica.size_bytes:
             raise MediumFailure(f"a write for the pair's growth, at offset {frame.offset_bytes}, is inside the pair")
+
+        # A command that this array has forwarded completes as soon as its write is applied here.
         is_awaited = frame.type is FrameType.WRITE and frame.flags & _OF_FORWARDED_COMMAND
         replica.saving.clean.begin_write()
         try:
@@ -268,22 +299,30 @@ class SecondaryVolume:
                 await self._apply_write(frame)
         finally:
             replica.saving.clean.end_write()
+
+        # The reply to an unmap reports snapshots in its offset field, so that the peer keeps its unmaps short.
         return Frame(FrameType.ANSWER, offset_bytes=int(frame.flags & _ZEROS and has_snapshots(replica.volume)))
 
     async def _apply_write(self, frame: Frame) -> None:
+        """Apply the peer's write, batch of writes or unmap to the S-VOL. Raises VolumeError."""
         volume = self._replica.volume
         fua = frame.flags & _FUA != 0
+        # Count only host writes for the pacer. In COPY, the write may belong to the copy.
         if self._replica.state is _PAIR and not frame.flags & _GROWTH:
             self._host_load.commands += 1
+
         if frame.type is FrameType.WRITE and frame.flags & _ATOMIC:
             await self.atomic_writes.apply(*self._decode_writes(frame)[0])
             return
+
         if frame.type in (_WRITES, _FORWARDED) or (frame.type is FrameType.WRITE and not frame.flags & _ZEROS):
             await self._replica.watched_disk.write_all(self._decode_writes(frame), fua=fua)  # the link times it out
             if frame.type is _FORWARDED:
                 # BatchVolume callbacks must run outside any task.
                 self._replica.link.call_soon(partial(self.forwarded_writes.on_applied, frame))
             return
+
+        # A frame with the flag ZEROS has no payload.
         self._check_range(frame)
         if frame.flags & WriteFlag.ALLOCATE:
             await write_zeros(volume, frame.offset_bytes, frame.length_bytes)
@@ -297,23 +336,31 @@ class SecondaryVolume:
             raise MediumFailure(f"{frame.type.name} beyond the end of the volume")
 
     async def _read(self, frame: Frame) -> Frame:
-        """Answer a READ frame."""
+        """Answer the READ frame of a read repair, or of a fetch (a resync from the S-VOL). Raises VolumeError.
+
+        The reply to a fetch omits the regions that contain only zeros. Its offset field has one bit for each of them.
+        """
         replica = self._replica
         self._check_range(frame)
         if frame.length_bytes > MAX_READ_LENGTH:
             raise MediumFailure(f"READ of {frame.length_bytes} bytes exceeds the limit of {MAX_READ_LENGTH} bytes")
-        if frame.flags & _ZEROS:  # set for a fetch; other reads are of data that both replicas have
+
+        is_fetch = frame.flags & _ZEROS != 0
+        if is_fetch:  # other reads are of data that both replicas have
             await self._flush_source_once(frame.epoch)
             if await is_hole(replica.volume, frame.offset_bytes, frame.length_bytes):
-                return Frame(FrameType.ANSWER, offset_bytes=(1 << -(-frame.length_bytes // REGION_BYTES)) - 1)
+                region_count = -(-frame.length_bytes // REGION_BYTES)
+                return Frame(FrameType.ANSWER, offset_bytes=(1 << region_count) - 1)
+
         try:
             data = await replica.volume.read(frame.offset_bytes, frame.length_bytes)
         except MediumFailure:
-            if not frame.flags & _ZEROS or replica.disk_health.has_lost_writes:
+            if not is_fetch or replica.disk_health.has_lost_writes:
                 raise
-            return Frame(FrameType.ANSWER, flags=Answer.UNREADABLE)
+            return Frame(FrameType.ANSWER, flags=Answer.UNREADABLE)  # the resync skips bad blocks
+
         await local_disk.rewrite_if_lost(replica, frame.offset_bytes, data)
-        mask = find_zero_mask(data) if frame.flags & _ZEROS else 0
+        mask = find_zero_mask(data) if is_fetch else 0
         return Frame(FrameType.ANSWER, offset_bytes=mask, payload=omit_zeros(data, mask))
 
     async def _probe_disk(self, frame: Frame) -> None:
@@ -328,6 +375,7 @@ class SecondaryVolume:
         if frame.flags & _FUA:
             await replica.volume.flush()
             return
+
         length = min(REGION_BYTES, replica.size_bytes - frame.offset_bytes)
         if length <= 0 or frame.offset_bytes % REGION_BYTES:
             raise MediumFailure(f"DISK_PROBE at offset {frame.offset_bytes} is not at a region of the volume")
@@ -356,9 +404,8 @@ class SecondaryVolume:
         replica = self._replica
         if state is PairState.PSUE:
             await replica.group.suspend(replica, f"{replica.sites.peer} has suspended the pair")
-            await record_changes.persist(
-                replica
-            )  # the reply lets the peer continue alone, so a restart must not undo this
+            # The reply lets the peer continue alone, so a restart must not undo the suspension.
+            await record_changes.persist(replica)
         elif state is PairState.COPY:
             if replica.state is PairState.COPY:  # False if this array has restarted since it voted
                 replica.dirty.set_cache_lost(is_lost=False)
@@ -383,19 +430,24 @@ class SecondaryVolume:
         await self._flushes.submit(None)
 
     async def _flush_group(self, group: Sequence[None]) -> Sequence[None]:
+        """Flush both replicas in parallel, once for a ``group`` of waiting host flushes. Raises like :meth:`flush`."""
         replica = self._replica
-        peer_flush = (
-            replica.link.request(replica.make_frame(FrameType.FLUSH)) if replica.state in MIRRORED_STATES else None
-        )
+        peer_flush = None
+        if replica.state in MIRRORED_STATES:
+            peer_flush = replica.link.request(replica.make_frame(FrameType.FLUSH))
+
         try:
             await local_disk.flush(replica)
         except VolumeError:
             if not replica.identity.is_active_active:
                 raise  # an active/active S-VOL is now suspended, and the P-VOL has all of the host's writes
+
         if peer_flush is not None:
             with suppress(LinkDown):
                 if (await peer_flush).flags == Answer.DONE:
                     return group
+
+        # The P-VOL was not flushed, which matters only to a host that may have written it.
         if replica.identity.is_active_active:  # the host may have written through this array too
             raise InTransition(f"{replica.sites.peer} cannot flush the primary at the moment")
         if replica.hooks.has_peer_paths():
@@ -441,6 +493,7 @@ class SecondaryVolume:
         needed, because only this replica is written, and SIMPLE commands have no order (QUEUE ALGORITHM MODIFIER 1).
         """
         replica = self._replica
+
         await replica.dirty.mark_out_of_sync(replica.dirty.bitmap.regions(offset_bytes, length_bytes))
         if allocate:
             await write_zeros(replica.volume, offset_bytes, length_bytes)

@@ -54,6 +54,7 @@ class SnapshotReads:
             is_overdue = self._request is not None and not self._request.done()
             if is_overdue or not self._is_in_sync(offset_bytes, length_bytes):
                 return None
+
             self._request = request = create_task(self._fetch(offset_bytes, length_bytes))
             timeout = create_task(self._sleep())
             try:
@@ -66,15 +67,18 @@ class SnapshotReads:
         await self._replica.copy.throttle.sleep(TIMEOUT_SECONDS)
 
     async def _fetch(self, offset_bytes: int, length_bytes: int) -> Buffer | None:
+        """Read a byte range from the peer. Return None if that fails, or if the replicas may differ there by now."""
         replica = self._replica
         frame = replica.make_frame(FrameType.READ, offset_bytes, length_bytes, WriteFlag.PRESERVED)
         try:
             reply = await replica.link.request(frame)
         except LinkDown:
             return None
+
         is_current = frame.epoch == replica.record.committed.epoch and self._is_in_sync(offset_bytes, length_bytes)
         if not (is_current and reply.flags == Answer.DONE and len(reply.payload) == length_bytes):
             return None
+
         log.log(
             logging.DEBUG if self._has_logged else logging.ERROR,
             "pair %s: local disk cannot read the block at byte %d for a snapshot or a backup; reading it from %s."
@@ -103,17 +107,22 @@ class SnapshotReads:
         replica = self._replica
         extent = frame.offset_bytes, frame.length_bytes
         refusal = Frame(FrameType.ANSWER, flags=Answer.REFUSED)
+
+        # A verify that has locked the range to repair it shares its lock, so this read then takes none.
         last_byte = frame.offset_bytes + frame.length_bytes - 1
-        shared = next((each for each in self._shared if frame.offset_bytes in each and last_byte in each), None)
+        shared = next((locked for locked in self._shared if frame.offset_bytes in locked and last_byte in locked), None)
         held = [extent] if shared is None else []
 
         def is_current() -> bool:
             is_source = frame.epoch == replica.record.committed.epoch and replica.role is PairRole.P_VOL
-            is_locked = shared is None or any(each is shared for each in self._shared)
+            is_locked = shared is None or any(locked is shared for locked in self._shared)
             return is_source and is_locked and self._is_in_sync(*extent)
 
-        if not (0 < frame.length_bytes <= REGION_BYTES and is_current() and replica.range_lock.try_acquire(held)):
+        if not (0 < frame.length_bytes <= REGION_BYTES and is_current()):
             return refusal
+        if not replica.range_lock.try_acquire(held):
+            return refusal
+
         try:
             data = await replica.watched_disk.read(*extent)
             return Frame(FrameType.ANSWER, payload=data) if is_current() else refusal

@@ -33,41 +33,24 @@ def build_pair_status(replica: Replica, of_group: Protection | None = None) -> P
     identity = replica.identity
     committed = replica.record.committed
     owner = quorum_state.get_owner(replica)
-    flags = StatusFlag.CONFIGURED
-    broken = replica.state in (PairState.PSUS, PairState.PSUE) and not committed.superseded
-    has_stale_survivor = committed.is_survivor_stale and committed.empty_at == identity.serial
-    for flag, holds in (
-        (StatusFlag.QUORUM, identity.is_quorum),
-        (StatusFlag.LINK_UP, replica.is_connected),
-        (StatusFlag.S_VOL_WRITABLE, committed.s_vol_writable),
-        (StatusFlag.IN_DOUBT, replica.is_in_doubt or replica.record.swap_in_doubt),
-        (StatusFlag.SUPERSEDED, committed.superseded == identity.serial),
-        (StatusFlag.PEER_SUPERSEDED, committed.superseded == identity.peer_serial),
-        (StatusFlag.SPLIT_BRAIN, divergence.is_split_brain(replica) or divergence.has_superseded_writes(replica)),
-        (StatusFlag.QUARANTINED, replica.is_quarantined),
-        (StatusFlag.PEER_QUARANTINED, identity.peer_serial in replica.record.quarantined),
-        (StatusFlag.P_VOL_INCONSISTENT, replica.record.inconsistent_side is Side.P_VOL),
-        (StatusFlag.S_VOL_INCONSISTENT, replica.record.inconsistent_side is Side.S_VOL),
-        (StatusFlag.DISK_FAILED, replica.state is PairState.PSUE and identity.serial in replica.record.disk_failed),
-        (
-            StatusFlag.PEER_DISK_FAILED,
-            replica.state is PairState.PSUE and identity.peer_serial in replica.record.disk_failed,
-        ),
-        (StatusFlag.STALE, broken and replica.record.is_known_stale(identity.serial)),
-        (StatusFlag.PEER_STALE, broken and (replica.record.is_stale(identity.peer_serial) or has_stale_survivor)),
-    ):
-        if holds:
-            flags |= flag
+
+    # If this array cannot know the differences, the whole volume counts as different.
     size = replica.size_bytes
     report = _find_differences(replica)
     differing = size
     if report is not None:
         differing = min(size, report.regions_left * REGION_BYTES + count_bytes(replica.record.mismatches))
+
+    if of_group is None:
+        protection = failover_state.get_protection(replica)
+    else:
+        protection = failover_state.derive_protection(replica, of_group)
+
     return PairStatus(
         role=replica.role,
         state=_reported_state(replica),
         fence=identity.fence if replica.role is PairRole.SMPL else committed.effective_fence,
-        flags=flags,
+        flags=_build_flags(replica),
         copy_percent=100 * (size - differing) // size,
         epoch=committed.epoch,
         ldev=identity.ldev,
@@ -84,9 +67,7 @@ def build_pair_status(replica: Replica, of_group: Protection | None = None) -> P
         suspended_at=replica.record.suspended_at,
         copy_rate=replica.copy.throttle.bytes_per_second,
         arbiter=replica.current.arbiter if committed.arbiter else Arbiter.NONE,  # not one that is only prepared
-        protection=failover_state.get_protection(replica)
-        if of_group is None
-        else failover_state.derive_protection(replica, of_group),
+        protection=protection,
         is_active_active=identity.is_active_active,
         host_service=get_host_service(replica),
         is_isolated=replica.group.is_isolated,
@@ -98,6 +79,38 @@ def build_pair_status(replica: Replica, of_group: Protection | None = None) -> P
         reported_work=_measure_work(replica, report),
         **_progress_fields(replica, report),
     )
+
+
+def _build_flags(replica: Replica) -> StatusFlag:
+    """Return the flags of REPORT PAIR STATUS that apply to ``replica``."""
+    identity = replica.identity
+    record = replica.record
+    committed = record.committed
+    is_psue = replica.state is PairState.PSUE
+    may_be_stale = replica.state in (PairState.PSUS, PairState.PSUE) and not committed.superseded
+    has_stale_survivor = committed.is_survivor_stale and committed.empty_at == identity.serial
+
+    flags = StatusFlag.CONFIGURED
+    for flag, applies in (
+        (StatusFlag.QUORUM, identity.is_quorum),
+        (StatusFlag.LINK_UP, replica.is_connected),
+        (StatusFlag.S_VOL_WRITABLE, committed.s_vol_writable),
+        (StatusFlag.IN_DOUBT, replica.is_in_doubt or record.swap_in_doubt),
+        (StatusFlag.SUPERSEDED, committed.superseded == identity.serial),
+        (StatusFlag.PEER_SUPERSEDED, committed.superseded == identity.peer_serial),
+        (StatusFlag.SPLIT_BRAIN, divergence.is_split_brain(replica) or divergence.has_superseded_writes(replica)),
+        (StatusFlag.QUARANTINED, replica.is_quarantined),
+        (StatusFlag.PEER_QUARANTINED, identity.peer_serial in record.quarantined),
+        (StatusFlag.P_VOL_INCONSISTENT, record.inconsistent_side is Side.P_VOL),
+        (StatusFlag.S_VOL_INCONSISTENT, record.inconsistent_side is Side.S_VOL),
+        (StatusFlag.DISK_FAILED, is_psue and identity.serial in record.disk_failed),
+        (StatusFlag.PEER_DISK_FAILED, is_psue and identity.peer_serial in record.disk_failed),
+        (StatusFlag.STALE, may_be_stale and record.is_known_stale(identity.serial)),
+        (StatusFlag.PEER_STALE, may_be_stale and (record.is_stale(identity.peer_serial) or has_stale_survivor)),
+    ):
+        if applies:
+            flags |= flag
+    return flags
 
 
 def get_host_service(replica: Replica) -> HostService:
@@ -176,13 +189,16 @@ def _progress_fields(replica: Replica, report: CopyReport | None) -> _ProgressFi
     status = _ProgressFields(bytes_per_second=0)
     if replica.state is PairState.COPY and report is not None:
         status["bytes_per_second"] = report.bytes_per_second
+
     if verified is None:
         return status
+
     if not verified.is_done:
         status["verify"] = VerifyState.RUNNING
         status["bytes_per_second"] = int(verified.speed.per_second(now))
     else:
         status["verify"] = VerifyState.ABORTED if verified.abort_reason else VerifyState.ENDED
+
     size = replica.size_bytes
     status["verified_bytes"] = min(size, verified.compared * REGION_BYTES)
     status["verify_differing_bytes"] = min(size, verified.differing * REGION_BYTES)
