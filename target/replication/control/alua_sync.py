@@ -39,9 +39,11 @@ class AluaSync:
             groups = decode_target_port_groups(bytes(frame.payload[:_MAX_PAYLOAD_BYTES]))
         except ValueError as error:
             raise RemoteProtocolError(str(error), 0) from None
+
         before = self._peer_groups.numbers
         self._peer_groups.replace({group.group: group.state for group in groups})
         self._peer_groups.on_change()
+
         shared = [str(number) for number in self._local_groups.numbers if number in self._peer_groups]
         if shared and self._peer_groups.numbers != before:
             log.warning(

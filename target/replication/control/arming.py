@@ -90,12 +90,15 @@ class Arming:
             self._end_challenge()
         if replica.owner.is_logged_out:
             self._start_timer()
+
+        # A challenge from before the owner's win is void, because both hosts reset the disk before a race.
         if self._challenged_epoch is not None and self._challenged_epoch <= committed.epoch:
             if committed.owner is None or self._challenged_epoch < self._won_epoch:
                 self._challenged_epoch = None
             elif replica.is_leader:
                 self._challenged_epoch = None
                 self._start_timer()
+
         if self._worker is None and (self.is_due or self._must_forward):
             self._worker = create_task(self._work())
             self._tasks.add(self._worker)
@@ -121,6 +124,7 @@ class Arming:
             self._tasks.add(self._timer)
 
     async def _expire(self) -> None:
+        """Give the challenged owner its time to renew, and then make the arming due. A renewal cancels this task."""
         replica = self._replica
         await replica.copy.throttle.sleep(QUORUM_DEFENCE_SECONDS)
         assert self._owner is not None
@@ -132,6 +136,7 @@ class Arming:
             QUORUM_DEFENCE_SECONDS,
             "" if quorum_state.can_arbitrate_alone(replica) else " as soon as both replicas are in sync",
         )
+
         self._timer = None
         self._has_expired = True
         replica.owner.drop_reservation()  # a reset at the peer has left it, and it would exclude local challengers

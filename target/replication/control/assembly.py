@@ -100,6 +100,7 @@ class PairAssembly:
         """
         server = self.server
         group = self.get_group((record.settings or identity).group, identity.is_active_active)
+
         hooks = ReplicaHooks(
             is_busy=lambda: unit.operation is not None or unit.is_restoring or is_busy(replica),
             has_peer_paths=self._has_peer_paths,
@@ -122,6 +123,7 @@ class PairAssembly:
             on_resized=unit.on_capacity_changed,
             run_in_thread=self.run_in_thread,
         )
+
         replica: Replica = Replica(
             identity,
             volume,
@@ -135,11 +137,13 @@ class PairAssembly:
             pacer=self.pacer,
             grace_seconds=RECONNECT_GRACE_SECONDS,
         )
+
         stored = self.store.load_pair_reservation(identity.name)
         reservations = PairReservations(replica, stored, self.store, LocalReservations(server, unit))
         control = PairControl(
             replica, group, reservations, PeerCommands(server, unit), self.get_group, self.on_regrouped
         )
+
         if isinstance(volume, SnapshotVolume):
             volume.chain.read_from_peer = control.pair.s_vol.snapshot_reads.read_from_peer
         unit.identity = UnitIdentity(replica.wwid)

@@ -82,14 +82,18 @@ class ResyncBackoff:
             return True
         if self._current_wait is not None:
             return False
+
+        # The token identifies this wait. A reconnection ends the wait by clearing it.
         self._current_wait = this_wait = object()
         clock = due[0].peer.clock
         if clock() - self._last_wait_at > RESYNC_STABLE_SECONDS:
             self._delay_seconds = 0.0
         self._last_wait_at = clock()
+
         await self._wait_until_probed(lambda: find_due() if self._current_wait is this_wait else ())
         if self._current_wait is not this_wait:
             return False
+
         self._current_wait = None
         self._last_wait_at = clock()
         if find_due():
@@ -103,16 +107,19 @@ class ResyncBackoff:
             names = ", ".join(replica.identity.name for replica in find_due())
             log.info("pair %s: backoff: the next automatic resync waits for %g s", names, self._delay_seconds)
             await self._sleep(self._delay_seconds)
+
         level = logging.WARNING
         while True:
             due = find_due()
             for replica in filter(_is_serving_source, due):
-                if failure := await _check_image_room(replica, due) or await _probe_peer(replica):
+                failure = await _check_image_room(replica, due) or await _probe_peer(replica)
+                if failure:
                     log.log(level, "pair %s: automatic resync postponed: %s", replica.identity.name, failure)
                     break
             else:
                 return
-            level = logging.DEBUG
+
+            level = logging.DEBUG  # warn only once
             await self._sleep(RESYNC_MIN_BACKOFF_SECONDS)
 
 
@@ -155,9 +162,8 @@ async def _probe_peer(replica: Replica) -> str:
     if region is None:
         return ""  # a write that the link or the disk had failed would have left a dirty region
     if replica.record.effective_fence is FenceLevel.DATA and not replica.peer.is_suspended:
-        await peer_requests.send_suspended(
-            replica
-        )  # no unmirrored write has done so, and a mirroring S-VOL ignores the probe
+        # No unmirrored write has notified the peer, and a mirroring S-VOL ignores the probe.
+        await peer_requests.send_suspended(replica)
 
     try:
         with replica.link.scheduler.transfer(replica.identity.name, Traffic.COPY) as transfer:
@@ -168,6 +174,7 @@ async def _probe_peer(replica: Replica) -> str:
             reply = await replica.link.request(replica.make_frame(FrameType.DISK_PROBE, flags=WriteFlag.FUA))
     except LinkDown as error:
         return f"the link failed during a test write: {error}"
+
     is_failed = reply.flags in (Answer.DISK_STALLED, Answer.MEDIUM_FAILURE, Answer.SPACE_EXHAUSTED)
     return f"{replica.sites.peer}'s disk failed a test write ({reply.answer_name})" if is_failed else ""
 
@@ -227,16 +234,19 @@ class AutoResync:
         return any(_needs_resync(pair.replica) for pair in self._pairs.values())
 
     async def _recover(self, *, is_retry: bool = False) -> None:
+        """Wait for the backoff, then resync the pairs that are due. Transient refusals are retried a few times."""
         if not is_retry and any(each.record.disk_failed and not each.group.is_yielding for each in self._find_due()):
             return  # each failure of that disk causes a handshake, so only the retries may start the next attempt
         if self._is_queued and self._must_queue():
             return  # the backoff must not count this as another attempt
         if not await self.backoff.wait(self._find_due, is_retry=is_retry):
             return
+
         for _ in range(MAX_RESYNC_ATTEMPTS):
             if not await self._resync_in_turn():
                 break
             await self._sleep(RESYNC_RETRY_SECONDS)
+
         for pair in self._pairs.values():
             # Keep the flag in PAIR: that disk has only just failed, and its own recovery has not run yet.
             if not (_needs_resync(pair.replica) or pair.replica.is_failover_mirror):
@@ -256,7 +266,8 @@ class AutoResync:
         if not self._must_queue():
             return await self._resync_all()
         if self._is_queued:
-            return False
+            return False  # another task is waiting for this group's slot
+
         ticket = self._queue.enqueue()
         self._is_queued = True
         try:
@@ -268,6 +279,8 @@ class AutoResync:
         except BaseException:
             self._queue.release(ticket)
             raise
+
+        # The copies continue in the background, so a task keeps the slot for them.
         copying = create_task(self._changes.wait_until(lambda: not self._is_copying()))
         copying.add_done_callback(lambda _: self._queue.release(ticket))
         self._requests.tasks.add(copying)
@@ -299,21 +312,27 @@ class AutoResync:
 
         # Resync a group in one commit, so that its S-VOLs stay mutually consistent until the copy starts.
         replicas = [pair.replica for pair in self._pairs.values()]
-        as_group = any(self._pairs[name].replica.is_member for name in suspended) and all(
-            replica.is_leader and replica.state is not PairState.PSUS
-            for replica in replicas
-            if replica.is_member or (replica.is_joining and replica.is_leader)
-        )
-        as_group = as_group and has_one_source
+        participants = [each for each in replicas if each.is_member or (each.is_joining and each.is_leader)]
+        has_suspended_member = any(self._pairs[name].replica.is_member for name in suspended)
+        can_commit_together = all(each.is_leader and each.state is not PairState.PSUS for each in participants)
+        as_group = has_suspended_member and can_commit_together and has_one_source
+
         eligible = [name for name in suspended if _can_auto_resync(self._pairs[name])]
-        if as_group:
+        if as_group:  # all or none; the request of any one pair covers the group
             due = [] if len(eligible) < len(suspended) else eligible[:1]
         else:  # the operator may choose the other site as the source of the whole group
             is_undecided = any(_awaits_choice(pair) for pair in self._pairs.values())
             due = [] if is_undecided else eligible
-        refused = [each for name in due if name in self._pairs and (each := await self._resync(name, group=as_group))]
+
+        refused: list[PairRefused] = []
+        for name in due:
+            if name not in self._pairs:  # it has left the group during an earlier request
+                continue
+            if refusal := await self._resync(name, group=as_group):
+                refused.append(refusal)
         if not refused:
             return False
+
         if not all(error.refusal in _TRANSIENT_REFUSALS for error in refused):
             reason = refused[0].describe(replicas[0].sites)
             log.warning("pair %s: automatic resync refused: %s; the pair stays suspended", ", ".join(due), reason)
@@ -325,6 +344,7 @@ class AutoResync:
         pair = self._pairs[name]
         request = _make_request(pair.replica, group)
         log.info("pair %s: starting automatic resync: at most one replica was written since the suspension", name)
+
         try:
             await self._requests.request(
                 name,
@@ -388,6 +408,7 @@ def _can_auto_resync(pair: Pair) -> bool:
     record = pair.replica.record
     if record.committed.empty_at:
         return can_rebuild_peer(record, replica.identity.serial) and pair.handshake.has_peer_caught_up
+
     source = replica.identity.serial if _resync_source(replica) is Side.P_VOL else replica.identity.peer_serial
     is_damaged = record.quarantined or source in record.disk_failed
     objection = find_resync_objection(replica, is_source=source == replica.identity.serial)

@@ -54,10 +54,7 @@ _MAX_SMALL_ANSWER_BYTES = 511
 
 
 class Usage(IntFlag):
-    """The signs that an unpaired volume is in use.
-
-    It runs before the request, without locks, so that the search for data does not delay the hosts of the source.
-    """
+    """The signs that an unpaired volume is in use."""
 
     NONE = 0
     DATA = 1
@@ -88,20 +85,25 @@ async def check_overwrite(pairs: Sequence[Pair], request: PairRequest, requester
 
     Without a copy, the operator declares the volumes identical; that is refused only if it is evidently wrong.
     The refusal is MAY_HAVE_DATA only if no other one applies.
+
+    This runs before the request, without locks, so that the search for data does not delay the hosts of the source.
     """
     if any(pair.replica.role is not PairRole.SMPL for pair in pairs):
         raise PairRefused(Refusal.ALREADY_PAIRED)
     for pair in pairs:
         pair.handshake.check_connected()
+
     target = await _find_combined_usage(pairs, requester, is_local=request.remote_p_vol)
     if not target:
         return
+
     source = await _find_combined_usage(pairs, requester, is_local=not request.remote_p_vol)
     if request.no_copy and (Usage.DATA in source or Usage.DATA not in target):
         return
     if target == Usage.UNKNOWN_CONTENT:
         raise PairRefused(Refusal.MAY_HAVE_DATA)
-    if not source or Usage.DATA in target & ~source:
+    has_data_only_at_target = Usage.DATA in target and Usage.DATA not in source
+    if not source or has_data_only_at_target:
         raise PairRefused(Refusal.WRONG_DIRECTION)
     raise PairRefused(Refusal.HAS_DATA if Usage.DATA in target else Refusal.HAS_HOSTS)
 
@@ -301,6 +303,7 @@ class PairControl:
             kind = self.reservations.record.committed.state.reservation_type
             if kind is not None and kind.is_exclusive_access:
                 raise host_access.path_unavailable()  # as for the reads that this reservation excludes
+
         if self.reservations.record.prepared is not None:
             try:
                 await self.reservations.wait_until_current()
@@ -332,9 +335,10 @@ class PairControl:
             best = AccessState.ACTIVE_OPTIMIZED
             other = AccessState.ACTIVE_NON_OPTIMIZED
             return (best, other) if near else (other, best)
-        return replica.record.alua_state_at(identity.serial), replica.record.alua_state_at(
-            identity.peer_serial
-        ) if has_peer_replica else None
+
+        local_state = replica.record.alua_state_at(identity.serial)
+        peer_state = replica.record.alua_state_at(identity.peer_serial) if has_peer_replica else None
+        return local_state, peer_state
 
     @property
     def epoch(self) -> int:
@@ -430,6 +434,7 @@ class PairControl:
             raise PairRefused(VERIFY_REFUSALS[replica.state])
         if replica.copy.verify_progress is not None and not replica.copy.verify_progress.is_done:
             raise PairRefused(Refusal.BUSY, "a verify is already running")
+
         task = VerifyTask(replica, self.pair.p_vol, self.pair.s_vol.read_repair)
         self.pair.tasks.add(create_task(task.run()))
         return task.progress
@@ -496,6 +501,8 @@ class PairControl:
         Raises RemoteProtocolError, which closes the link.
         """
         replica = self.replica
+
+        # These frames have no reply, except FORWARD_WRITES, whose handler sends its own.
         if frame.type is FrameType.FORWARD_WRITES:
             await self.forwarding.handle_writes(frame)
             return
@@ -512,6 +519,7 @@ class PairControl:
         if frame.type is FrameType.UNIT_STATE:
             await self.lu_sync.handle_state(frame)
             return
+
         if frame.type in (FrameType.PROPOSE, FrameType.REQUEST):
             reply = await self._handle_change(frame)
         elif frame.type is FrameType.READY:
@@ -530,6 +538,8 @@ class PairControl:
                 async with replica.change_lock:
                     pass
             reply = await self.pair.s_vol.receive(frame)
+
+        # A reply with volume data waits for its share of the link. All others bypass the scheduler.
         reply.request = frame.request
         if len(reply.payload) > _MAX_SMALL_ANSWER_BYTES and (traffic := _ANSWER_TRAFFIC.get(frame.type)):
             replica.link.on_answer_ready(frame.request)

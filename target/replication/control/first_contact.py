@@ -67,6 +67,7 @@ class FirstContact:
         self._key = f"pairvol/serial/{sites.serial}/{sites.peer_serial}"
         self._identity = identity
         self._sleep = sleep
+
         self._has_contact = self._has_contact_since_start = False
         self._consulting: Task[None] | None = None
         self._tasks = BackgroundTasks("first contact")
@@ -87,6 +88,7 @@ class FirstContact:
             )
         if self.hold not in (Hold.PREDECESSOR, Hold.REQUIRED):
             return ""
+
         evidence = ", but the witness knows an earlier array with this serial number"
         return (
             f"the state directory is new{evidence if self.hold is Hold.PREDECESSOR else ''}; volumes that are"
@@ -106,6 +108,7 @@ class FirstContact:
         else:
             self._set(Hold.RESTARTING)
             self._tasks.add(create_task(self._expire(Hold.NONE)))
+
         if uses_witness:
             self.use_witness()
 
@@ -175,6 +178,7 @@ class FirstContact:
                 if self._has_contact:
                     await self._witness.compare_and_swap(self._key, None, self._identity)
                     return
+
                 if not is_checked:
                     found = await self._witness.read(self._key)
                     is_checked = True

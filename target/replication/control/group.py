@@ -86,6 +86,7 @@ class PairGroup:
         self.replicas = ReplicaGroup(name, store, now, self)
         self.wait_for = wait_for
         self.pairs: dict[str, Pair] = {}
+
         self.votes = Votes(self.pairs, self.replicas)
         self.requests = Requests(name, self.pairs, self.replicas, self.votes, wait_for, self.send_status)
         self._reconnection = Reconnection(name, self.pairs, self.replicas, self.votes, self._on_connected)
@@ -139,6 +140,7 @@ class PairGroup:
 
         if replica.identity.is_won_by_claim and replica.role is PairRole.P_VOL and replica.is_connected:
             self.requests.tasks.add(create_task(report()))
+
         pair = self.pairs.get(replica.identity.name)
         if pair is None:  # it has left the group while the suspension was being saved
             return
@@ -182,14 +184,12 @@ class PairGroup:
         """
         if frame.type is FrameType.PROPOSE:
             vote = await self.votes.handle_proposal(frame)
-            if any(
-                replica.is_leader
-                and replica.state is PairState.PSUE
-                and replica.record.committed.state is not PairState.PSUE  # no immediate resync after a handover
-                for replica in self.replicas.values()
-            ):
+            suspended = [each for each in self.replicas.values() if each.is_leader and each.state is PairState.PSUE]
+            # An epoch that is itself in PSUE is a handover, which no immediate resync follows.
+            if any(each.record.committed.state is not PairState.PSUE for each in suspended):
                 self.start_auto_resync()  # a swap that was prepared before the fault has moved the P-VOL here
             return vote
+
         if frame.type is FrameType.REQUEST:
             return await self.requests.receive(name, frame)
         raise RemoteProtocolError(f"{frame.type.name} is not a valid frame type for a consistency group", 0)

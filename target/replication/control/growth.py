@@ -96,6 +96,7 @@ class Growth:
         # A pair that is being created has the old size, which hosts must not see exceeded.
         async with replica.change_lock if replica.role is PairRole.SMPL else nullcontext():
             await grow()
+
         if not replica.record.required_bytes:
             replica.dirty.resize(replica.size_bytes)
             replica.hooks.on_resized()
@@ -174,9 +175,12 @@ class Growth:
         self._epoch = replica.record.committed.epoch
         self.copied_to = replica.size_bytes
         self._connection = replica.peer.pair
+
         try:
+            # No host can address the added range before the commit, so the copy needs no locks or dirty bits.
             while self.copied_to < size_bytes:
                 await self._copy_next_extents(size_bytes)
+
             await self._flush_peer()
             await local_disk.flush(replica)
             request = PairRequest(PairVerb.GROW, replica.identity.serial, self._epoch, size_bytes=size_bytes)
@@ -208,6 +212,7 @@ class Growth:
         await self._copy_data(end)
 
     async def _copy_data(self, end: int) -> None:
+        """Copy the local data from ``copied_to`` up to byte ``end`` to the S-VOL, within the copy rate limit."""
         replica = self._replica
         with replica.link.scheduler.transfer(replica.identity.name, Traffic.COPY) as transfer:
             while self.copied_to < end:
@@ -215,6 +220,7 @@ class Growth:
                 data = await replica.volume.read(self.copied_to, length)
                 self._check_unchanged()
                 sent_bytes = await send_sparse(replica, self.copied_to, data, WriteFlag.GROWTH)
+
                 self.copied_to += length
                 self._unflushed_bytes += sent_bytes
                 if self._unflushed_bytes >= FLUSH_BYTES:
@@ -229,6 +235,7 @@ class Growth:
             self._check_unchanged()
             peer_holes, reached, _ = await find_peer_holes(replica, self.copied_to, end, WriteFlag.GROWTH)
             reached = _limit_search(peer_holes, self.copied_to, reached)
+
             for low, high in find_gaps(peer_holes, self.copied_to, reached):
                 for start in range(low, high, UNMAP_PIECE_BYTES):
                     self._check_unchanged()

@@ -71,9 +71,9 @@ class Handshake:
         groups = {each.group for each in (replica.settings, replica.record.prepared_settings) if each is not None}
         if peer is None:
             return False
-        return peer.active_active != replica.identity.is_active_active or {*groups, peer.present_group} != {
-            replica.group.name
-        }
+
+        groups.add(peer.present_group)
+        return peer.active_active != replica.identity.is_active_active or groups != {replica.group.name}
 
     def on_link_up(self, advertised: AdvertisedPair | None) -> None:
         """Begin the handshake: check that the peer's volume matches the local one.
@@ -86,6 +86,7 @@ class Handshake:
         self.reject_reason = ""
         if advertised is None:
             return
+
         if difference := self.volume_mismatch:
             log.warning("pair %s: %s", replica.identity.name, self.problem)
             if replica.state is not PairState.SMPL:  # the volumes matched when the pair was created
@@ -145,24 +146,29 @@ class Handshake:
         peer = self.peer_pair
         if peer is None:
             return ""
+
         volume = replica.volume
         identity = replica.identity
         physical = identity.physical_block_length or volume.block_length
         required = replica.record.required_bytes
-        sizes = (required, min(required, peer.size_bytes)) if required else (volume.size_bytes, peer.size_bytes)
-        is_new = replica.record.settings is None
-        leases = (identity.uses_leases, peer.leased) if is_new else (False, False)
-        failover = (identity.has_auto_failover, peer.auto_failover) if is_new else (False, False)
-        for key, local, remote in (
-            ("size", *sizes),
+        local_size = required or volume.size_bytes
+        peer_size = min(required, peer.size_bytes) if required else peer.size_bytes
+
+        compared: list[tuple[str, object, object]] = [
+            ("size", local_size, peer_size),
             ("block", volume.block_length, peer.block_length),
             ("physical", physical, peer.physical or peer.block_length),
-            ("provisioning", *("thin" if each else "full" for each in (identity.is_thin, peer.is_thin))),
+            ("provisioning", "thin" if identity.is_thin else "full", "thin" if peer.is_thin else "full"),
             ("quorum", identity.is_quorum, peer.quorum),
             ("active_active", identity.is_active_active, peer.active_active),
-            ("auto_failover", *failover),
-            ("reads", *("lease" if each else "confirmed" for each in leases)),
-        ):
+        ]
+        if replica.record.settings is None:  # a new pair
+            compared += [
+                ("auto_failover", identity.has_auto_failover, peer.auto_failover),
+                ("reads", "lease" if identity.uses_leases else "confirmed", "lease" if peer.leased else "confirmed"),
+            ]
+
+        for key, local, remote in compared:
             if local != remote:
                 return f"{key} = {json.dumps(local)} here, {json.dumps(remote)} at {identity.peer_name}"
         return ""
@@ -189,21 +195,26 @@ class Handshake:
         advertised = self.peer_pair
         if advertised is None:
             return
+
         committed = replica.record.committed
         reservation_state = self._reservations.encode_state()
         nothing_prepared = replica.has_nothing_prepared
         health_flags = self._health_flags()
         self._last_sent = committed.epoch, replica.state, reservation_state, nothing_prepared, health_flags
-        flags = (
-            PeerStatusFlag.WRITTEN if divergence.has_unmirrored_writes(replica) else PeerStatusFlag.NONE
-        ) | health_flags
-        flags |= PeerStatusFlag.NOTHING_PREPARED if nothing_prepared else PeerStatusFlag.NONE
+
+        flags = health_flags
+        if divergence.has_unmirrored_writes(replica):
+            flags |= PeerStatusFlag.WRITTEN
+        if nothing_prepared:
+            flags |= PeerStatusFlag.NOTHING_PREPARED
+
         payload = encode_parts(encode_json(committed), self._resync.compress_bitmap(), reservation_state)
         # A growth that is being saved is included, so that the peer never connects with the old size.
         self._sent_grown_bytes = (replica.saving.last_record or replica.record).grown_bytes
         extras = StatusExtras(self._sent_grown_bytes, failover_state.get_precedence(replica).forced_at)
         if extras != StatusExtras():
             payload += encode_parts(encode_json(extras))
+
         self.send_attachments(replica.hooks.list_attachments())  # first, because the peer may adopt a WWID
         replica.link.send(pair_status_frame(advertised.ldev, replica.state, flags, payload, statuses_left))
 
@@ -219,20 +230,25 @@ class Handshake:
         record = self._replica.record
         identity = self._replica.identity
         flags = PeerStatusFlag.NONE
+
         if identity.serial in record.quarantined:
             flags |= PeerStatusFlag.SENDER_QUARANTINED
         if identity.peer_serial in record.quarantined:
             flags |= PeerStatusFlag.RECEIVER_QUARANTINED
             if self._replica.role is PairRole.S_VOL and record.is_known_stale(identity.serial):
                 flags |= PeerStatusFlag.RECEIVER_WRITTEN
+        # A quarantined replica cannot know whether the last copy finished.
         if flags and record.was_in_sync:
             flags |= PeerStatusFlag.WAS_IN_SYNC
+
         if identity.serial in record.disk_failed:
             flags |= PeerStatusFlag.DISK_FAILED
         elif self._replica.disk_health.is_repaired:
             flags |= PeerStatusFlag.DISK_RECOVERED
         if identity.peer_serial in record.disk_failed:
             flags |= PeerStatusFlag.PEER_DISK_FAILED
+
+        # The peer takes these into account before it starts a resync.
         if divergence.has_dirty_mismatch(self._replica) and record.state in SUSPENDED_STATES:
             flags |= PeerStatusFlag.DIRTY_MISMATCH
         if record.has_unshared_wwid:
@@ -258,13 +274,15 @@ class Handshake:
         health_flags = status.quarantine_flags
         if status.committed.epoch != replica.record.committed.epoch:
             return  # the peer's flags belong to a past epoch
-        quarantined = {replica.identity.peer_serial} if PeerStatusFlag.SENDER_QUARANTINED in health_flags else set()
+
         if PeerStatusFlag.RECEIVER_QUARANTINED in health_flags:
             # A quarantined replica cannot know whether the last copy finished, so take that from the peer too.
             await record_changes.save_state_rollback(replica, equal=PeerStatusFlag.WAS_IN_SYNC in health_flags)
         if PeerStatusFlag.RECEIVER_WRITTEN in health_flags and replica.is_quarantined:
             await record_changes.save_ahead(replica, replica.identity.serial)  # so that the resync assigns a new WWID
+        quarantined = {replica.identity.peer_serial} if PeerStatusFlag.SENDER_QUARANTINED in health_flags else set()
         await record_changes.save_quarantined(replica, quarantined)
+
         if replica.is_quarantined and replica.state in MIRRORED_STATES:  # the state comes from an adopted epoch
             await replica.group.suspend(replica, "this replica was rolled back")
 
@@ -278,6 +296,7 @@ class Handshake:
         epoch, state, reservation_state, nothing_prepared, health_flags = self._last_sent
         replica = self._replica
         committed = replica.record.committed
+
         suspended = replica.state is PairState.PSUE and state is not PairState.PSUE
         changed = replica.is_leader and reservation_state not in (b"", self._reservations.encode_state())
         new_flags = self._health_flags() & ~health_flags
@@ -293,6 +312,7 @@ class Handshake:
         replica = self._replica
         if status.committed.epoch != replica.record.committed.epoch:
             return
+
         if status.is_repaired:
             await record_changes.save_repaired(replica, replica.identity.peer_serial)
         # Ignore the peer's disk-failed flag for this replica if the disk has been repaired since.
@@ -304,6 +324,7 @@ class Handshake:
         # The end of a copy clears these flags, and may have overtaken this status. A new loss is repeated in PSUE.
         if lost and status.state is not PairState.COPY:
             await record_changes.save_lost_writes(replica, lost)
+
         if status.state is PairState.PSUE:
             if lost:
                 await replica.group.suspend(replica, f"{replica.sites.peer} reports a disk that has lost writes")
@@ -311,6 +332,7 @@ class Handshake:
                 await replica.group.suspend(
                     replica, f"{replica.sites.peer} suspended the pair while the arrays were disconnected"
                 )
+
         is_suspended = status.state in (PairState.PSUS, PairState.PSUE)
         if is_suspended and status.has_unmirrored_writes and replica.role is PairRole.S_VOL:
             await record_changes.save_ahead(replica, replica.identity.peer_serial)
@@ -325,16 +347,20 @@ class Handshake:
         peer = self.peer_pair
         if peer is None:
             return True
+
         self.reject_reason = ""
         size_bytes = max(replica.record.grown_bytes, status.grown_bytes)
         if not size_bytes or replica.state not in SUSPENDED_STATES:
             return True
+
         if min(replica.volume.size_bytes, peer.size_bytes) < size_bytes:
             self.reject_reason = f"size = {replica.volume.size_bytes} here, {peer.size_bytes} at {replica.sites.peer}"
             log.warning("pair %s: %s; it connects once both have grown", replica.identity.name, self.reject_reason)
         else:
             await record_changes.save_grown(replica, size_bytes)
-        if self.reject_reason or max(status.committed.size_bytes, status.grown_bytes) < size_bytes:
+
+        is_peer_smaller = max(status.committed.size_bytes, status.grown_bytes) < size_bytes
+        if self.reject_reason or is_peer_smaller:
             replica.peer.on_disconnected()
             return False
         return True
@@ -392,14 +418,15 @@ class Handshake:
         peer_is_superseded = local_epoch.superseded == replica.identity.peer_serial
         has_own_writes = peer_is_superseded and peer_epoch.epoch <= local_epoch.epoch and status.has_unmirrored_writes
         replica.peer.note_superseded_writes(has_any=has_own_writes)
+
+        # There are three kinds of split brain: both arrays took over; one took over while the other kept committing; or
+        # one epoch number has two values, which is harmless only if both are deletes.
         both_superseded = peer_is_superseded and peer_epoch.superseded == replica.identity.serial
-        has_diverged = _has_diverged(peer_epoch, local_epoch, replica.has_nothing_prepared) or _has_diverged(
-            local_epoch, peer_epoch, status.has_nothing_prepared
-        )
+        has_peer_diverged = _has_diverged(peer_epoch, local_epoch, replica.has_nothing_prepared)
+        has_local_diverged = _has_diverged(local_epoch, peer_epoch, status.has_nothing_prepared)
         both_deleted = local_epoch.state is peer_epoch.state is PairState.SMPL
-        if not (both_superseded or has_diverged) and (
-            peer_epoch.epoch != local_epoch.epoch or peer_epoch == local_epoch or both_deleted
-        ):
+        has_two_values = peer_epoch.epoch == local_epoch.epoch and peer_epoch != local_epoch and not both_deleted
+        if not (both_superseded or has_peer_diverged or has_local_diverged or has_two_values):
             return True
 
         replica.peer.on_diverged(peer_epoch.epoch)

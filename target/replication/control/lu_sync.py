@@ -70,13 +70,16 @@ class LuSync:
         replica = self._replica
         if replica.role is PairRole.SMPL:
             return
+
         self.is_current = True
         if not replica.is_connected:
             return
+
         if replica.identity.is_quorum and change.reset is not None:
             change = UnitChange(self._unit.parameters())
         task = create_task(self._send_change(change))
         self._tasks.add(task)
+
         if not replica.identity.is_quorum:
             with suppress(TimeoutError):
                 await self._wait_for(task, COMMIT_TIMEOUT_SECONDS)
@@ -90,6 +93,7 @@ class LuSync:
         async with self._send_lock:
             if replica.peer.pair is None or not replica.is_connected:
                 return 0
+
             if replica.role is PairRole.P_VOL:
                 change = UnitChange(self._unit.parameters(), change.reset)
             with suppress(LinkDown):  # the next handshake reconciles the parameters
@@ -160,9 +164,12 @@ class LuSync:
         replica = self._replica
         if peer_state is None or replica.role is PairRole.SMPL:
             return
-        peer_wins = (
-            replica.role is PairRole.S_VOL if peer_state.is_current is self.is_current else peer_state.is_current
-        )
+
+        if peer_state.is_current is self.is_current:
+            peer_wins = replica.role is PairRole.S_VOL
+        else:
+            peer_wins = peer_state.is_current
+
         self._peer_state = None
         self._apply(peer_state.parameters if peer_wins else UnitParameters())
 

@@ -69,26 +69,27 @@ class PeerStatus:
     def decode(cls, frame: Frame) -> "PeerStatus":
         """Decode a PAIR_STATUS frame. Raises RemoteProtocolError."""
         has_extras = len(decode_parts(frame.payload, None)) > 3
-        committed, bitmap, reservations, *rest = decode_parts(frame.payload, 3 + has_extras)
+        encoded_epoch, bitmap, reservations, *rest = decode_parts(frame.payload, 4 if has_extras else 3)
         flags = frame.status_flags
-        written = PeerStatusFlag.WRITTEN in flags
-        nothing_prepared = PeerStatusFlag.NOTHING_PREPARED in flags
-        fields = (
-            decode_payload(PairEpoch, committed, "the peer's pair epoch"),
-            _decode_state(frame.pair_state),
-            written,
-            bitmap,
-            reservations,
-            nothing_prepared,
-            flags & QUARANTINE_FLAGS,
-        )
-        lost, peer_lost, repaired = (
-            flag in flags
-            for flag in (PeerStatusFlag.DISK_FAILED, PeerStatusFlag.PEER_DISK_FAILED, PeerStatusFlag.DISK_RECOVERED)
-        )
+        committed = decode_payload(PairEpoch, encoded_epoch, "the peer's pair epoch")
+        state = _decode_state(frame.pair_state)
         extras = decode_payload(StatusExtras, rest[0], "the peer's pair status") if rest else StatusExtras()
-        objections = flags & _OBJECTION_FLAGS
-        return cls(*fields, lost, peer_lost, repaired, extras.grown_bytes, objections, extras.forced_at)
+
+        return cls(
+            committed=committed,
+            state=state,
+            has_unmirrored_writes=PeerStatusFlag.WRITTEN in flags,
+            dirty_bitmap=bitmap,
+            reservations=reservations,
+            has_nothing_prepared=PeerStatusFlag.NOTHING_PREPARED in flags,
+            quarantine_flags=flags & QUARANTINE_FLAGS,
+            sender_lost_writes=PeerStatusFlag.DISK_FAILED in flags,
+            receiver_lost_writes=PeerStatusFlag.PEER_DISK_FAILED in flags,
+            is_repaired=PeerStatusFlag.DISK_RECOVERED in flags,
+            grown_bytes=extras.grown_bytes,
+            objections=flags & _OBJECTION_FLAGS,
+            forced_at=extras.forced_at,
+        )
 
 
 def _decode_state(number: int) -> PairState:

@@ -38,6 +38,7 @@ class Pair:
         self.reservations = reservations
         self.unit = unit
         self.tasks = BackgroundTasks(f"pair {replica.identity.name}")
+
         self.p_vol = PrimaryVolume(replica)
         self.s_vol = SecondaryVolume(replica)
         self.intent_cleaner = IntentCleaner(replica.dirty, self.p_vol, self.tasks)
@@ -46,6 +47,7 @@ class Pair:
         self.resync = Resync(replica, self.p_vol, self.tasks, lambda: self.update_quorum())
         self.reserve_holder = ReserveHolder(replica, reservations, self.tasks, wait_for)
         self.handshake = Handshake(replica, self.resync, reservations, self.lu_sync)
+
         self.last_s_vol_epoch = -1
         """The latest epoch since the array's start that made or kept this replica the S-VOL."""
         self.last_wwid_epoch = -1
@@ -53,6 +55,7 @@ class Pair:
         self._wwid = replica.wwid
         self._applied = replica.record.committed
         self._steady_since = self._applied.epoch  # all later epochs were transparent
+
         self.update_quorum: Callable[[], None] = lambda: None
         """Callback that releases or arms a quorum disk in the background, if the state of the pair calls for that."""
         self.start_growth: Callable[[], None] = lambda: None
@@ -71,21 +74,26 @@ class Pair:
         Where applicable, this starts the copy, clears the reservations of a deleted pair, exchanges mode pages with the
         peer, and releases or arms a quorum disk.
         """
+        # Until it is replaced below, _applied is the previous epoch.
         if not (self.replica.state is PairState.PAIR and is_transparent(self._applied, value)):
             self._steady_since = value.epoch
         if self._applied.state is PairState.SMPL or self._applied.wwid != value.wwid:
             self.handshake.send_attachments(self.replica.hooks.list_attachments())
         if value.state is PairState.PSUE and value.p_serial != self._applied.p_serial:
             self.flush_if_standalone()
+
         self._applied = value
+        # Commands in flight use these numbers to find out whether their access check is still valid.
         if self.replica.role is PairRole.S_VOL:
             self.last_s_vol_epoch = value.epoch
         if self.replica.wwid != self._wwid:
             self._wwid = self.replica.wwid
             self.last_wwid_epoch = value.epoch
+
         if value.state is PairState.COPY:
             self.replica.peer.note_superseded_writes(has_any=False)  # the resync resolves a split brain
             self.replica.peer.note_objections(PeerStatusFlag.NONE)
+
         self.resync.start(value)
         self.reservations.on_epoch_applied()
         self.lu_sync.on_epoch_applied()

@@ -78,9 +78,8 @@ class QuorumOwner:
         epoch = await self._submit(request)
         if is_renewal:
             self.arming.on_renewed()  # on an armed disk, the owner has won a new epoch
-        await record_changes.save_withdrawn(
-            replica
-        )  # a stale withdrawal on disk would revoke the ownership after a restart
+        # A stale withdrawal on disk would revoke the ownership after a restart.
+        await record_changes.save_withdrawn(replica)
 
         # Confirm last. If the claim waited before its request, it could undo a later withdrawal.
         if is_renewal and replica.has_auto_failover:
@@ -163,6 +162,7 @@ class QuorumOwner:
         Also challenge the owner, because the array may have lost an earlier challenge.
         """
         self.arming.challenge()
+
         replica = self._replica
         prepared = replica.record.prepared
         committed = replica.record.committed
@@ -180,6 +180,7 @@ class QuorumOwner:
         await self._release(name)
 
     async def _release(self, nexus: ITNexus) -> None:
+        """Commit the release of the quorum volume, if ``nexus`` owns it although its claim has been withdrawn."""
         replica = self._replica
         while self._is_owner(nexus) and nexus in replica.saving.withdrawn_claims:
             state = replica.state

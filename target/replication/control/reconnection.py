@@ -58,17 +58,21 @@ class Reconnection:
             peer_pair = advertised.get(name)
             handshake = self._pairs[name].handshake
             handshake.on_link_up(peer_pair if handshake.is_counterpart(peer_pair) else None)
+
         unmatched = [name for name in names if self._pairs[name].handshake.peer_pair is None]
         is_blocked = any(self._replicas[name].is_member for name in unmatched)
-        if missing := [name for name in unmatched if not self._pairs[name].handshake.reject_reason]:
+        missing = [name for name in unmatched if not self._pairs[name].handshake.reject_reason]
+        if missing:
+            is_in_other_group = any(name in advertised for name in missing)
             log.log(
-                logging.WARNING if is_blocked or not advertised.keys().isdisjoint(missing) else logging.INFO,
+                logging.WARNING if is_blocked or is_in_other_group else logging.INFO,
                 "pair %s: not configured at %s, or offline there; %s disconnected until both arrays serve it in"
                 " the same consistency group",
                 ", ".join(missing),
                 self._replicas.sites.peer,
                 f"all pairs of group {self._group_name} stay" if is_blocked and len(names) > 1 else "it stays",
             )
+
         if is_blocked:
             for name in names:
                 self._pairs[name].handshake.peer_pair = None
@@ -92,21 +96,25 @@ class Reconnection:
         self._peer_statuses[name] = status
         if not is_last:
             return
+
         statuses = self._peer_statuses
         self._peer_statuses = {}
         pairs = {name: pair for name, pair in self._pairs.items() if name in statuses}
         pairs = {name: pair for name, pair in pairs.items() if pair.handshake.peer_pair is not None}
         async with self._replicas.lock_and_quiesce(pairs):
             pairs = self._without_removed(pairs)
-            agreed = bool(pairs) and await self._reconcile(pairs, {name: statuses[name] for name in pairs})
+            has_same_epochs = bool(pairs) and await self._reconcile(pairs, {name: statuses[name] for name in pairs})
+
+        # This waits for the peer, so it must not hold the locks of pairs that the peer leads.
         await self._resolve_in_doubt(pairs)
         for pair in self._without_removed(pairs).values():
             pair.update_quorum()
             pair.start_growth()
             pair.update_settings()
             pair.reserve_holder.release_if_orphaned()
+
         # Otherwise the peer must catch up first. It then sends its status again, with any rollback flags.
-        if agreed:
+        if has_same_epochs:
             self._on_connected()
 
     def _without_removed(self, pairs: Mapping[str, Pair]) -> dict[str, Pair]:
@@ -121,21 +129,25 @@ class Reconnection:
         The caller has locked and quiesced ``pairs``.
         """
         agreed = await self._settle_divergence(pairs, statuses)
-        stays = [name for name, pair in agreed.items() if pair.handshake.stays_quarantined(statuses[name])]
+
+        # Collect what the adoption of the peer's epochs would erase.
+        quarantined = [name for name, pair in agreed.items() if pair.handshake.stays_quarantined(statuses[name])]
         for name, pair in agreed.items():
             # Record the unmirrored writes first, because the adopted epoch supersedes this replica.
-            if statuses[name].committed.superseded == pair.replica.identity.serial and divergence.has_unmirrored_writes(
-                pair.replica
-            ):
+            is_superseded = statuses[name].committed.superseded == pair.replica.identity.serial
+            if is_superseded and divergence.has_unmirrored_writes(pair.replica):
                 await record_changes.save_ahead(pair.replica, pair.replica.identity.serial)
+
+        # Catch up on the missed commits.
         records = self._replicas.records(agreed)
         identity = next(iter(self._replicas.values())).identity
         serials = identity.serial, identity.peer_serial
-        catch_up = plan_catch_up(
-            records, {name: epoch_to_adopt(records[name], statuses[name].committed, serials) for name in agreed}
-        )
-        bitmaps = {name: each.dirty_bitmap for name, each in statuses.items()}
-        await self._votes.apply(catch_up.epochs, bitmaps, catch_up.aborted, still_quarantined=stays)
+        to_adopt = {name: epoch_to_adopt(records[name], statuses[name].committed, serials) for name in agreed}
+        catch_up = plan_catch_up(records, to_adopt)
+        bitmaps = {name: status.dirty_bitmap for name, status in statuses.items()}
+        await self._votes.apply(catch_up.epochs, bitmaps, catch_up.aborted, still_quarantined=quarantined)
+
+        # Merge only now, because the peer's faults and reservations count only within the same epoch.
         for name, pair in agreed.items():
             await pair.handshake.merge_faults(statuses[name])
         swap_resolved = [name for name, pair in agreed.items() if pair.handshake.resolves_swap_doubt(statuses[name])]
@@ -144,12 +156,15 @@ class Reconnection:
             await pair.handshake.merge_quarantine_flags(statuses[name])
             await pair.handshake.adopt_reservations(statuses[name])
         await lift_restart_fence(self._replicas, {name: statuses[name] for name in agreed})
-        for name in [name for name, pair in agreed.items() if await pair.handshake.merge_size(statuses[name])]:
+
+        equal_in_size = [name for name, pair in agreed.items() if await pair.handshake.merge_size(statuses[name])]
+        for name in equal_in_size:
             agreed[name].handshake.on_connected(statuses[name])
+
         if any(pair.handshake.needs_resend for pair in pairs.values()):
             self.send_status(pairs)
         # Compare while the locks are held; the peer takes part in every later commit.
-        return all(each.committed == self._replicas[name].record.committed for name, each in statuses.items())
+        return all(status.committed == self._replicas[name].record.committed for name, status in statuses.items())
 
     async def _settle_divergence(
         self, pairs: Mapping[str, Pair], statuses: Mapping[str, PeerStatus]
@@ -174,13 +189,17 @@ class Reconnection:
         leads.
         """
         for proposal in in_doubt_proposals(self._replicas.records(self._pairs)):
-            if proposal.keys().isdisjoint(pairs) or not proposal.keys() <= self._pairs.keys():
+            is_affected = not proposal.keys().isdisjoint(pairs)
+            is_in_group = proposal.keys() <= self._pairs.keys()
+            if not (is_affected and is_in_group):
                 continue
+
             async with self._replicas.lock_and_quiesce(proposal):
                 replicas = [replica for name, replica in self._replicas.items() if name in proposal]
                 is_still_in_doubt = proposal in in_doubt_proposals(self._replicas.records(proposal))
                 if is_still_in_doubt and all(replica.is_connected and replica.is_leader for replica in replicas):
                     await self._try_resolve(self._votes.retry_proposal(proposal), proposal)
+
         for name, pair in pairs.items():
             if self._pairs.get(name) is not pair:
                 continue

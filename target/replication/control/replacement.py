@@ -119,8 +119,11 @@ class Replacement:
 
     def list_rebuild_commands(self) -> tuple[str, ...]:
         """Return the resync command for each group or pair if an empty peer waits to be accepted."""
+        if not self.has_candidate:
+            return ()
+
         commands = dict[str, None]()
-        for group in self._peer.groups if self.has_candidate else ():
+        for group in self._peer.groups:
             is_incomplete = _lacks_data(group.replicas.values())
             for name, replica in group.replicas.items():
                 if replica.role is not PairRole.SMPL:
@@ -136,17 +139,21 @@ class Replacement:
         """
         replica = control.replica
         deadline = self._clock() + REPLACEMENT_WAIT_SECONDS
-        is_rebuild = self.has_candidate or replica.record.committed.empty_at == self._serials[1]
+        is_rebuild = self.has_candidate or replica.record.committed.empty_at == self._sites.peer_serial
         if not is_rebuild or replica.role is PairRole.SMPL:
             return request
+
         if request.good_side is not _side_of(replica):
             raise PairRefused(Refusal.RECORD_LOST)
-        if not request.force and _lacks_data(control.group.replicas.values() if request.group else [replica]):
+        sources = control.group.replicas.values() if request.group else [replica]
+        if not request.force and _lacks_data(sources):
             raise PairRefused(Refusal.STALE)  # the peer's volumes, or its whole state, may still be recoverable
+
         if not self.has_candidate:
             return request
         if request.expected_epoch not in (0, replica.record.committed.epoch):
             raise PairRefused(Refusal.EPOCH_CHANGED)
+
         async with self._lock:
             if self.has_candidate:  # otherwise a concurrent resync has accepted it
                 await self._accept(deadline, rebuild=False)
@@ -178,8 +185,10 @@ class Replacement:
         await self._store.save_retired_peers(self.retired_peers)
 
     async def _take_steps(self, *, rebuild: bool) -> None:
+        """Retire the peer, mark its replicas as empty, and only then open the link to a blank array."""
         peer = self._peer
         await self.retire_peer()
+
         offline = {name: self._store.load_pair(name) for name in peer.offline_pairs}
         if offline:
             await self._store.save_pairs(
@@ -187,6 +196,7 @@ class Replacement:
             )
         for group in peer.groups:
             await self._mark_peer_empty(group, rebuild=rebuild)
+
         await peer.set_identity(ANY_BLANK_ARRAY)
         self._candidate_seen_at = float("-inf")
         peer_name = self._sites.of(self._serials[1])
@@ -198,6 +208,7 @@ class Replacement:
         return group.replicas.is_partitioned and (wins_by_default or self._peer.is_witness_responding)
 
     async def _mark_peer_empty(self, group: PairGroup, *, rebuild: bool) -> None:
+        """Commit, without a vote, the epochs that mark the peer's replicas as empty. Every region becomes dirty."""
         replicas = group.replicas
 
         def change(records: RecordsByPair) -> RecordsByPair:
@@ -223,11 +234,15 @@ class Replacement:
         if not self._is_retired:
             self._is_retired = True
             log.error("%s", self._describe_retirement())
+
         serial = self._serials[0]
         for control in list(self._peer.controls.values()):
             await record_changes.save_quarantined(control.replica, {serial})
         offline = ((name, self._store.load_pair(name)) for name in self._peer.offline_pairs)
-        if marked := {name: with_quarantined(each, serial) for name, each in offline if serial not in each.quarantined}:
+        marked = {
+            name: with_quarantined(record, serial) for name, record in offline if serial not in record.quarantined
+        }
+        if marked:
             await self._store.save_pairs(marked)
 
     def _describe_retirement(self) -> str:

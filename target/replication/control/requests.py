@@ -137,11 +137,14 @@ class Requests:
         leader, ``precondition`` is evaluated just before the prepare, with host writes quiesced.
         """
         replica = self._replicas[addressed]
+
+        # A claim is a host's request to own the quorum disk. The owner's repeated claim normally needs no commit.
         claim = None if request.verb is PairVerb.RELEASE else request.claim
         if claim is not None and _is_owner_renewal(replica, request):
             replica.saving.renew_claim(claim)
             return replica.record.committed.epoch
 
+        # An array that has taken over decides on the owner without the peer.
         if _is_arbitrated_alone(replica, request):
             if claim is not None:
                 replica.saving.renew_claim(claim)
@@ -151,13 +154,15 @@ class Requests:
         if claim is not None and _is_renewal_during_arming(replica, request):
             replica.saving.renew_claim(claim)
             return await self._lead(change)  # waits for the split, and then competes like any other claim
+
         # Refuse locally what the transition table (Figure 4) forbids; that needs no round trip.
-        asked = proposed_epochs(self._name, self._effective_records(change), addressed, request, _check_transition)
+        affected = proposed_epochs(self._name, self._effective_records(change), addressed, request, _check_transition)
         if claim is not None:
             replica.saving.renew_claim(claim)
-        if self._is_forced(change) or self._find_leader(asked) == replica.identity.serial:
+
+        if self._is_forced(change) or self._find_leader(affected) == replica.identity.serial:
             return await self._lead(change)
-        task = create_task(self._forward(change, list(asked)))
+        task = create_task(self._forward(change, list(affected)))
         return await self._wait(task, COMMIT_TIMEOUT_SECONDS + FORWARD_MARGIN_SECONDS, request)
 
     def _make_change(self, replica: Replica, request: PairRequest, written: Collection[str] = ()) -> _Change:
@@ -168,19 +173,19 @@ class Requests:
         arbiter decides for the group and its P-VOLs stay together. A takeover that restores a resync image affects all
         pairs of that image.
         """
-        quorum = [each for each in self._replicas.values() if each.identity.is_quorum]
-        follow = request.claim is not None and request.verb in SWAP_VERBS and quorum == [replica]
-        follow = follow or (request.verb is PairVerb.SWAP_RESYNC and replica.is_failover_ready)
-        follow = follow or (request.verb is PairVerb.TAKEOVER and replica.has_auto_failover)
-        scope = self._replicas if request.group or follow else {replica.identity.name: replica}
+        quorum_volumes = [each for each in self._replicas.values() if each.identity.is_quorum]
+        moves_group = (
+            (request.claim is not None and request.verb in SWAP_VERBS and quorum_volumes == [replica])
+            or (request.verb is PairVerb.SWAP_RESYNC and replica.is_failover_ready)
+            or (request.verb is PairVerb.TAKEOVER and replica.has_auto_failover)
+        )
+        if request.group or moves_group:
+            return _Change(replica, request, self._replicas, written)
+
+        scope = {replica.identity.name: replica}
         images = self._replicas.images
         number = replica.record.image
-        if (
-            scope is not self._replicas
-            and images is not None
-            and _may_restore(request)
-            and images.is_restorable(number)
-        ):
+        if images is not None and _may_restore(request) and images.is_restorable(number):
             scope = {each.identity.name: each for each in images.list_holders(number)}
         return _Change(replica, request, scope, written)
 
@@ -195,8 +200,8 @@ class Requests:
         """
         if change.request.verb is PairVerb.TAKEOVER:
             return True
-        ends = change.request.verb is PairVerb.DELETE and change.request.force
-        return ends and not any(change.scope[name].is_connected for name in change.names)
+        is_forced_delete = change.request.verb is PairVerb.DELETE and change.request.force
+        return is_forced_delete and not any(change.scope[name].is_connected for name in change.names)
 
     def _effective_records(self, change: _Change) -> dict[str, PairRecord]:
         """Return the pair records against which ``change`` is validated, by pair name.
@@ -241,10 +246,12 @@ class Requests:
         """
         if not all(name in self._replicas for name in names):
             raise PairRefused(Refusal.BUSY)  # a pair has just left the group
+
         replica = change.replica
         request = change.request
         replicas = [self._replicas[name] for name in names]
         self._check_connected(names)
+
         # Quiesce the S-VOLs first: the resync source must not change while the swap is being committed.
         quiesced = self._replicas.quiesce(names)
         async with self._hold_hosts(change), quiesced:
@@ -253,6 +260,7 @@ class Requests:
                 await self._replicas.save_swap_doubt(names)
                 # Pin the epoch, because the list of written S-VOLs is valid for this epoch only.
                 request = replace(request, expected_epoch=request.expected_epoch or replica.record.committed.epoch)
+
             if replica.peer.pair is None:
                 raise PairRefused(Refusal.PEER_UNREACHABLE)
             written = [
@@ -261,9 +269,12 @@ class Requests:
                 if each.role is PairRole.S_VOL and divergence.has_unsynced_data(each)
             ]
             frame = Frame(FrameType.REQUEST, replica.peer.pair.ldev, payload=encode_request(request, written))
+
+            # The task outlives a timeout of the requester, so that a late refusal still unblocks writes.
             reply_task = create_task(_send_request(frame, replicas, lambda: self._replicas.clear_swap_doubt(names)))
             self.tasks.add(reply_task)
             reply = await shield(reply_task)
+
         if reply.flags != Answer.DONE:
             raise decode_refusal(reply)
         return reply.epoch
@@ -276,17 +287,18 @@ class Requests:
             verb = request.verb.describe(replica.sites)
             sender = replica.sites.of(request.serial)
             raise RemoteProtocolError(f"invalid forwarded request: {verb} from {sender}", 0)
+
         change = self._make_change(replica, request, written)
         try:
             return Frame(FrameType.ANSWER, epoch=await self._lead(change))
         except PairRefused as error:
-            return encode_refusal(
-                error, vote_is_free=all(change.scope[name].has_nothing_prepared for name in change.names)
-            )
+            has_nothing_prepared = all(change.scope[name].has_nothing_prepared for name in change.names)
+            return encode_refusal(error, vote_is_free=has_nothing_prepared)
 
     # Requests that this array leads
 
     async def _lead(self, change: _Change) -> int:
+        """Commit ``change`` from this array within the commit timeout, and return its epoch. Raises PairRefused."""
         replica = change.replica
         request = change.request
         try:
@@ -303,17 +315,22 @@ class Requests:
             raise
 
     async def _lock_and_commit(self, change: _Change) -> int:
+        """Lock the affected pairs, drain their writes, and commit ``change``. Return the resulting epoch number."""
         replica = change.replica
         request = change.request
         self._check_in_group(replica)
         if self._is_forced(change):
-            self._replicas.wake_waiters()
+            self._replicas.wake_waiters()  # writes that wait for a tiebreak would keep the gates from draining
             async with self._replicas.lock_and_quiesce(change.names):
                 self._check_in_group(replica)
                 return await self._commit_forced(change)
+
+        # Lock only the pairs that this array leads. Waiting for the peer with other locks could deadlock.
         led = [name for name in change.names if change.scope[name].is_leader]
         # In-doubt proposals are resolved first, which needs the locks of all their pairs.
         led += [name for proposal in self._in_doubt_proposals(led) for name in proposal if name not in led]
+
+        # Check everything again under the locks, because pairs may leave the group or change during the wait.
         locked = {name: self._replicas.get(name) for name in led}
         async with self._hold_hosts(change), self._replicas.lock(led):
             led = [name for name, each in locked.items() if each is not None and self._replicas.get(name) is each]
@@ -323,8 +340,9 @@ class Requests:
             _check_not_superseded(replica, request)
             if replica.is_in_doubt and _is_owner_renewal(replica, request):
                 return replica.record.committed.epoch
-            writes = any(self._replicas[name].host_gate.in_flight for name in led)
-            if writes and not any(self._replicas[name].is_in_doubt for name in led):
+
+            has_writes = any(self._replicas[name].host_gate.in_flight for name in led)
+            if has_writes and not any(self._replicas[name].is_in_doubt for name in led):
                 self._next_epochs(change)  # refuse an invalid request without waiting for the writes to drain
             async with self._replicas.quiesce(led):
                 return await self._commit(change, led)
@@ -338,9 +356,10 @@ class Requests:
         await self._resolve_in_doubt(led)
         self._check_in_group(change.replica)
         names = change.names
+
         epochs = self._next_epochs(change)
         if not all(name in led and self._replicas[name].is_leader for name in epochs):
-            self._find_leader(epochs)
+            self._find_leader(epochs)  # raises a more specific refusal if the pairs have different leaders
             raise PairRefused(Refusal.BUSY)
         self._check_not_reserved(change, epochs)
 
@@ -371,30 +390,35 @@ class Requests:
         if _is_arbitrated_alone(change.replica, change.request):
             return {change.pair_name: make_ownership_epoch(change.replica.record, change.request)}
 
-        def value(name: str, record: PairRecord, asked: PairRequest) -> PairEpoch:
+        def compute_epoch(name: str, record: PairRecord, asked: PairRequest) -> PairEpoch:
+            """Return the next epoch of one pair. ``asked`` is the request as it applies to that pair."""
             replica = self._replicas[name]
             identity = replica.identity
             if self._replicas.images is not None and self._replicas.images.is_restore_running(replica):
                 raise PairRefused(Refusal.RESTORING)
+
             if asked.verb is PairVerb.CREATE:
                 asked = replace(asked, size_bytes=replica.volume.size_bytes)
+            asked = _with_fence_level(self._pairs[name], asked)
+            asked = replace(asked, s_vol_written=name in change.written_s_vols)
+
+            # The verbs of Figure 4 name no source, and a claim must not take the disk from its host.
+            may_renew_wwid = asked.good_side is not Side.NONE and asked.claim is None
             return next_epoch(
                 record,
-                replace(_with_fence_level(self._pairs[name], asked), s_vol_written=name in change.written_s_vols),
+                asked,
                 other_serial=identity.peer_serial if asked.serial == identity.serial else identity.serial,
                 quorum=identity.is_won_by_claim,
                 p_vol_written=divergence.has_unsynced_data(replica),
                 volume_ids=_list_volume_ids(replica),
                 joins_group=identity.needs_arbiter and any(each.is_member for each in self._replicas.values()),
-                # The verbs of Figure 4 name no source, and a claim must not take the disk from its host.
-                renews_wwid=asked.good_side is not Side.NONE
-                and asked.claim is None
-                and divergence.needs_new_wwid(replica, asked.good_side),
+                renews_wwid=may_renew_wwid and divergence.needs_new_wwid(replica, asked.good_side),
                 settings=identity.settings,
                 is_active_active=identity.is_active_active,
             )
 
-        return proposed_epochs(self._name, self._effective_records(change), change.pair_name, change.request, value)
+        records = self._effective_records(change)
+        return proposed_epochs(self._name, records, change.pair_name, change.request, compute_epoch)
 
     async def _resolve_in_doubt(self, led: Collection[str]) -> None:
         """Resolve in-doubt pair changes and reservation updates before a new change of the pairs ``led``.
@@ -429,6 +453,7 @@ class Requests:
         is_owner = committed.is_owned_by(request.serial, request.claim)
         if not is_owner or epochs[change.pair_name].owner != committed.owner or change.replica.is_failover_ready:
             self._check_connected(epochs)
+
         with self._votes.make_irrevocable():
             await self._votes.prepare(epochs)
 
@@ -441,12 +466,15 @@ class Requests:
         if verb is PairVerb.TAKEOVER:
             for name in change.names:
                 self._pairs[name].handshake.check_unreachable()
+
         if _may_restore(change.request):
             change = replace(change, request=replace(change.request, images=self._find_restorable(change.names)))
         epochs = {name: _forced_epoch(self._replicas[name], value) for name, value in self._next_epochs(change).items()}
         self._check_not_reserved(change, epochs)
-        for name in epochs if verb is PairVerb.DELETE else ():
-            check_disk_not_stalled(self._replicas[name])
+        if verb is PairVerb.DELETE:
+            for name in epochs:
+                check_disk_not_stalled(self._replicas[name])
+
         log.warning(
             "pair %s: forced %s: committing without %s", ", ".join(epochs), verb.name.lower(), self._replicas.sites.peer
         )
@@ -455,6 +483,7 @@ class Requests:
             for name in epochs:
                 with suppress(PairRefused):  # the change stands; the next reservation command retries
                     await self._pairs[name].resolve_reservations()
+
         if verb is PairVerb.DELETE:
             self._send_status()  # in a split brain the link may be up although the pair is disconnected
         return epochs[change.pair_name].epoch
@@ -484,23 +513,27 @@ class Requests:
         disk of a joining pair cannot block a failover. Such a pair may have become a member meanwhile.
         """
         for name, other in change.scope.items():
-            if name not in names and (other.is_member or (other.is_joining and other.saving.pending_epoch)):
+            is_becoming_member = other.is_joining and other.saving.pending_epoch
+            if name not in names and (other.is_member or is_becoming_member):
                 raise PairRefused(Refusal.BUSY, f"pair {name} is joining the group")
+
         _check_not_superseded(change.replica, change.request)
         change.check_precondition()
         if change.request.serial != change.replica.identity.serial:
             self._check_connected(epochs)  # the peer assumes that requests from a closed connection are void
+
         for name, value in epochs.items():
-            is_swap = change.request.verb in SWAP_VERBS and self._replicas[name].is_failover_ready
+            replica = self._replicas[name]
+            is_swap = change.request.verb in SWAP_VERBS and replica.is_failover_ready
             if self._replicas.is_partitioned and (is_swap or change.request.verb is PairVerb.GROW):
                 raise PairRefused(Refusal.BUSY, "a tiebreak is in progress, so the replicas may differ")
             if value.state in MIRRORED_STATES:
-                check_not_busy(self._replicas[name])
-            _check_resync_confirmed(self._replicas[name], value, change.request)
-            if change.request.verb is PairVerb.SPLIT and self._replicas[name].copy.unreadable.extents:
+                check_not_busy(replica)
+            _check_resync_confirmed(replica, value, change.request)
+            if change.request.verb is PairVerb.SPLIT and replica.copy.unreadable.extents:
                 raise PairRefused(Refusal.COPYING, "the split secondary would serve old data for the unreadable blocks")
             if value.role_at(change.replica.identity.serial) is not PairRole.S_VOL:
-                check_disk_not_stalled(self._replicas[name])
+                check_disk_not_stalled(replica)
 
     def _check_in_group(self, replica: Replica) -> None:
         """Raise PairRefused if a reload has removed the pair from this group, or its epoch names another group."""
@@ -521,7 +554,10 @@ class Requests:
         request = change.request
         claims = request.claim is not None and request.verb is not PairVerb.RELEASE
         unpairs = request.verb is PairVerb.DELETE and not request.force
-        for name in names if unpairs else [change.pair_name] if claims else ():
+        if not (claims or unpairs):
+            return
+
+        for name in names if unpairs else [change.pair_name]:
             if self._pairs[name].reservations.is_in_use:
                 raise PairRefused(Refusal.RESERVED)
 
@@ -536,15 +572,18 @@ class Requests:
                 raise result
 
     async def _check_can_pair(self, pair: Pair, value: PairEpoch, is_forced: bool) -> None:
+        """Raise PairRefused unless the local volume and the peer's can form the new pair of the epoch ``value``."""
         replica = pair.replica
         peer = pair.replica.peer.pair
         if difference := pair.handshake.volume_mismatch:
             raise PairRefused(Refusal.VOLUMES_DIFFER, difference)
         if peer is None:
             raise PairRefused(Refusal.PEER_UNREACHABLE)
+
         p_vol_here = value.p_serial == replica.identity.serial
-        both_are_sources = value.state is PairState.PAIR
+        both_are_sources = value.state is PairState.PAIR  # the pair is created without a copy
         check_pairable(replica, is_source=p_vol_here or both_are_sources, is_forced=is_forced)
+
         flags = ReadyFlag.IS_SOURCE if both_are_sources or not p_vol_here else ReadyFlag.NONE
         flags |= ReadyFlag.FORCED if is_forced else ReadyFlag.NONE
         try:
@@ -600,7 +639,9 @@ def _check_not_superseded(replica: Replica, request: PairRequest) -> None:
     """
     if request.claim is None or request.serial != replica.identity.serial:
         return
-    if (request.claim in replica.saving.withdrawn_claims) is not (request.verb is PairVerb.RELEASE):
+    is_withdrawn = request.claim in replica.saving.withdrawn_claims
+    is_release = request.verb is PairVerb.RELEASE
+    if is_withdrawn != is_release:
         raise PairRefused(Refusal.BUSY, "request superseded by a later RESERVE or RELEASE from the same I_T nexus")
 
 
@@ -663,6 +704,7 @@ async def _send_request(
     finally:
         for replica in replicas:
             replica.peer.on_request_ended()
+
     if is_final_refusal(reply):
         await clear_swap_doubt()
     return reply

@@ -134,6 +134,7 @@ class PairReservations:
         self.record = record
         self._store = store
         self._first_port = target_port_offset(replica.identity.serial, replica.identity.peer_serial)
+
         self._peer_requests: list[_PeerRequest] = []
         self._local_requests: dict[tuple[ITNexus, int], Event | None] = {}
         """The PR OUT requests of local hosts, by requester and tag. Once applied, each has the event of its aborts."""
@@ -187,12 +188,15 @@ class PairReservations:
             await check_up_to_date(replica)
             if replica.role is PairRole.SMPL:
                 raise PairRefused(Refusal.NOT_PAIRED)
+
             result = self._try_without_vote(request)
             if result is not None:
                 return result
+
             try:
                 return await self._submit(request, aborted)
             except PairRefused as refused:
+                # Retry if the leader is moving, or if a tiebreak is about to decide which array continues.
                 is_partitioned = refused.refusal is Refusal.PEER_UNREACHABLE and replica.group.is_partitioned
                 # RESERVE is idempotent, and cluster software stops its node if a renewal fails.
                 can_repeat = refused.refusal is Refusal.NO_VOTE and request.service_action is Scsi2Action.RESERVE
@@ -201,6 +205,7 @@ class PairReservations:
             except VolumeError as error:
                 local_disk.raise_if_failing_over(replica, error)
                 raise
+
             async with replica.change_lock:
                 pass  # wait for the swap that is moving the leader
         raise PairRefused(Refusal.BUSY)
@@ -216,20 +221,26 @@ class PairReservations:
         leads = replica.is_leader
         version = self.record.committed.version
         self._local_requests[key] = None
+
         try:
             return await (self._lead(request, aborted) if leads else self._forward(request, aborted))
         except (PairRefused, VolumeError) as error:
             if isinstance(error, PairRefused):
                 is_in_doubt = error.refusal is Refusal.NO_VOTE
             else:
+                # After a disk error, the request may still commit if it was forwarded, prepared or applied.
                 is_in_doubt = not leads or self.record.prepared is not None or self._local_requests.get(key) is not None
-            if not (is_in_doubt and replica.has_auto_failover) or isinstance(request.service_action, Scsi2Action):
+            can_hold = replica.has_auto_failover and not isinstance(request.service_action, Scsi2Action)
+            if not (is_in_doubt and can_hold):
                 raise
+
             if not isinstance(error, HoldTimedOut):  # a second hold would outlast the host's timeout
                 with suppress(CheckCondition, PairRefused, VolumeError):
                     if await self._has_taken_effect(request):
                         return True
+                    # Only the leader can be sure that it was not applied, and only if nothing has committed since.
                     is_in_doubt = not replica.is_leader or self.record.committed.version != version
+
             if is_in_doubt:
                 raise OutcomeUnknown("replication failed during a PERSISTENT RESERVE OUT") from None
             raise PairRefused(Refusal.BUSY) from None
@@ -302,19 +313,20 @@ class PairReservations:
         """Commit a PR OUT request as the pair's leader, one at a time. Return True for GOOD, False for a conflict."""
         replica = self._replica
         unit = self.unit
-        lost = None
+        link_loss = None
         async with replica.change_lock:
             if not replica.is_leader or replica.role is PairRole.SMPL:
                 raise PairRefused(Refusal.BUSY)
             if replica.record.is_owner_in_doubt:  # like writes, updates continue during any other in-doubt change
                 raise PairRefused(Refusal.IN_DOUBT)
+
+            # The suspension is imminent anyway, and allows a commit without the peer.
             if replica.is_mirror_source and not replica.is_connected:
-                await replica.group.suspend(
-                    replica, f"{replica.sites.peer} is unreachable"
-                )  # imminent anyway; allows a commit alone
+                await replica.group.suspend(replica, f"{replica.sites.peer} is unreachable")
             await self.resolve_in_doubt()
             if aborted():
                 raise PairRefused(Refusal.BUSY)  # the peer retries if the request arrived after the preemption
+
             async with unit.lock:
                 if unit.is_reserved or replica.record.committed.owner is not None:
                     return False  # a local SCSI-2 reservation, or a quorum owner (SPC-2 5.5.1)
@@ -322,7 +334,8 @@ class PairReservations:
                 if proposal is None:
                     return False
                 if proposal.update is self.record.committed:
-                    return True
+                    return True  # the request changes nothing
+
                 try:
                     aborts_done = await self._commit(proposal)
                 except _ReservationConflict:
@@ -330,9 +343,13 @@ class PairReservations:
                 except _LinkLost as error:
                     if request.port_offset != self._first_port:
                         raise  # the requester is at the peer, and cannot get a result
-                    lost = error
-        if lost is not None:
-            aborts_done = await self._commit_after_link_loss(proposal, lost)
+                    link_loss = error
+
+        # Wait for the tiebreak only after the locks have been released.
+        if link_loss is not None:
+            aborts_done = await self._commit_after_link_loss(proposal, link_loss)
+
+        # PREEMPT AND ABORT returns GOOD only after the preempted commands have ended at both arrays (I6).
         if proposal.effects.aborts:
             await aborts_done.wait()
             await self._wait_for_peer_aborts()
@@ -347,6 +364,7 @@ class PairReservations:
         change = self._evaluate(request)
         if change is None:
             return None
+
         aborts = change.preempted if request.service_action is PrOutAction.PREEMPT_AND_ABORT else frozenset()
         effects = ReservationEffects(request.requester, request.tag, change.attentions, aborts)
         if change.state is committed.state:
@@ -407,6 +425,7 @@ class PairReservations:
             return
         if not replica.is_leader or not (replica.is_connected or self._can_commit_alone):
             raise PairRefused(Refusal.IN_DOUBT)
+
         async with self.unit.lock:
             try:
                 await (self._apply(proposal) if self._can_commit_alone else self._propose(proposal))
@@ -425,6 +444,8 @@ class PairReservations:
             return await self._apply(proposal)
         if reply.flags != Answer.REFUSED:
             raise PairRefused(Refusal.NO_VOTE, f"{self._replica.sites.peer} could not save the reservation update")
+
+        # Drop the refused update, and catch up if the peer has a later one.
         details = RefusalDetails.decode(reply.payload)
         peer_update = self.record.committed
         if details.update is not None:
@@ -464,15 +485,16 @@ class PairReservations:
         """
         if frame.type is FrameType.RESERVE_OUT:
             return await self._handle_request(frame)
-        return await (
-            self._handle_proposal(frame) if frame.type is FrameType.RESERVATION else self._handle_abort_wait()
-        )
+        if frame.type is FrameType.RESERVATION:
+            return await self._handle_proposal(frame)
+        return await self._handle_abort_wait()
 
     async def _handle_request(self, frame: Frame) -> Frame:
         """Execute a PR OUT request that the peer has forwarded. Raises RemoteProtocolError."""
         request = decode_payload(PrOutRequest, frame.payload, "the peer's reservation request")
         if request.port_offset == self._first_port:
             raise RemoteProtocolError("forwarded PR OUT request names an I_T nexus of the receiving array", 0)
+
         waiting = _PeerRequest(request.requester, request.tag)
         self._peer_requests.append(waiting)  # the peer sends at most MAX_FORWARDED_REQUESTS
         try:
@@ -496,15 +518,21 @@ class PairReservations:
             local_update = self.record.committed
             if proposal.update == local_update:
                 return Frame(FrameType.ANSWER)  # a retry after a lost reply
-            stale = frame.epoch != replica.record.committed.epoch or replica.is_leader or replica.role is PairRole.SMPL
-            if stale or proposal.previous_version != local_update.version or self.is_holder_gone(proposal.update):
+
+            is_follower = not replica.is_leader and replica.role is not PairRole.SMPL
+            is_same_epoch = frame.epoch == replica.record.committed.epoch
+            is_next_update = proposal.previous_version == local_update.version
+            if not (is_follower and is_same_epoch and is_next_update) or self.is_holder_gone(proposal.update):
                 return RefusalDetails(update=local_update).to_frame()
             if self.unit.is_reserved:
                 return RefusalDetails(is_conflict=True).to_frame()
+
             try:
                 aborts_done = await self._apply(proposal)
             except VolumeError as error:
                 return self._report_save_failure(error)
+
+        # The leader waits for the aborted commands with a separate request, outside the locks.
         self._pending_aborts = [event for event in (*self._pending_aborts, aborts_done) if not event.is_set()]
         return Frame(FrameType.ANSWER)
 
@@ -552,19 +580,16 @@ class PairReservations:
         replica = self._replica
         committed = self._replica.record.committed
         peer_update = decode_payload(ReservationUpdate, encoded, "the peer's reservation update")
-        if (
-            epoch != committed.epoch
-            or replica.role is PairRole.SMPL
-            or committed.superseded == replica.identity.peer_serial
-        ):
+        has_taken_over = committed.superseded == replica.identity.peer_serial
+        if epoch != committed.epoch or replica.role is PairRole.SMPL or has_taken_over:
             return
+
         local_update = self.record.committed
         is_superseded = committed.superseded == replica.identity.serial and peer_update != local_update
-        if is_superseded or peer_update.version > local_update.version or not replica.is_leader:
+        peer_wins = is_superseded or peer_update.version > local_update.version
+        if peer_wins or not replica.is_leader:
             async with self.unit.lock:
-                await self._adopt(
-                    peer_update if is_superseded or peer_update.version > local_update.version else local_update
-                )
+                await self._adopt(peer_update if peer_wins else local_update)
 
     async def _adopt(self, update: ReservationUpdate) -> None:
         """Save ``update`` as the committed reservation state, and drop any prepared update.
@@ -579,6 +604,7 @@ class PairReservations:
         if prepared is not None and prepared.update == update:
             await self._apply(prepared)
             return
+
         await self._save(ReservationRecord(update))
         attentions, lost = infer_unit_attentions(old, update.state)
         self._establish_attentions(attentions)
@@ -610,12 +636,15 @@ class PairReservations:
         return aborts_done
 
     async def _save(self, record: ReservationRecord) -> None:
+        """Persist ``record``, and then enforce it at the logical unit. Raises VolumeError."""
         before = self.record.committed
         if self._replica.saving.is_retired:
             raise MediumFailure("reservations not saved: a configuration reload has changed the pair")
+
         await self._store.save_pair_reservation(self._replica.identity.name, record)
         self.record = record
         self._update_unit()
+
         if record.committed is not before:
             registered = before.state.registrations or record.committed.state.registrations
             log.log(

@@ -6,6 +6,7 @@
 import logging
 from collections.abc import Collection, Mapping
 from dataclasses import replace
+from functools import partial
 
 from storage_model.pair.agreement import RecordsByPair
 from storage_model.pair.record import Restart
@@ -63,6 +64,7 @@ async def lift_restart_fence(replicas: ReplicaGroup, statuses: Mapping[str, Peer
     if not reported:
         return
 
+    # After a power loss, a P-VOL waits for a resync from the peer, unless the peer's data is no better.
     lost = [name for name, replica in fenced.items() if replica.record.restart is Restart.LOST_POWER]
     if lost and not _is_peer_better(fenced.values(), reported.values()):
         log.warning(
@@ -101,14 +103,9 @@ async def _save(replicas: ReplicaGroup, names: Collection[str], restart: Restart
 async def wait_until_resumed(fenced: Collection[Replica]) -> None:
     """Wait until the resync of each replica in ``fenced`` has started, or it serves hosts without the peer."""
 
-    async def wait(replica: Replica) -> None:
-        await replica.group.changes.wait_until(
-            lambda: (
-                not (
-                    failover_state.awaits_handshake(replica) or (replica.link.is_up and replica.state is PairState.PSUE)
-                )
-            )
-        )
+    def has_resumed(replica: Replica) -> bool:
+        awaits_resync = replica.link.is_up and replica.state is PairState.PSUE
+        return not (failover_state.awaits_handshake(replica) or awaits_resync)
 
     for replica in fenced:
-        await wait(replica)
+        await replica.group.changes.wait_until(partial(has_resumed, replica))

@@ -78,6 +78,7 @@ class ReserveHolder:
         if self._sleep is None:
             await self.release(update)
             return
+
         if self._challenge is not None:
             challenged, task = self._challenge
             if challenged == update:

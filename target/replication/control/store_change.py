@@ -43,11 +43,14 @@ def find_source_problem(replica: Replica, *, accepts_stale: bool) -> str:
         return "has a failed disk too"
     if prepared is not None and prepared.state is PairState.COPY and prepared.source is Side.S_VOL:
         return "has a resync from this site in doubt"
+
     is_modified = (
         replica.role is PairRole.S_VOL and record.is_s_vol_writable and divergence.has_unmirrored_writes(replica)
     )
     if is_modified and not accepts_stale:
         return "was modified after the split"
+
+    # While disconnected, a mere assumption that the peer has newer writes does not count.
     known = replace(record, ahead=()) if record.is_peer_ahead_assumed and not replica.is_connected else record
     return "is stale" if known.may_lack_data(serial) and not accepts_stale else ""
 
@@ -80,17 +83,20 @@ async def locked_for_store_change(control: PairControl, *, force: bool, needs_pe
     """
     replica = control.replica
     name = control.replica.identity.name
+
+    # A pair change that waits for the old disk may hold the lock indefinitely.
     acquiring = create_task(replica.change_lock.acquire())
     try:
         await control.group.wait_for(acquiring, 2 * COMMIT_TIMEOUT_SECONDS)
     except BaseException as error:
-        if not acquiring.cancel():
+        if not acquiring.cancel():  # the task has just acquired the lock
             replica.change_lock.release()
         if isinstance(error, TimeoutError):
             raise UserError(
                 f"pair {name} is busy", fix="repeat the command, or restart the array without that disk"
             ) from None
         raise
+
     try:
         if needs_peer:
             check_settled(replica)
@@ -101,6 +107,7 @@ async def locked_for_store_change(control: PairControl, *, force: bool, needs_pe
                 f"pair {name}: this replica now has writes that the other lacks; nothing was changed",
                 fix="see pairvol health",
             )
+
         for each in control.group.replicas.values():
             each.peer.start_grace_period()  # writes that the fence level blocks are retried
         await record_changes.save_quarantined(replica, {replica.identity.serial})
@@ -130,9 +137,10 @@ async def start_rebuild(control: PairControl, sleep: Callable[[float], Awaitable
     await replica.group.save(
         lambda records: {name: with_new_store(records[name], control.serial)}, (name,), must_be_durable=False
     )
+
     deadline = replica.peer.clock() + _REBUILD_TIMEOUT_SECONDS
     while replica.is_quarantined:
-        source = Side.S_VOL if replica.role is PairRole.P_VOL else Side.P_VOL
+        source = Side.S_VOL if replica.role is PairRole.P_VOL else Side.P_VOL  # the peer's side
         epoch = replica.record.committed.epoch  # the source is valid for these roles only
         try:
             await control.request(PairRequest(PairVerb.RECOVER, control.serial, epoch, good_side=source, force=force))
@@ -143,6 +151,7 @@ async def start_rebuild(control: PairControl, sleep: Callable[[float], Awaitable
                     fix="see pairvol health, then repeat the command",
                 ) from None
             await sleep(_RETRY_SECONDS)
+
     if len(control.group.replicas) > 1:
         control.group.send_status()  # makes the leader resync the other pairs
         control.group.start_auto_resync()

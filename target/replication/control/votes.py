@@ -97,7 +97,8 @@ class Votes:
         change may be in doubt.
         """
         pairs = [self._pairs[name] for name in epochs]
-        states = [pair.replica.state for pair in pairs]
+        states_before = [pair.replica.state for pair in pairs]
+
         mirroring = [self._pairs[name] for name, value in epochs.items() if _needs_flush(self._replicas[name], value)]
         is_leaving = any(is_handover(self._replicas[name].record.committed, value) for name, value in epochs.items())
         if not (is_leaving and self._replicas.has_disk_fault):  # a handover must not wait for the failed disk
@@ -105,9 +106,12 @@ class Votes:
             # A failover-ready pair stays in PAIR after a failed flush, although either replica may have lost writes.
             if not (are_flushed or (is_leaving and self._replicas.has_disk_fault)):
                 raise PairRefused(Refusal.BUSY, "a replica could not be flushed before the prepare")
-        if [pair.replica.state for pair in pairs] != states:
+
+        if [pair.replica.state for pair in pairs] != states_before:
             raise PairRefused(Refusal.BUSY, "a fault changed the pair state before the prepare")
         check_wanted()
+
+        # A prepared epoch is never withdrawn, so the requester's timeout must not cancel these steps.
         with self.make_irrevocable():
             await self.prepare(epochs)
             await self._announce_suspensions(epochs)
@@ -143,9 +147,11 @@ class Votes:
         peer = replicas[0].peer.pair
         if peer is None:
             raise PairRefused(Refusal.NO_VOTE, "the replication link went down")
+
         previous = {name: self._replicas[name].record.committed for name in epochs}
         proposal = Proposal(epochs, previous, self._compress_bitmaps(epochs))
         epoch = max(value.epoch for value in epochs.values())
+
         try:
             reply = await replicas[0].link.request(
                 Frame(FrameType.PROPOSE, peer.ldev, epoch=epoch, payload=proposal.encode())
@@ -154,6 +160,7 @@ class Votes:
             raise PairRefused(Refusal.NO_VOTE, str(error)) from None
         if reply.flags != Answer.DONE:
             raise PairRefused(Refusal.NO_VOTE, f"{self._replicas.sites.peer} rejected the proposal")
+
         bitmaps = decode_dirty_bitmaps(reply.payload, epochs)
         await self.apply(epochs, bitmaps, has_peer_kept_cache=reply.has_kept_cache)
 
@@ -211,11 +218,13 @@ class Votes:
                     pair.resync.prepare(epochs[name], peer_bitmaps.get(name), has_peer_kept_cache=has_peer_kept_cache)
                     for name, pair in pairs.items()
                 )
+                # Resync images are taken here, while no write can reach their volumes.
                 if self._replicas.images is None:
                     await self._replicas.save(committed, [*epochs, *aborted])
                 else:
                     await self._replicas.images.commit(epochs, committed, [*epochs, *aborted])
                 await self._finish_apply(epochs)
+
         for name in bad_sources:
             if name not in still_quarantined:  # the handshake suspends and reports those
                 await self._replicas.suspend(self._replicas[name], "the resync source was rolled back")
@@ -245,20 +254,24 @@ class Votes:
         refused = Frame(FrameType.ANSWER, flags=Answer.REFUSED)
         if not proposal.epochs.keys() <= self._pairs.keys():
             return refused
-        async with self._replicas.lock_and_quiesce(() if self._is_obsolete(proposal.epochs) else proposal.epochs):
+
+        # An obsolete proposal takes no locks, because a local request may hold them while it waits for the peer.
+        to_lock = () if self._is_obsolete(proposal.epochs) else proposal.epochs
+        async with self._replicas.lock_and_quiesce(to_lock):
             if not proposal.epochs.keys() <= self._pairs.keys():
                 return refused  # a pair has left the group meanwhile
+
             local_bitmaps = self._compress_bitmaps(proposal.epochs)
             voted = await self._vote_for(proposal)
+
+            # The connection may have closed during the commit, even if a new one is up by now.
             for name in proposal.epochs:
                 replica = self._replicas[name]
-                if (
-                    replica.peer.pair is None
-                    # The connection may have closed during the commit, even if a new one is up by now.
-                ):
+                if replica.peer.pair is None:
                     await replica.group.handle_link_loss(replica, "the replication link went down during a pair change")
         if not voted:
             return refused
+
         # Check after the commit, because a disk can lose writes until then, and the commit stops tracking them.
         has_kept_cache = not any(self._replicas[name].dirty.may_have_lost_cache for name in proposal.epochs)
         payload = encode_dirty_bitmaps(local_bitmaps)
@@ -282,25 +295,26 @@ class Votes:
         replicas = [self._replicas[name] for name in proposal.epochs]
         if any(replica.peer.pair is None for replica in replicas):
             return False  # without a handshake, the proposal may build on an epoch that this replica lacks
-        if any(
-            self._pairs[name].s_vol.is_stalled or replica.watched_disk.is_stalled
-            for name, replica in zip(epochs, replicas, strict=True)
-        ):
+        pairs = [self._pairs[name] for name in epochs]
+        if any(pair.s_vol.is_stalled or pair.replica.watched_disk.is_stalled for pair in pairs):
             return False  # a stalled write would block the commit, or complete in the new epoch
+
         identity = replicas[0].identity
         records = self._replicas.records(epochs)
         serials = identity.serial, identity.peer_serial
-        reply = evaluate_proposal(records, epochs, proposal.previous, identity.peer_serial, serials)
-        if reply is ProposalVerdict.COMMIT:
-            mirrored = [
-                pair for name, pair in self._pairs.items() if name in epochs and epochs[name].state in MIRRORED_STATES
-            ]
-            if any(pair.replica.hooks.is_busy() or pair.handshake.volume_mismatch for pair in mirrored):
-                return False
-            if any(self._replicas[name].volume.size_bytes < value.size_bytes for name, value in epochs.items()):
-                return False
-            await self.apply(epochs, proposal.dirty_bitmaps)
-        return reply is not ProposalVerdict.REJECT
+        verdict = evaluate_proposal(records, epochs, proposal.previous, identity.peer_serial, serials)
+        if verdict is not ProposalVerdict.COMMIT:
+            return verdict is not ProposalVerdict.REJECT  # a repeated proposal has been committed earlier
+
+        # The verdict covers only the records. The volumes must suit the new epochs too.
+        mirrored = [self._pairs[name] for name, value in epochs.items() if value.state in MIRRORED_STATES]
+        if any(pair.replica.hooks.is_busy() or pair.handshake.volume_mismatch for pair in mirrored):
+            return False
+        if any(self._replicas[name].volume.size_bytes < value.size_bytes for name, value in epochs.items()):
+            return False
+
+        await self.apply(epochs, proposal.dirty_bitmaps)
+        return True
 
     def _compress_bitmaps(self, epochs: EpochsByPair) -> dict[str, bytes]:
         return {name: self._pairs[name].resync.compress_bitmap(value) for name, value in epochs.items()}
