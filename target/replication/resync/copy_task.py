@@ -103,12 +103,14 @@ class CopyTask:
             is_urgent=self._is_urgent,
             get_priority=lambda: replica.copy.priority,
         )
+
         self._unflushed = 0  # data regions copied since the last flush began
         self._flush_due = Event()
         self._below_flush_limit = Event()  # set below MAX_UNFLUSHED_REGIONS, or when the flush loop has ended
         self._below_flush_limit.set()
         self._is_done = False
         self._has_skipped = False
+
         self._window = CopyWindow(MAX_CHUNKS_IN_FLIGHT, CHUNK_REGIONS)
         self._comparison_window = CopyWindow(MAX_COMPARISONS_IN_FLIGHT, SPAN_REGIONS, COMPARISON_SECONDS)
         self._differing_per_chunk = 1  # the number of differing regions whose blocks are expected to fit in a chunk
@@ -118,15 +120,19 @@ class CopyTask:
     async def run(self) -> bool:
         """Copy all out-of-sync regions. Return True if none is left and the pair is still in COPY."""
         replica = self._replica
-        delay = UNREADABLE_POLL_SECONDS
+
         if should_compare(replica):
             await self._begin_comparison()
         try:
             await self._skip_common_holes()
         except (LinkDown, VolumeError) as error:
             await replica.group.suspend(replica, f"the copy failed: {error}")
+
         await self._run_pass()
         self._primary.deferral.stop()  # a region with an unreadable block can stay out of sync for days
+
+        # Retry the blocks that the source could not read, with exponential backoff.
+        delay = UNREADABLE_POLL_SECONDS
         while self._has_skipped and self._is_unfinished:
             await self._flush(is_checkpoint=True)
             await self._wait_for_retry(delay)
@@ -168,6 +174,7 @@ class CopyTask:
             turns += 1
             if not turns % _RUNS_PER_TURN:
                 await replica.copy.throttle.sleep(0)  # scattered writes leave millions of short runs
+
             position, length = self._byte_range(run)
             end = position + length
             while end - position > MAX_SCAN_REGIONS * REGION_BYTES and replica.state is PairState.COPY:
@@ -183,11 +190,14 @@ class CopyTask:
             try:
                 if replica.state is not PairState.COPY:
                     return
+
+                # Search again under the lock, because a host may have written since the caller's search (I8).
                 held = await replica.range_lock.acquire(start, end - start)
                 try:
                     holes, start = await find_common_holes(replica, replica.volume, start, end)
                     for low, high in holes:
-                        self._on_hole_skipped(range(-(-low // REGION_BYTES), high // REGION_BYTES))
+                        whole_regions = range(-(-low // REGION_BYTES), high // REGION_BYTES)
+                        self._on_hole_skipped(whole_regions)
                 finally:
                     replica.range_lock.release(held)
             finally:
@@ -203,6 +213,7 @@ class CopyTask:
         self.progress.skipped_regions += skipped
 
     async def _run_pass(self) -> None:
+        """Go once through all out-of-sync regions with parallel workers, while another task flushes the target."""
         self._next_region = 0
         self._is_done = self._has_skipped = False
         async with TaskGroup() as group:
@@ -210,6 +221,7 @@ class CopyTask:
             if is_comparing(self._replica):
                 await wait([group.create_task(self._compare_loop()) for _ in range(MAX_COMPARISONS_IN_FLIGHT)])
             await wait([group.create_task(self._copy_loop()) for _ in range(MAX_CHUNKS_IN_FLIGHT)])
+
             self._is_done = True
             self._flush_due.set()
             await flushes
@@ -220,12 +232,16 @@ class CopyTask:
             run = self._take_dirty_range()
             if not run:
                 return
-            for piece, hole in [(run, False)] if replica.is_fetching else await self._split_at_holes(run):
+
+            pieces = [(run, False)] if replica.is_fetching else await self._split_at_holes(run)
+            for piece, hole in pieces:
                 await self._copy_range(piece, hole=hole)
 
     async def _compare_loop(self) -> None:
+        """Run one worker of the comparison by checksum, until no span is left or the comparison is stopped."""
         replica = self._replica
         while is_comparing(replica):
+            # Stage 1: one digest per region finds the equal regions.
             await self._comparison_window.acquire()
             try:
                 regions = self._take_dirty_regions()
@@ -236,6 +252,8 @@ class CopyTask:
                     await self._run_locked(regions, self._skip_equal)
             finally:
                 self._comparison_window.release()
+
+            # Stage 2: one digest per block finds the blocks of the other regions that must be copied.
             while replica.state is PairState.COPY and (regions := list(filter(replica.dirty.is_out_of_sync, regions))):
                 regions = await self._copy_differing(regions)
 
@@ -259,9 +277,8 @@ class CopyTask:
         replica = self._replica
         await replica.host_gate.enter()
         try:
-            held = await replica.range_lock.acquire(
-                regions[0] * REGION_BYTES, (regions[-1] + 1 - regions[0]) * REGION_BYTES
-            )
+            region_count = regions[-1] + 1 - regions[0]
+            held = await replica.range_lock.acquire(regions[0] * REGION_BYTES, region_count * REGION_BYTES)
             try:
                 regions = list(filter(replica.dirty.is_out_of_sync, regions))  # a host may have fetched some
                 return await step(regions) if regions and replica.state is PairState.COPY else None
@@ -297,6 +314,7 @@ class CopyTask:
         try:
             if replica.state is PairState.COPY:  # otherwise the flush loop may have ended
                 await self._below_flush_limit.wait()
+
             batch = regions[: self._differing_per_chunk]
             step = await self._pacing.begin_step(len(batch) * REGION_BYTES, round_trips=2)  # digests, then data
             with step, replica.link.scheduler.transfer(replica.identity.name, Traffic.COPY) as transfer:
@@ -304,6 +322,7 @@ class CopyTask:
                 if not replica.is_fetching:
                     limit = await transfer.admit(limit, is_divisible=True)
                 result = await self._run_locked(batch, partial(self._transfer_blocks, limit))
+
             last, link_bytes = result or (batch[-1], 0)
             await replica.copy.wait_for_throttle(link_bytes)  # the amount is known only after the comparison
             return regions[regions.index(last) + 1 :]
@@ -319,6 +338,8 @@ class CopyTask:
         clock = self._replica.copy.throttle.clock
         blocks = await find_differences(replica, regions, DigestFlag.RESYNC | DigestFlag.BLOCKS)
         digest_bytes = len(regions) * REGION_BYTES // BLOCK_BYTES * DIGEST_BYTES
+
+        # Keep the whole regions whose differences fit, and size the next batch by that result.
         max_blocks = limit_bytes // BLOCK_BYTES
         if len(blocks) > max_blocks:
             stop = blocks[max_blocks] // REGION_BYTES
@@ -327,16 +348,19 @@ class CopyTask:
             self._differing_per_chunk = len(regions)
         elif len(regions) >= self._differing_per_chunk:
             self._differing_per_chunk = min(2 * len(regions), SPAN_REGIONS)
-        data = -(-len(blocks) * BLOCK_BYTES // REGION_BYTES)
-        in_flight = self._window.on_sent(data)
+
+        data_regions = -(-len(blocks) * BLOCK_BYTES // REGION_BYTES)
+        in_flight = self._window.on_sent(data_regions)
         started_at = clock()
         try:
             copy = self._primary.fetch_bytes if replica.is_fetching else self._send
-            if await copy_differences(replica, regions, blocks, copy):
+            unreadable = await copy_differences(replica, regions, blocks, copy)
+            if unreadable:
                 self._has_skipped = True
         finally:
-            self._window.on_acked(data, in_flight, clock() - started_at)
-        self._count_unflushed(data)
+            self._window.on_acked(data_regions, in_flight, clock() - started_at)
+
+        self._count_unflushed(data_regions)
         self.progress.speed.add(len(regions) * REGION_BYTES, clock())
         return regions[-1], digest_bytes + len(blocks) * BLOCK_BYTES
 
@@ -354,11 +378,16 @@ class CopyTask:
                 return
 
     async def _flush(self, *, is_checkpoint: bool = False) -> None:
+        """Flush the copy's target, or run a checkpoint if one is due. An error suspends the pair.
+
+        A checkpoint flushes both replicas and saves the bitmap, so that the copy resumes from there after a crash.
+        """
         replica = self._replica
         await replica.host_gate.enter()
         try:
             if replica.state is not PairState.COPY:
                 return
+
             now = replica.copy.throttle.clock()
             if is_checkpoint or now >= self._checkpoint_at:
                 self._checkpoint_at = now + CHECKPOINT_SECONDS
@@ -401,7 +430,10 @@ class CopyTask:
         """
         step = self._window.chunk_regions
         rate = self._replica.copy.throttle.bytes_per_second
-        return run[: max(1, min(step, int(rate * CHUNK_SECONDS) // REGION_BYTES)) if rate else step]
+        if rate:
+            regions_at_rate = int(rate * CHUNK_SECONDS) // REGION_BYTES
+            step = max(1, min(step, regions_at_rate))
+        return run[:step]
 
     async def _split_at_holes(self, run: range) -> list[tuple[range, bool]]:
         """Split the region range ``run`` into allocated and unallocated pieces, so that holes are sent without data.
@@ -415,30 +447,36 @@ class CopyTask:
         except VolumeError as error:
             await replica.group.suspend(replica, f"the copy failed: {error}")
             return []
+
         known = sum(extent.length_bytes for extent in extents)  # treat the unreported remainder as data
         mapped = set(replica.dirty.bitmap.regions(start + known, length - known))
         for extent in extents:
             if extent.is_mapped:
                 mapped.update(replica.dirty.bitmap.regions(extent.offset_bytes, extent.length_bytes))
+
         pieces = []
         begin = run.start
         for region in range(run.start + 1, run.stop + 1):
-            if region == run.stop or (region in mapped) is not (begin in mapped):
-                pieces.append((range(begin, region), begin not in mapped))
+            is_data = begin in mapped
+            if region == run.stop or (region in mapped) != is_data:
+                pieces.append((range(begin, region), not is_data))
                 begin = region
         return pieces
 
     async def _copy_range(self, run: range, *, hole: bool) -> None:
+        """Copy the regions ``run`` in chunks, as the window, the rate limit and the pacer allow."""
         replica = self._replica
         while run:
             await self._window.acquire()
             try:
                 chunk = run if hole else self._next_chunk(run)
                 run = run[len(chunk) :]
+
                 if not hole:  # wait outside the gate, so that pair changes are not blocked
                     await replica.copy.wait_for_throttle(len(chunk) * REGION_BYTES)
                     if replica.state is PairState.COPY:  # otherwise the flush loop may have ended
                         await self._below_flush_limit.wait()
+
                 with await self._pacing.begin_step(len(chunk) * REGION_BYTES):
                     if not await self._copy_when_admitted(chunk, hole=hole):
                         return
@@ -465,13 +503,16 @@ class CopyTask:
         try:
             if replica.state is not PairState.COPY:
                 return False
-            data = 0 if hole else len(chunk)
+
+            # The window sizes later chunks by the time that this one takes.
+            data_regions = 0 if hole else len(chunk)
             started_at = replica.copy.throttle.clock()
-            in_flight = self._window.on_sent(data)
+            in_flight = self._window.on_sent(data_regions)
             try:
                 await self._transfer(chunk, hole=hole)
             finally:
-                self._window.on_acked(data, in_flight, replica.copy.throttle.clock() - started_at)
+                self._window.on_acked(data_regions, in_flight, replica.copy.throttle.clock() - started_at)
+
             if replica.copy.throttle.clock() >= self._checkpoint_at:
                 self._flush_due.set()
         except (LinkDown, VolumeError) as error:
@@ -482,33 +523,46 @@ class CopyTask:
         return True
 
     async def _transfer(self, chunk: range, *, hole: bool) -> None:
+        """Copy the regions ``chunk`` to the target, and count them as in sync unless a block is unreadable.
+
+        ``hole`` is True if an earlier scan found them unallocated. The caller is inside the host gate.
+        """
         replica = self._replica
         start, length = self._byte_range(chunk)
-        if replica.is_fetching:
-            if await self._primary.fetch(start, length):
+        if replica.is_fetching:  # the P-VOL is the target
+            unreadable = await self._primary.fetch(start, length)
+            if unreadable:
                 self._has_skipped = True
             self.progress.speed.add(length, replica.copy.throttle.clock())
             self._count_unflushed(len(chunk))
             return
+
+        # Hold the lock until the regions count as copied, so that no host write falls in between (I8).
         skipped: list[int] = []
         held = await replica.range_lock.acquire(start, length)
         was_hole = hole
         try:
             if hole and not await is_hole(replica.volume, start, length):
                 hole = False  # a host has written there since the scan
+
             if hole:
                 await request_done(replica, replica.make_frame(FrameType.WRITE, start, length, WriteFlag.ZEROS))
                 replica.copy.unreadable.forget(start, start + length)
                 self.progress.hole_regions += len(chunk)
             else:
+                # A range that was taken for a hole can be longer than a chunk of data.
                 left = chunk
                 while left:
                     part = self._next_chunk(left) if was_hole else left
                     skipped += await replica.copy.unreadable.copy_readable(*self._byte_range(part), self._send)
                     left = left[len(part) :]
                 self._count_unflushed(len(chunk))
-            self._has_skipped = self._has_skipped or bool(skipped)
-            for done in [range(each, each + 1) for each in complete_regions(chunk, skipped)] if skipped else [chunk]:
+
+            copied = [chunk]
+            if skipped:
+                self._has_skipped = True
+                copied = [range(region, region + 1) for region in complete_regions(chunk, skipped)]
+            for done in copied:
                 replica.dirty.on_copied(done)
                 self.progress.copied_regions += len(done)
             self.progress.speed.add(length, replica.copy.throttle.clock())
@@ -520,6 +574,7 @@ class CopyTask:
         return start, min(regions.stop * REGION_BYTES, self._replica.size_bytes) - start
 
     async def _send(self, start: int, length: int) -> None:
+        """Send a locked byte range of the P-VOL to the S-VOL, or repair a single bad block from the S-VOL."""
         try:
             data = self._direct.read_now(start, length) if self._direct is not None else None
             if data is None:
@@ -531,6 +586,7 @@ class CopyTask:
                 raise SourceUnreadable(error) from None
             await self._repair(start, length)
             return
+
         await local_disk.rewrite_if_lost(self._replica, start, data)
         sent_bytes = await send_sparse(self._replica, start, data)
         self.progress.sent_bytes += sent_bytes

@@ -45,6 +45,7 @@ async def scan_content(volume: Volume, is_overdue: Callable[[], bool] = lambda: 
                 return Content.DATA
         else:
             return Content.EMPTY
+
     return Content.DATA if await _has_data_in(volume, _select_ranges(allocated)) else Content.UNKNOWN
 
 
@@ -73,7 +74,9 @@ async def _find_allocated(volume: Volume) -> list[tuple[int, int]]:
     position = 0
     size = volume.size_bytes
     for _ in range(MAX_EXTENT_QUERIES):
-        for extent in await volume.block_status(position, size - position) if position < size else ():
+        if position >= size:
+            break
+        for extent in await volume.block_status(position, size - position):
             position = extent.offset_bytes + extent.length_bytes
             if extent.is_mapped:
                 allocated.append((extent.offset_bytes, position))
@@ -89,10 +92,13 @@ def _select_ranges(allocated: list[tuple[int, int]]) -> Iterator[tuple[int, int]
     if total > _SAMPLED_BYTES:
         step = (total - 2 * END_BYTES) // SAMPLES // SAMPLE_BYTES * SAMPLE_BYTES
         samples = (END_BYTES + number * step for number in range(SAMPLES))
-        windows = [(0, END_BYTES), (total - END_BYTES, total), *((at, at + SAMPLE_BYTES) for at in samples)]
+        windows = [(0, END_BYTES), (total - END_BYTES, total)]
+        windows += [(at, at + SAMPLE_BYTES) for at in samples]
+
     for low, high in windows:
         for start, end in allocated:
             if low < end - start and high > 0:
                 yield start + max(low, 0), min(end, start + high)
+            # Make the window relative to the next range.
             low = low - (end - start)
             high = high - (end - start)

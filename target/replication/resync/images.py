@@ -118,10 +118,12 @@ class ImageRestore:
                 volume.chain.is_pinned = replica.record.is_restoring
 
     async def _run(self, number: int, replicas: dict[Replica, RestoreProgress]) -> None:
+        """Restore the image ``number`` to ``replicas``, and record the result. An error is kept in their progress."""
         names = [each.identity.name for each in replicas]
         log.warning(
             "pair %s: restoring the resync image; hosts get NOT READY until that has finished", ", ".join(names)
         )
+
         try:
             await self._restore(number, replicas)
             await self._replicas.save(_as_restored, names)
@@ -141,10 +143,13 @@ class ImageRestore:
         chains = {each: self._snapshots.open_for_restore(each.identity.volume_name) for each in replicas}
         for chain in chains.values():
             await chain.check_restore(number)
+
+        # The peer has cleared the dirty bits of the regions that it has copied, so mark them here first.
         for replica, chain in chains.items():
             changes = await chain.list_changes(number)
             replicas[replica].begin(sum(length for _, length in changes))
             await replica.dirty.merge(DirtyBitmap.from_ranges(replica.size_bytes, changes))
+
         for replica, chain in chains.items():
             async with self._snapshots.volumes[replica.identity.volume_name].bypassed():
                 await chain.restore(number, replicas[replica].advance)
@@ -217,9 +222,11 @@ class ResyncImages:
             problem = self._find_problem(record.image) or record.image_problem
             state = ImageState.LOST if record.is_restoring else ImageState.DROPPED
             return ImageStatus(state, problem=problem) if problem or record.is_restoring else None
+
         kept = int(snapshot.created_at), self._snapshots.get_used_bytes(snapshot)
         if not record.is_restoring:
             return ImageStatus(ImageState.RESTORABLE if self._is_needed(record.image) else ImageState.KEPT, *kept)
+
         progress = self._restore.progress.get(replica, RestoreProgress())
         state = ImageState.RESTORE_FAILED if progress.problem else ImageState.RESTORING
         return ImageStatus(state, *kept, progress.done_bytes, progress.total_bytes, progress.problem)
@@ -293,20 +300,25 @@ class ResyncImages:
 
         The caller has closed the write gates of ``epochs``. Raises VolumeError only if the records cannot be saved.
         """
-        targets = [self._replicas[name] for name in epochs]
-        targets = [
-            each for each in targets if needs_image(each.record, epochs[each.identity.name], each.identity.serial)
-        ]
+        targets: list[Replica] = []
+        for name, value in epochs.items():
+            replica = self._replicas[name]
+            if needs_image(replica.record, value, replica.identity.serial):
+                targets.append(replica)
+
+        # Hold the lock until the records name the new images, or a sweep would delete them.
         async with self._lock:
             had_images = any(replica.record.image for replica in self._replicas.values())
             assigned = await self._release_unusable(targets)
             try:
                 await self._take_snapshots(epochs, targets, assigned)
                 resumed = {each.record.image for each in targets}
-                await self._replicas.save(partial(self._apply, epochs, change, resumed, assigned), {*pairs, *assigned})
+                change_with_images = partial(self._apply, epochs, change, resumed, assigned)
+                await self._replicas.save(change_with_images, {*pairs, *assigned})
             finally:
                 if had_images or assigned:
                     self._start_sweep()
+
         for replica in targets:
             if (volume := self._snapshots.volumes.get(replica.identity.volume_name)) is not None:
                 volume.chain.expect_writes(replica.dirty.bitmap.copy())
@@ -318,8 +330,10 @@ class ResyncImages:
             value.owner not in (None, self._replicas[name].record.committed.owner) for name, value in epochs.items()
         )
         seconds = QUORUM_IMAGE_TIMEOUT_SECONDS if is_claim else RESYNC_IMAGE_TIMEOUT_SECONDS
+
         images = self._take_missing(epochs, targets, assigned, seconds)
-        if repaired := [each for each in targets if _overwrites_mismatch(each, epochs[each.identity.name])]:
+        repaired = [target for target in targets if _overwrites_mismatch(target, epochs[target.identity.name])]
+        if repaired:
             await gather_all([images, *(self._keep_mismatch(each, seconds) for each in repaired)])
         else:
             await images
@@ -347,6 +361,10 @@ class ResyncImages:
         assigned: _Assignments,
         before: RecordsByPair,
     ) -> RecordsByPair:
+        """Return the records ``before`` after ``change``, with the images that they keep or are ``assigned``.
+
+        ``resumed`` has the existing images of this commit's resync targets.
+        """
         after = dict(change(before))
         for name in epochs:
             old = before[name]
@@ -387,22 +405,29 @@ class ResyncImages:
             return replica.role is not PairRole.SMPL and not has_image and not _describe_unfit_for_image(replica)
 
         def belongs_with(replica: Replica, target: Replica) -> bool:
+            """Return True if ``replica`` is at the same point in time as ``target``, and so belongs in its image."""
             if (value := epochs.get(replica.identity.name)) is not None:
                 return value.state is PairState.COPY or value.superseded == replica.identity.serial
             is_frozen = replica.is_fenced or (replica.role is PairRole.S_VOL and not replica.record.is_s_vol_writable)
             return is_frozen and was_suspended_with(replica.record, target.record)
 
-        fresh = list(filter(lacks_image, targets))
-        members = [each for each in fresh if each.is_member]
+        uncovered = list(filter(lacks_image, targets))
+
+        # Members of the group share one image, so that a takeover restores them to one point in time.
+        members = [each for each in uncovered if each.is_member]
         others = filter(lacks_image, self._replicas.members)
         shared = [each for each in others if any(belongs_with(each, target) for target in members)]
         if len(shared) < len(self._replicas.members):  # a quorum volume must not roll back a part of the data volumes
             shared = [each for each in shared if not each.identity.is_quorum]
-        images = [[each] for each in fresh if each not in shared]  # also a joining pair, which fails over alone
-        if any(each in fresh for each in shared):
+
+        images = [[each] for each in uncovered if each not in shared]  # also a joining pair, which fails over alone
+        if any(each in uncovered for each in shared):
             images.insert(0, shared)
-        for replicas, (number, problem) in zip(images, await self._take_all(images, seconds), strict=True):
-            assigned |= {each.identity.name: (number, problem) for each in replicas if number or each in fresh}
+
+        results = await self._take_all(images, seconds)
+        for replicas, (number, problem) in zip(images, results, strict=True):
+            # The number is 0 after a failure, which is recorded only for the targets.
+            assigned |= {each.identity.name: (number, problem) for each in replicas if number or each in uncovered}
             if problem:
                 _log_dropped(", ".join(each.identity.name for each in replicas), problem)
 
@@ -478,9 +503,11 @@ class ResyncImages:
             self._is_sweep_due = False
             assigned: _Assignments = {}
             for number in self._list_numbers():
-                if (problem := self._find_problem(number)) or self._is_obsolete(number):
+                problem = self._find_problem(number)
+                if problem or self._is_obsolete(number):
                     assigned |= self._drop(number, problem)
             await self._replicas.save(partial(_assign, assigned), assigned)
+
             unnamed: dict[int, list[str]] = {}
             for replica in self._replicas.values():
                 for snapshot in self._list_snapshots(replica):

@@ -85,22 +85,29 @@ class Resync:
         self._primary.deferral.prepare(value)
         if replica.identity.peer_serial in replica.record.quarantined and value.size_bytes > replica.size_bytes:
             await replica.dirty.reset(marked=True)  # the added range was made equal before the rollback
+
+        # Account for writes that the local disk has lost.
         role = value.role_at(replica.identity.serial)
-        is_source = (role is PairRole.P_VOL) is (value.source is Side.P_VOL)
+        is_source = (role is PairRole.P_VOL) == (value.source is Side.P_VOL)
         has_lost_writes = self._settle_lost_writes(value, is_source=is_source)
         if replica.role is PairRole.SMPL or (value.state is PairState.COPY and role is PairRole.P_VOL):
             replica.dirty.set_cache_lost(is_lost=False)  # the peer counts no region as unflushed from now on
         elif has_lost_writes:
             replica.dirty.set_cache_lost(is_lost=True)
+
+        # A resync may skip the regions that were mirrored but not flushed only if both caches still have them.
         keeps_unflushed = (
             has_peer_kept_cache
             and is_source
             and replica.role is role is PairRole.P_VOL
             and not (has_lost_writes or replica.record.disk_failed)
         )
+
         if has_lost_writes and value.state is PairState.COPY and not is_source:
             # The cache may still return the lost data, so the copy must also rewrite regions that compare equal.
             await record_changes.save_lost_writes(replica, (replica.identity.serial,))
+
+        # Set the bits for the kind of change: a new pair, a resync or a split.
         if replica.role is PairRole.SMPL and value.state in (PairState.COPY, PairState.PSUS, PairState.PSUE):
             await replica.dirty.reset(marked=True)  # a new pair needs a full copy
         elif value.state is PairState.COPY:
@@ -121,6 +128,7 @@ class Resync:
         elif value.state is PairState.PSUS:
             # After a crash, active extents would make the replica count as written since the split.
             await replica.dirty.save_exact()
+
         if value.state is not PairState.PSUS or role is PairRole.P_VOL:
             await self._mark_added_range(value)
 
@@ -167,24 +175,31 @@ class Resync:
             self.task = None
 
     async def _copy(self, value: PairEpoch) -> None:
+        """Run the copy of the epoch ``value`` at the P-VOL and, if it completes, bring both replicas to PAIR."""
         replica = self._replica
         differing = len(replica.dirty)
         copy = CopyTask(replica, self._primary)
+
         # The merged bitmap is durable here, so let the S-VOL clear its own. Otherwise its bits would be merged again
         # if this copy is interrupted.
         await self._send_state(value.epoch, PairState.COPY)
+
         try:
             is_complete = await copy.run()
-            if is_complete and (differing or replica.dirty.has_unflushed or replica.disk_health.has_lost_writes):
+            needs_checkpoint = differing or replica.dirty.has_unflushed or replica.disk_health.has_lost_writes
+            if is_complete and needs_checkpoint:
                 await self._primary.checkpoint()
         finally:
             summary = copy.progress.summary(replica.copy.throttle.clock())
             left = f"; {len(replica.dirty)} of {differing} regions are still out of sync" if len(replica.dirty) else ""
             log.info("pair %s: copy ended: %s%s", replica.identity.name, summary, left)
+
         if replica.state is PairState.PSUE:  # or the peer would show COPY until a host writes
             await peer_requests.send_suspended(replica)
         if not is_complete:
             return
+
+        # The P-VOL enters PAIR first. The lock excludes pair changes until the S-VOL has followed.
         async with replica.change_lock:
             try:
                 if replica.is_in_doubt or not await record_changes.save_copy_done(replica, value.epoch):
@@ -193,6 +208,7 @@ class Resync:
                 # Or the pair would stay in COPY with no copy running.
                 await replica.group.suspend(replica, f"cannot save the state 'in sync': {error}")
                 return
+
             await self._drain_visible_writes()
             if replica.state is PairState.PAIR:  # one of those writes may have suspended the pair
                 await self._send_state(value.epoch, PairState.PAIR)

@@ -60,10 +60,14 @@ class VerifyTask:
                 run = range(0)
                 while not progress.abort_reason and (run := regions.next_run(run.stop)):
                     await self._start_chunks(group, run)
+
+        # Retry once the pieces that hosts were writing.
         with self._aborting_on_error():
-            for piece in () if progress.abort_reason else self._busy_pieces:
-                progress.busy += len(piece) * (not await self._try_compare(piece))
+            if not progress.abort_reason:
+                for piece in self._busy_pieces:
+                    progress.busy += len(piece) * (not await self._try_compare(piece))
             self._check_readable(limit=1)
+
         progress.is_done = True
         log.info("pair %s: verification ended: %s", self._replica.identity.name, progress.summary())
         return progress
@@ -117,12 +121,15 @@ class VerifyTask:
             holes, end = await find_common_holes(
                 replica, replica.watched_disk, first * REGION_BYTES, replica.size_bytes
             )
+
+            # Round each hole inwards to whole chunks, and convert those to region numbers.
             chunks = (range(-(-low // chunk_bytes), high // chunk_bytes) for low, high in holes)
             skipped = tuple((each.start * CHUNK_REGIONS, each.stop * CHUNK_REGIONS) for each in chunks if each)
             for low, high in skipped:
                 await self._store_result(low * REGION_BYTES, high * REGION_BYTES, [])
                 self.progress.compared += high - low
                 self.progress.skipped_regions += high - low
+
         stop = min(-(-end // chunk_bytes) * CHUNK_REGIONS, self.progress.total_regions)
         return find_gaps(skipped, first, stop), stop
 
@@ -130,7 +137,8 @@ class VerifyTask:
         """Start comparing the regions ``run``, as the window and the rate limit allow. No chunk crosses a span."""
         while run and not self.progress.abort_reason:
             await self._window.acquire()
-            chunk = run[: min(self._window.chunk_regions * PIECE_REGIONS, CHUNK_REGIONS - run.start % CHUNK_REGIONS)]
+            to_boundary = CHUNK_REGIONS - run.start % CHUNK_REGIONS
+            chunk = run[: min(self._window.chunk_regions * PIECE_REGIONS, to_boundary)]
             run = run[len(chunk) :]
             await self._replica.copy.wait_for_throttle(len(chunk) * REGION_BYTES)
             group.create_task(self._compare_chunk(chunk)).add_done_callback(lambda _: self._window.release())
@@ -139,8 +147,11 @@ class VerifyTask:
         with self._aborting_on_error():
             if await self._try_compare(chunk):
                 return
+
+            # A host is writing somewhere in the chunk, so compare the rest of it in pieces.
             for start in range(0, len(chunk), PIECE_REGIONS):
-                if await self._try_compare(piece := chunk[start : start + PIECE_REGIONS]):
+                piece = chunk[start : start + PIECE_REGIONS]
+                if await self._try_compare(piece):
                     continue
                 if len(self._busy_pieces) < MAX_RETRIED_PIECES:
                     self._busy_pieces.append(piece)
@@ -153,7 +164,8 @@ class VerifyTask:
         async with self._in_gate():
             start = regions.start * REGION_BYTES
             end = min(regions.stop * REGION_BYTES, replica.size_bytes)
-            if not replica.range_lock.try_acquire(held := [(start, end - start)]):
+            held = [(start, end - start)]
+            if not replica.range_lock.try_acquire(held):
                 return False
             try:
                 await self._compare_locked(regions, start, end)
@@ -162,19 +174,23 @@ class VerifyTask:
         return True
 
     async def _compare_locked(self, regions: range, start: int, end: int) -> None:
+        """Compare the locked ``regions`` (bytes ``start`` to ``end``), store their mismatches, and count them."""
         replica = self._replica
         clock = self._replica.copy.throttle.clock
         pieces = -(-len(regions) // PIECE_REGIONS)
         in_flight = self._window.on_sent(pieces)
         started_at = clock()
-        found, unreadable = await self._find_differences(regions)
+        unequal, unreadable = await self._find_differences(regions)
         self._window.on_acked(pieces, in_flight, clock() - started_at)
-        differing = [each for each in found if not replica.dirty.is_out_of_sync(each)]  # else written while armed
+
+        differing = [each for each in unequal if not replica.dirty.is_out_of_sync(each)]  # else written while armed
         recorded = [each for each in unreadable if _is_recorded(replica.record, each)]  # they may still differ
         await self._store_result(start, end, sorted(differing + recorded))
-        self.progress.busy += len(found) - len(differing)
+
+        busy = len(unequal) - len(differing)
+        self.progress.busy += busy
         self.progress.differing += len(differing)
-        self.progress.compared += len(regions) - len(unreadable) - len(found) + len(differing)
+        self.progress.compared += len(regions) - len(unreadable) - busy
         self.progress.speed.add(end - start, clock())
         self._unreadable += unreadable
         self._check_readable(limit=MAX_UNREADABLE_REGIONS)
@@ -184,6 +200,7 @@ class VerifyTask:
         replica = self._replica
         first = await compare_regions(replica, regions, DigestFlag.NONE)
         differing = [offset // REGION_BYTES for offset in first.differing if offset not in first.unreadable]
+
         unreadable = []
         for offset in first.unreadable:  # one bad block fails the read of several regions
             region = offset // REGION_BYTES
@@ -191,6 +208,7 @@ class VerifyTask:
             if again.unreadable and replica.state is PairState.PAIR:
                 await self._read_repair.repair_region(offset, min(REGION_BYTES, replica.size_bytes - offset))
                 again = await compare_regions(replica, [region], DigestFlag.NONE)
+
             if again.unreadable:
                 unreadable.append(region)
             elif again.differing:
@@ -211,6 +229,7 @@ class VerifyTask:
         if any(region in replica.dirty.bitmap for region in differing):
             # Clear the write intents, or an automatic resync would copy these regions.
             await self._primary.checkpoint()
+
         found = [(region * REGION_BYTES, min(end, (region + 1) * REGION_BYTES)) for region in differing]
 
         def update(record: PairRecord) -> Extents:
