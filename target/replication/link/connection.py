@@ -145,6 +145,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._is_probe = is_probe
         self._loop = asyncio.get_running_loop()  # cached because each lookup costs a system call
         self._handoff_loop = self._loop if isinstance(self._loop, HandoffLoop) else None
+
         self._transport: asyncio.Transport | None = None
         self._unsent: list[Buffer] = []  # data to send once the transport's buffer has drained
         self._backlog = AnswerBacklog()
@@ -152,12 +153,14 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._housekeeping_at = 0.0
         self._payload_buffer: memoryview | None = None  # receives the rest of a large payload
         self._next_buffer = owner.receive_buffer  # receives the next bytes, after TLS
+
         self.hello = owner.make_hello(is_probe=is_probe)
         self._link = LinkProtocol(self.hello, time.monotonic(), owner.get_peer_identity(), owner.sites)
         self._tls = None if owner.tls is None else TlsStream(owner.tls, is_dialer=owner.is_dialer)
         self._is_securing = self._tls is not None  # until the TLS handshake is complete
         self._sniffing: asyncio.Task[None] | None = None
         self._has_received = False
+
         self._timer: asyncio.TimerHandle | None = None
         self._timer_deadline = 0.0
         self._is_flush_pending = False
@@ -165,11 +168,13 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._current_write: Frame | None = None
         self._stalled_requests: dict[int, int] = {}  # writes stalled on the disk: the peer's request ID -> local ID
         self._queued_frames = 0
+
         self._request_ids = itertools.count()
         # By request ID: the callback, the start of the timeout, and the time at which the request was sent.
         self._in_flight: dict[int, tuple[Callable[[Frame | LinkDown], None], float, float]] = {}
         # (request ID, bytes received) at the last check: of a request at the peer, and of an answer at this array.
         self._request_progress = self._answer_progress = (0, 0)
+
         self._close_reason = ""
         self.is_established = False
         self.peer_certificate = b""
@@ -199,6 +204,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._descriptor = self._socket.fileno()
         self._owner.admit(self, get_remote_host(transport))
         self._schedule_timer()
+
         if self._tls is None:
             self._flush()
         elif accept := self._owner.on_other_protocol:
@@ -264,14 +270,17 @@ class LinkConnection(asyncio.BufferedProtocol):
         shared = self._owner.receive_buffer
         self._traffic.received_bytes += nbytes
         if filled is not None:
-            self._link.payload_received(count := min(nbytes, len(filled)))
+            count = min(nbytes, len(filled))
+            self._link.payload_received(count)
             nbytes -= count
         events = self._link.receive_data(shared[:nbytes], time.monotonic())
+
         # First prepare the next receive, which a handoff lets begin. A large payload is probably followed by another
         # one; if only its header is received, that payload too goes into a buffer of its own without a copy.
         self._payload_buffer = self._link.payload_buffer()
         self._has_received = True
         self._next_buffer = self._payload_buffer or (shared if filled is None else shared[:HEADER_LENGTH])
+
         self._handle(iter([*self._pending_events, *events]))  # some are left if a handler is blocked in disk I/O
         return len(events)
 
@@ -295,13 +304,16 @@ class LinkConnection(asyncio.BufferedProtocol):
         transport = self._transport
         buffer = self._owner.receive_buffer
         assert transport is not None
+
         for _ in range(_MAX_READS_PER_WAKEUP - 1):
             if transport.is_closing() or self.is_paused:
                 return
             # After a large payload, read only the next header, because another large payload may follow it.
-            buffers = (
-                (self._next_buffer,) if self._payload_buffer is None else (self._next_buffer, buffer[:HEADER_LENGTH])
-            )
+            if self._payload_buffer is None:
+                buffers: tuple[memoryview, ...] = (self._next_buffer,)
+            else:
+                buffers = (self._next_buffer, buffer[:HEADER_LENGTH])
+
             try:
                 nbytes = os.readv(self._descriptor, buffers)
             except OSError:  # no data, or a socket error that the transport will report
@@ -330,27 +342,32 @@ class LinkConnection(asyncio.BufferedProtocol):
         for event in events:
             if self.closed.done():
                 break
+
+            # If the handler blocks, the event loop moves to another thread, which continues with these events.
             self._pending_events = events
             self._current_write = None
             self._is_flush_pending = True
             if self._handoff_loop is not None:
                 self._handoff_loop.on_handoff = self._resume_after_handoff
+
             if isinstance(event, Frame):
                 if event.type is not _ANSWER:
                     self._dispatch_frame(event)
                 elif waiting := self._in_flight.pop(event.request, None):
+                    on_reply, _, sent_at = waiting
                     self._traffic.answered_requests += 1
-                    self._traffic.answer_seconds += time.monotonic() - waiting[2]
-                    waiting[0](event)
+                    self._traffic.answer_seconds += time.monotonic() - sent_at
+                    on_reply(event)
             elif isinstance(event, LinkOpened):
                 self.is_established = True
                 self._schedule_timer()
                 self._send_delay_probe()
                 self._owner.on_established(self, event.hello)
-            else:
+            else:  # LinkFailed
                 if event.peer is not None:
                     self._owner.on_identity_refused(event.peer)
                 self.disconnect(event.reason)
+
         if self._handoff_loop is not None:
             self._handoff_loop.on_handoff = noop
         self._is_flush_pending = False
@@ -358,29 +375,36 @@ class LinkConnection(asyncio.BufferedProtocol):
             self._flush()
 
     def _dispatch_frame(self, frame: Frame) -> None:
+        """Route a request or notification of the peer: apply it at once, handle it in the link, or start a handler."""
         owner = self._owner
         kind = frame.type
         if frame.request and kind not in _PROGRESS_FRAMES:
             self._traffic.received_requests += 1
+
+        # Fast path: apply a write without a handler, unless its answer would have to count in the backlog.
         if kind in _WRITE_FRAMES and not self.is_congested:
             self._current_write = frame
             done = owner.write_now(frame)
-            if self._stalled_requests:
+            if self._stalled_requests:  # this write may have blocked, and been tracked after a handoff
                 owner.untrack_request(self._stalled_requests.pop(frame.request, 0))
             if done:
                 self._link.acknowledge(frame.request)
                 self._schedule_flush()
                 return
+
         if kind in _PROGRESS_FRAMES:
             self._on_progress_frame(frame)
             return
         if kind in _PROBE_FRAMES:
             owner.probe.receive(frame)
             return
+
         self._current_write = None  # from here on the owner tracks the request
         if frame.request:
             frame.request = owner.track_request(self, frame)
         owner.handle_frame(frame, self, at_once=kind in _EAGER_FRAMES)
+
+        # Backpressure: each running handler holds its frame in memory.
         is_overloaded = owner.handler_count > _MAX_HANDLERS or owner.handler_bytes > _MAX_HANDLER_BYTES
         if is_overloaded and self._transport is not None:
             self.is_paused = True
@@ -426,12 +450,14 @@ class LinkConnection(asyncio.BufferedProtocol):
                 self._in_flight[request] = on_reply, max(timed_from, now), sent_at
 
     def _check_timeouts(self, now: float) -> None:
-        progress = self._link.answer_progress()
-        before = self._answer_progress
-        self._answer_progress = progress
-        if progress[0] and progress[0] == before[0] and progress[1] > before[1]:
+        request, received_bytes = self._link.answer_progress()
+        last_request, last_received_bytes = self._answer_progress
+        self._answer_progress = request, received_bytes
+        if request and request == last_request and received_bytes > last_received_bytes:
             self._restart_timeouts(next(iter(self._in_flight), 0))  # a long answer on a slow link delays all others
-        if now - min((since for _, since, _ in self._in_flight.values()), default=now) > LINK_REQUEST_TIMEOUT_SECONDS:
+
+        oldest = min((timed_from for _, timed_from, _ in self._in_flight.values()), default=now)
+        if now - oldest > LINK_REQUEST_TIMEOUT_SECONDS:
             self.disconnect(f"a request was not answered for {LINK_REQUEST_TIMEOUT_SECONDS:g} s")
 
     def send_request(
@@ -442,7 +468,9 @@ class LinkConnection(asyncio.BufferedProtocol):
         is_only_request = not self._in_flight
         self._link.send(frame)  # first, so that a request that fails to encode is not left in flight
         now = time.monotonic()
-        self._in_flight[frame.request] = on_reply, inf if frame.type in _UNTIMED_FRAMES else now, now
+        timed_from = inf if frame.type in _UNTIMED_FRAMES else now
+        self._in_flight[frame.request] = on_reply, timed_from, now
+
         if frame.payload:
             self._count_payload(len(frame.payload))
         if at_once or is_only_request or len(frame.payload) > _LARGE_PAYLOAD_BYTES:
@@ -590,18 +618,22 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._on_closed()
 
     def _on_closed(self) -> None:
+        """Fail the requests in flight and notify the owner. Further calls do nothing."""
         if self.closed.done():
             return
+
         self.closed.set_result(self.is_established)
         self._owner.connections.pop(self, None)
         if self._sniffing is not None:
             self._sniffing.cancel()
         if self._timer is not None:
             self._timer.cancel()
+
         waiting = self._in_flight
         self._in_flight = {}
         for on_reply, _, _ in waiting.values():  # deferred, to avoid re-entering the code that closed the connection
             self._loop.call_soon(on_reply, LinkDown(self.close_reason))
+
         if not (self.is_established or self._is_probe):
             self._owner.on_handshake_failed(self.close_reason)
         self._owner.on_closed(self, self.close_reason)

@@ -107,6 +107,8 @@ class GenerationExchange:
             elif self._peer_latest > self.generation.peer:
                 async with self._save_lock:  # otherwise this could overwrite a newer number that was already announced
                     await self._save(Generation(self.generation.own, self._peer_latest))
+
+            # A gap between the two IDs shows that a request was sent during the sleep.
             before = self._link.next_request_id()
             await self._sleep(GENERATION_INTERVAL_SECONDS)
             needs_advance |= self._link.next_request_id() != before + 1

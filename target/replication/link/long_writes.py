@@ -66,11 +66,13 @@ class LongWriteWindow:
         self._count_neighbour_commands = count_neighbour_commands
         self._is_replicating = is_replicating
         self._get_link_round_trip = get_link_round_trip
+
         self._seen_commands = 0
         self._yield_bytes = 0  # still to be written in pieces
         self._waiting: list[YieldingTransfer] = []  # oldest first
         self._tickets = 0
         self._in_flight_bytes = 0
+
         self._size_bytes = WINDOW_STEP_BYTES
         self._least_round_trip = inf
         self._probes_left = _PROBE_PIECES
@@ -133,10 +135,12 @@ class LongWriteWindow:
         """Adjust the window to the round trip of ``piece``, which both replicas have now."""
         if piece.sent_at is None or not self._is_replicating():
             return
+
         now = self.clock()
         # A piece that is left to the resync ends without crossing the link, and must not make the link look short.
         round_trip = max(now - piece.sent_at, self._get_link_round_trip(), 1e-6)
         self._least_round_trip = min(self._least_round_trip, round_trip)
+
         if piece.is_probe:
             self._probes_left -= 1
             self._next_probe_at = (now // _PROBE_INTERVAL_SECONDS + 1) * _PROBE_INTERVAL_SECONDS
@@ -203,6 +207,7 @@ class YieldingTransfer:
         if self.piece is not None:
             window.on_written(self.piece)
         window.withdraw(self)
+
         self.length_bytes = length_bytes
         self.admitted.clear()
         window.enqueue(self)
@@ -210,6 +215,7 @@ class YieldingTransfer:
         await self.admitted.wait()
         if self._is_cancelled:
             return self.length_bytes
+
         length_bytes = await self._link.admit(self.length_bytes, is_divisible=True)
         if self.piece is not None:
             window.on_sent(self.piece, length_bytes)

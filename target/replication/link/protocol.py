@@ -104,6 +104,7 @@ class LinkProtocol:
         """Process received bytes and return the resulting events, which keep no reference to ``data``."""
         if self._has_failed:
             return []
+
         events: list[LinkEvent] = []
         try:
             for frame in self._stream.frames(data):
@@ -115,21 +116,25 @@ class LinkProtocol:
                     return events
         except RemoteProtocolError as error:
             return [self._fail(str(error))]
+
         if self._is_established:
             self._last_received = now  # not during the handshake, which a slow sender must not be able to prolong
         return events
 
     def _receive_frame(self, frame: Frame) -> list[LinkEvent]:
+        """Handle a frame of the handshake (HELLO, then ACCEPT), or a later one that the link interprets itself."""
         if frame.type is FrameType.REFUSED:
             self._has_failed = True
             reason = bytes(frame.payload[: 4 * _MAX_REASON_LENGTH]).decode(errors="replace")
             return [self._refused_by_peer(sanitize_reason(reason))]
+
         if self._peer is None:
             return self._receive_hello(frame)
         if not self._is_established:
             if frame.type is not FrameType.ACCEPT:
                 raise RemoteProtocolError(f"{frame.type.name} before ACCEPT", 0)
             return [self._open(self._peer)]
+
         if frame.type in (FrameType.HELLO, FrameType.ACCEPT):
             raise RemoteProtocolError(f"a second {frame.type.name} after the handshake", 0)
         if frame.type is FrameType.ANSWERS:
@@ -179,6 +184,7 @@ class LinkProtocol:
                 self._has_sent_hello = True  # do not discard it
                 reason = self._fail(_describe_refusal(refusing, refused, self._sites)).reason
                 return self._refused_by_peer(reason, peer) if refusing is peer else LinkFailed(reason, peer)
+
         self._is_established = True
         self._stream.max_payload_length = MAX_PAYLOAD_LENGTH
         self._stream.can_preallocate = True  # before the handshake, an announced length allocates no memory
@@ -231,6 +237,7 @@ class LinkProtocol:
         """Fail the link if the peer has timed out. Otherwise send a keepalive or progress PING if one is due."""
         if self._has_failed:
             return []
+
         limit = self._peer_timeout
         if now >= self._last_received + limit:
             missing = "no HELLO" if self._peer is None else "no ACCEPT"
@@ -238,9 +245,11 @@ class LinkProtocol:
             cause = f"no data received from {peer}" if self._is_established else f"{missing} from the other end"
             hint = "" if self._is_established else f"; if {peer} is running, check the MTU of the network"
             return [self._fail(f"{cause} for {limit:g} s{hint}")]
+
+        # Report the progress of a request that is still arriving, so that the peer restarts its timeout.
         kind, request, length = self._stream.partial_frame()
-        requested = self._is_established and request and kind is not FrameType.ANSWER
-        if requested:
+        is_request_arriving = self._is_established and request and kind is not FrameType.ANSWER
+        if is_request_arriving:
             self.send(Frame(FrameType.PING, request=request, length_bytes=length))
         elif self._is_established and now >= self._last_sent + self._ping_interval:
             self.send(Frame(FrameType.PING))

@@ -57,6 +57,7 @@ class RpcConnection:
         """Call ``method`` at the peer and return its result. Raises the peer's UserError, or LinkDown."""
         if self.closed.is_set():
             raise LinkDown
+
         call_id = uuid.uuid4().hex
         self._replies[call_id] = asyncio.get_running_loop().create_future()
         try:
@@ -64,6 +65,7 @@ class RpcConnection:
             reply = await self._replies[call_id]
         finally:
             del self._replies[call_id]
+
         if reply is None:
             raise LinkDown
         if reply.result is None:
@@ -81,6 +83,7 @@ class RpcConnection:
         except ValueError as error:
             log.warning("replication link: ignored a malformed RPC frame: %s", error)
             return
+
         if message.method is None:
             if (reply := self._replies.get(message.id)) is not None and not reply.done():
                 reply.set_result(message)

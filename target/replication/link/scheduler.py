@@ -106,6 +106,7 @@ class LinkScheduler:
             self._grant(transfer)
             transfer.admitted.set()
             return
+
         if not transfer.ticket:
             transfer.ticket = self._tickets = self._tickets + 1
         queue = self._queues.setdefault(transfer.key, _Queue())

@@ -75,14 +75,16 @@ class SendWindow:
         """
         if not self._probes:
             return False
+
         probe = self._probes.popleft()
-        delay = arrived_at - probe.sent_at
+        delay = arrived_at - probe.sent_at  # includes the offset between the clocks, as _base_delay does
         round_trip = now - probe.sent_at
         arrival_rate = (probe.position - self._confirmed) / max(arrived_at - self._arrived_at, 1e-6)
         self._confirmed = probe.position
         self._confirmed_at = now
         self._arrived_at = arrived_at
-        if probe.is_baseline:
+
+        if probe.is_baseline:  # it has crossed an empty link
             self._base_delay = delay
             self.least_round_trip = round_trip
             self._next_baseline_at = now + max(_BASELINE_SECONDS, _BASELINE_ROUND_TRIPS * round_trip)
@@ -94,13 +96,17 @@ class SendWindow:
             if queueing > TARGET_DELAY_SECONDS:  # the link was busy since the last probe, but perhaps not before
                 rate = max(rate, arrival_rate)
             self._resize(rate, round_trip - queueing, queueing)
+
+            # Drain a full link now and then to measure it empty, because routes change and clocks drift.
             if queueing > TARGET_DELAY_SECONDS / 2 and now >= self._next_baseline_at:
                 self._is_draining = True
                 self._next_baseline_at = now + _BASELINE_SECONDS
-        if self._is_draining and not self._probes:
+
+        is_drained = self._is_draining and not self._probes
+        if is_drained:
             self._probed = self._confirmed = self._sent  # less than one probe interval is left, sent before the drain
         self._update_free_bytes()
-        return (self._is_draining and not self._probes) or self.on_sent(0)
+        return is_drained or self.on_sent(0)
 
     def _resize(self, rate: float, latency: float, queueing: float) -> None:
         """Set the window to the bandwidth-delay product plus the target queue. ``rate`` is in bytes per second."""
@@ -109,6 +115,7 @@ class SendWindow:
             self.size_bytes = max(MIN_WINDOW_BYTES, min(ideal, self.size_bytes))
             self._set_piece(int(rate * TARGET_DELAY_SECONDS / 2))
             return
+
         # Below the target, a low rate only shows that there was little to send.
         is_underused = queueing < TARGET_DELAY_SECONDS / 4
         wanted = ideal + int(rate * latency) if is_underused else ideal

@@ -90,6 +90,7 @@ class TlsStream:
         size = len(buffer)
         incoming = self._incoming
         read = self._records.read
+
         try:
             while count := read(size - filled, buffer[filled:]):
                 filled += count
@@ -100,6 +101,7 @@ class TlsStream:
                     raise ssl.SSLZeroReturnError
         except ssl.SSLWantReadError:  # the rest of a record has not arrived yet
             pass
+
         self.has_data = filled == size
         return filled
 

@@ -178,6 +178,7 @@ class LinkTransport:
         """The address at which the connecting array has last completed a handshake with its peer."""
         self._is_started = False
         self._outdated: set[LinkConnection] = set()  # opened before the settings last changed
+
         self.on_connected = on_connected
         self.on_disconnected = on_disconnected
         self.on_frame = on_frame
@@ -190,6 +191,7 @@ class LinkTransport:
         self._on_release_announced = on_release_announced
         self._get_generation = get_generation
         self._get_pairs = get_pairs
+
         self.scheduler = LinkScheduler()
         self.traffic = LinkTraffic()
         self._connection: LinkConnection | None = None
@@ -197,12 +199,14 @@ class LinkTransport:
         self._server: ListeningSocket | None = None
         self._dialer: asyncio.Task[None] | None = None
         self._disconnect_task: asyncio.Task[None] | None = None
+
         self._rejections = _RejectionLog()
         self.down_reason = ""
         """The most recent reason why a connection ended or could not be established."""
         self._disabled_reason = ""  # why the link is held offline; empty if it is enabled
         self._enabled = asyncio.Event()  # set while the link is enabled
         self._enabled.set()
+
         self._peer_requests: dict[int, _PeerRequest] = {}  # by local request ID
         self._local_ids = itertools.count(1)
         self._limits = _make_inflight_limits()
@@ -313,11 +317,12 @@ class LinkTransport:
     def set_offline(self, reason: str) -> None:
         """Close all connections and keep the link down for ``reason``. An empty reason enables the link again."""
         self._disabled_reason = reason
-        if reason:
-            self._enabled.clear()
-        else:
+        if not reason:
             self._enabled.set()
-        for connection in list(self.connections) if reason else ():
+            return
+
+        self._enabled.clear()
+        for connection in list(self.connections):
             connection.reject(reason)
 
     def close(self) -> None:
@@ -400,11 +405,13 @@ class LinkTransport:
         An answer is also dropped if its request arrived on an earlier connection or has already been answered.
         """
         connection = self._connection
-        if is_answer := frame.type is _ANSWER:
+        is_answer = frame.type is _ANSWER
+        if is_answer:
             pending = self._peer_requests.pop(frame.request, None)
             if pending is None or pending.connection is not connection:
                 return  # on another connection, the same ID could belong to a different request
             frame.request = pending.request
+
         if connection is not None:
             if connection.is_congested:
                 connection.add_to_backlog(frame)
@@ -435,7 +442,7 @@ class LinkTransport:
         for local_id, pending in list(self._peer_requests.items()):
             age = now - pending.received_at
             if age < DISPENSABLE_REQUEST_STALL_SECONDS:
-                break
+                break  # the requests are in order of arrival
             if pending.connection is not connection or pending.pair is None:
                 continue
             if age >= PEER_REQUEST_STALL_SECONDS or (self.is_dispensable(pending.pair) and not pending.is_flush):
@@ -444,11 +451,14 @@ class LinkTransport:
                 connection.send(Frame(FrameType.ANSWER, request=pending.request, flags=Answer.DISK_STALLED))
 
     async def _dial(self) -> None:
+        """Connect to the peer, and reconnect with backoff whenever the connection ends, until cancelled."""
         if not self._sockets.has_address.is_set():  # a copy of a running array would displace the original's link
             self.down_reason = "not contacted until this site has one of its addresses"
             await self._sockets.has_address.wait()
 
-        attempt = short_lived = failures = 0
+        attempt = 0  # selects the backoff
+        short_lived = 0  # consecutive connections that ended early, so that a flapping link backs off too
+        failures = 0  # selects the address
         while True:
             peer = self._peer_addresses[failures % len(self._peer_addresses)]
             failures += 1
@@ -457,8 +467,10 @@ class LinkTransport:
                 async with asyncio.timeout(LINK_CONNECT_TIMEOUT_SECONDS):
                     _, connection = await self._connect(peer)
                 connected_at = time.monotonic()
-                if await asyncio.shield(connection.closed):  # shielded: it must outlive a cancelled _dial
-                    short_lived = short_lived + 1 if time.monotonic() - connected_at < LINK_STABLE_SECONDS else 0
+                was_established = await asyncio.shield(connection.closed)  # shielded: it must outlive a cancelled _dial
+                if was_established:
+                    was_stable = time.monotonic() - connected_at >= LINK_STABLE_SECONDS
+                    short_lived = 0 if was_stable else short_lived + 1
                     attempt = max(0, short_lived - 1)
                     failures = 0
             except (OSError, TimeoutError) as error:
@@ -468,10 +480,11 @@ class LinkTransport:
                 if not attempt:
                     name = self.sites.peer_site or f"peer {self._peer_name}"
                     log.warning("replication link: %s at %s; retrying", name, self.down_reason)
+
             # Add jitter so that many arrays do not reconnect in lockstep after a network failure.
             pause = LINK_RECONNECT_BACKOFF_SECONDS[min(attempt, len(LINK_RECONNECT_BACKOFF_SECONDS) - 1)]
             await asyncio.sleep(pause * random.uniform(0.75, 1.25))  # noqa: S311 - it is no secret
-            if self._disconnect_task is not None:
+            if self._disconnect_task is not None:  # a connection is rejected until the last loss has been handled
                 await asyncio.wait([self._disconnect_task])
             await self._enabled.wait()
             attempt += 1
@@ -496,10 +509,12 @@ class LinkTransport:
     async def _connect(
         self, peer: tuple[str, int], *, is_probe: bool = False
     ) -> tuple[asyncio.Transport, LinkConnection]:
+        """Open a TCP connection to ``peer``, without TCP pacing if it is on loopback. Raises OSError."""
         loop = asyncio.get_running_loop()
         factory = partial(LinkConnection, self, peer, is_probe=is_probe)
         if not is_loopback(peer[0]):
             return await loop.create_connection(factory, *peer)
+
         family = socket.AF_INET6 if ":" in peer[0] else socket.AF_INET
         # Asyncio needs the explicit protocol to treat the socket as TCP.
         sock = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
@@ -520,7 +535,8 @@ class LinkTransport:
         waiting = {other: host for other, host in self.connections.items() if not other.is_established}
         if len(waiting) > _MAX_UNAUTHENTICATED:
             (busiest, _), *_ = Counter(waiting.values()).most_common(1)
-            next(other for other, host in waiting.items() if host == busiest).reject("too many connections")
+            oldest = next(other for other, host in waiting.items() if host == busiest)
+            oldest.reject("too many connections")
 
     def make_hello(self, *, is_probe: bool = False) -> Hello:
         """Build a connection's HELLO with the current generation numbers and pairs."""
@@ -546,28 +562,35 @@ class LinkTransport:
         if PROBE_FEATURE in (*hello.required_features, *connection.hello.required_features):
             connection.disconnect("the probe has succeeded")
             return
+
         if connection in self._outdated:
             connection.reject("the link settings changed during the handshake; retry")
             return
-        if not replace(self.add_history(self.hello), peer_identity=self.get_peer_identity()).accepts(hello):
+        current_hello = replace(self.add_history(self.hello), peer_identity=self.get_peer_identity())
+        if not current_hello.accepts(hello):
             connection.reject("the expected peer has changed during the handshake; retry")
             return
+
         if self._connection is not None:
             self._connection.disconnect(f"replaced by a new connection from {self.sites.peer}")
         if self._disconnect_task is not None and not self._disconnect_task.done():
             # Pairs must finish handling the old link's loss first, or they would treat the new link as lost too.
             connection.reject("still handling the loss of the previous connection; retry")
             return
+
         self._connection = connection
         self.scheduler.set_window(connection.window)
         self.down_reason = ""
         self._rejections.reasons.clear()
         self.probe.on_link_changed(is_up=True)
         log.info("link to %s is up", self._peer_name)
+
         pairs = self._get_pairs()
-        if changed := {*connection.hello.pairs} ^ {*pairs}:  # pairs changed during the handshake
+        changed = set(connection.hello.pairs).symmetric_difference(pairs)  # during the handshake
+        if changed:
             groups = {pair.group for pair in changed}  # the peer blocks a whole group if the HELLO lacks a member
             self.advertise_pairs({pair.name for pair in (*changed, *pairs) if pair.group in groups})
+
         self._report_release(connection)
         self.on_connected(hello)
 
@@ -583,8 +606,10 @@ class LinkTransport:
             for local_id, pending in self._peer_requests.items()
             if pending.connection is not connection
         }
+
         if self._connection is None and not connection.is_established:
             self._report_release(connection)
+
         if self._connection is connection:
             self._connection = None
             self.down_reason = reason
@@ -594,6 +619,7 @@ class LinkTransport:
             self._disconnect_task = asyncio.create_task(self._run_handler(self.on_disconnected(reason), connection))
             self._tasks.add(self._disconnect_task)
             self.scheduler.set_window(None)  # last, so that the pairs learn of the loss before waiting writes resume
+
         for pair in unanswered:
             if pair is not None:
                 self.on_disk_stall(pair)  # the disk I/O may still be pending when the link comes back
@@ -607,7 +633,8 @@ class LinkTransport:
     def handle_frame(self, frame: Frame, connection: LinkConnection, *, at_once: bool) -> None:
         """Run ``on_frame`` for a received frame: in a task or, with ``at_once``, eagerly."""
         self.handler_count += 1
-        self.handler_bytes += (payload_bytes := len(frame.payload))
+        payload_bytes = len(frame.payload)
+        self.handler_bytes += payload_bytes
         handler = self._run_handler(self.on_frame(frame), connection, payload_bytes)
         if at_once:
             eager.run(handler, self._tasks)
