@@ -37,11 +37,13 @@ class Cluster:
         """Send a request to the active member, or to another one if that fails. Raises StoreUnreachable."""
         if len(self.members) == 1:
             return await self.members[0].request(path, request)
+
         if not self._is_checking:
             self._is_checking = True
             self._tasks.add(asyncio.create_task(self._check_forever()))
         if self._conflict:
             raise StoreUnreachable(self._conflict)
+
         if (active := self._active) is not None:
             try:
                 return await active.request(path, request)

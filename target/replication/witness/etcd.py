@@ -114,16 +114,21 @@ class Etcd:
         return [results[create.guard][create.key] for create in creates]
 
     async def _create_under_guard(self, values: dict[str, str], guard: str, expected: str) -> dict[str, GuardedResult]:
+        """Create the absent keys of ``values`` in one transaction, if the key ``guard`` has the value ``expected``."""
         swaps = [{"request_txn": _swap(key, None, value)} for key, value in values.items()]
+        # etcd limits the length of each list of operations, so the creates are nested in chunks.
         chunks = [
             {"request_txn": {"success": swaps[start : start + _CREATES_PER_CHUNK]}}
             for start in range(0, len(swaps), _CREATES_PER_CHUNK)
         ]
         request = {"compare": [_compare(guard, expected)], "success": chunks, "failure": [_range(guard)]}
         response = await self.request("kv/txn", request)
+
         with _parsing():
             if not response.get("succeeded"):
-                return dict.fromkeys(values, GuardedResult(_value(response["responses"][0]["response_range"]), None))
+                guard_value = _value(response["responses"][0]["response_range"])
+                return dict.fromkeys(values, GuardedResult(guard_value, None))
+
             swapped = [each for chunk in response["responses"] for each in chunk["response_txn"]["responses"]]
             return {
                 key: GuardedResult(expected, _swap_result(each["response_txn"], value))

@@ -48,8 +48,10 @@ class KeyDatabase:
         self._own_change_ns: int | None = None
         """The file's ctime after the last commit."""
         self._is_overwritten = False
+
         try:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            # Read the ctime before SQLite changes it. It reveals a restore from a backup.
             changed_at = self._read_change_ns() / 1e9
             with ExitStack() as on_error:
                 self._database = sqlite3.connect(self._path, timeout=0, check_same_thread=False)
@@ -57,6 +59,7 @@ class KeyDatabase:
                 self._database.execute("PRAGMA locking_mode = EXCLUSIVE")
                 self._check_format()
                 self._database.executescript(f"{_SCHEMA} PRAGMA user_version = {FORMAT_VERSION};")
+
                 self._inode = self._path.stat().st_ino % (1 << 63)  # SQLite's integers are signed
                 self._discard_if_restored(changed_at)
                 # This also flushes a transaction that a killed process left in the page cache, before anyone reads it.
@@ -78,6 +81,7 @@ class KeyDatabase:
         if len(self.keys) >= MAX_KEYS or size_bytes >= MAX_DATABASE_BYTES:
             limits = f"the limits are {MAX_KEYS} keys and {MAX_DATABASE_BYTES} bytes"
             raise RequestError(f"database space exceeded: {limits}; {self._reset_advice}", Code.RESOURCE_EXHAUSTED)
+
         try:
             self._commit(changes)
         except sqlite3.Error as error:

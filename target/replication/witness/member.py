@@ -192,6 +192,7 @@ class EtcdMember:
             self._unanswered = 0
 
     async def _request_with_login(self, path: str, request: Document) -> Document:
+        """Send a request with the current token. Log in first if there is none, or if etcd rejects it."""
         if self._token:
             try:
                 return await self._post(path, request, WITNESS_REQUEST_TIMEOUT_SECONDS)
@@ -199,6 +200,7 @@ class EtcdMember:
                 if not error.needs_login:
                     raise
                 self._token = ""  # it has expired, or etcd has restarted
+
         if self._credentials.password is not None:
             login = {"name": self._credentials.user, "password": self._credentials.password.value.decode()}
             token = (await self._post("auth/authenticate", login, WITNESS_LOGIN_TIMEOUT_SECONDS)).get("token")
@@ -226,6 +228,7 @@ class EtcdMember:
         url = f"{self.endpoint.url}/v3/{path}"
         headers = {"Authorization": self._token} if self._token else {}
         session = self._open_session()
+
         async with session.post(url, data=body, headers=headers, timeout=timeout, allow_redirects=False) as response:
             text = b""
             while len(text) <= _MAX_RESPONSE_BYTES and (more := await response.content.readany()):

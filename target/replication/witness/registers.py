@@ -233,6 +233,7 @@ class WitnessRegisters:
         self._sleep = sleep
         self._binding = WitnessBinding(counter_store)
         self._fast_polls = 0  # remaining
+
         self._max_counter = counter_store.load_witness_counter()
         """The highest counter that this array has tried to write to the witness. That write may not have arrived."""
         self._min_counter = max(1, self._max_counter - 1)
@@ -243,6 +244,7 @@ class WitnessRegisters:
         self._failed_polls = 0
         self._last_error = ""  # of the most recent failed poll
         self._trust = WitnessTrust.UNKNOWN
+
         self._peer_counter = 0
         """The witness counter that the peer last reported; 0 if it has no trusted witness."""
         self._min_peer_counter = 1
@@ -288,9 +290,8 @@ class WitnessRegisters:
             self._trust = WitnessTrust.UNKNOWN
             self._failed_polls = 0
             self._fast_polls = WITNESS_FAST_POLLS
-            # a new witness is expected to be empty
             self._is_healthy = False
-            self._has_logged_distrust = True
+            self._has_logged_distrust = True  # a new witness is expected to be empty
 
     def on_peer_heartbeat(self, counter: int, *, there: bool) -> None:
         """Record the witness state from the peer's heartbeat: its counter, and whether it can use the witness."""
@@ -390,18 +391,27 @@ class WitnessRegisters:
         return is_confirmed
 
     async def _poll(self, *, advance: bool) -> None:
+        """Check this array's counter at the witness, and update whether the witness can decide a tiebreak.
+
+        With ``advance``, also increment the counter, so that a later restore of the witness is detected.
+        """
         try:
-            found = await self._store.read(self._counter_key)
-            if await self._detect_retirement(found):
+            counter = await self._store.read(self._counter_key)
+            if await self._detect_retirement(counter):
                 return
-            self._update_trust(found)
-            await self._restore_claims(found)
+            self._update_trust(counter)
+
+            # Write again what a restored witness may have lost.
+            await self._restore_claims(counter)
             await self._publish_retirements(is_full=advance)
+
+            # An untrusted witness is used again only after the peer has confirmed that it has not taken over.
             enroll = self._trust is not WitnessTrust.TRUSTED and await self._confirm_with_peer()
-            if not enroll and self._shows_own_rollback(found):
-                await self._record_own_rollback(found)
+            if not enroll and self._shows_own_rollback(counter):
+                await self._record_own_rollback(counter)
             if enroll or (advance and self._trust is WitnessTrust.TRUSTED):
                 await self._advance_counter(enroll=enroll)
+
             await self._check_same_witness()
         except (StoreUnreachable, VolumeError) as error:
             self._failed_polls = self._failed_polls + 1
@@ -410,12 +420,14 @@ class WitnessRegisters:
                 log.warning("the witness cannot be used: %s; if an array fails now, host I/O may block", error)
             if self._failed_polls >= WITNESS_MAX_FAILED_POLLS:
                 self._trust = WitnessTrust.UNKNOWN
+                # The peer may win meanwhile, and then needs time to restore its claims.
                 self._polls_until_claim = WITNESS_RETURN_POLLS
         else:
             if self._failed_polls >= WITNESS_MAX_FAILED_POLLS:
                 log.info("witness: reachable again")
             self._failed_polls = 0  # the poll after a failure has tested a write
             self._polls_until_claim = max(0, self._polls_until_claim - 1)
+
         self._is_healthy = self._is_valid
 
     async def check_own_state(self) -> bool:
@@ -489,15 +501,18 @@ class WitnessRegisters:
             self._update_trust(found)
 
     async def _check_same_witness(self) -> None:
+        """Look for the peer's counter at this witness. If it uses another, both arrays could win one tiebreak."""
         is_reported = bool(self._peer_counter)
         expected = self._min_peer_counter
         found = await self._store.read(_counter_key(self._store.peer_identity))
         self._is_peer_enrolled = _parse_counter(found) >= expected
         self._is_same_witness = self._is_peer_enrolled or not is_reported
+
         is_mismatch = not self._is_same_witness and not self._fast_polls  # the peer may be about to follow
         if is_mismatch and not self._has_logged_mismatch:
             log.error(f"witness: {_MISMATCH_MESSAGE}", self._sites.peer)
         self._has_logged_mismatch = is_mismatch
+
         if self._trust is WitnessTrust.TRUSTED and not self._binding.is_verified:
             await self._binding.verify(_parse_counter(found), self._confirm_with_peer)
 
@@ -507,30 +522,35 @@ class WitnessRegisters:
         With ``enroll``, a missing or unexpected value is overwritten, which makes the witness trusted again. That is
         safe because the peer has just confirmed that it has not taken over, so no lost tiebreak result matters.
         """
-        found = _parse_counter(self._last_read)
-        counter = max(
-            self._max_counter + (enroll and not self._is_enrolling), found + 1
-        )  # reuse the number if the last write did not arrive
-        await self._counter_store.save_witness_counter(
-            counter
-        )  # persist first: the array may crash after the witness has applied the write
+        # Reuse the number if the last write did not arrive.
+        at_witness = _parse_counter(self._last_read)
+        starts_enrolment = enroll and not self._is_enrolling
+        lowest = self._max_counter + 1 if starts_enrolment else self._max_counter
+        counter = max(lowest, at_witness + 1)
+
+        # Persist first, because the array may crash after the witness has applied the write.
+        await self._counter_store.save_witness_counter(counter)
         self._max_counter = counter
         self._is_enrolling = enroll
+
         await self._binding.prepare_write()
         text = _CounterRecord(counter, self._array.generation.own).format()
-        self._update_trust(await self._store.replace(self._counter_key, self._last_read, text))
+        result = await self._store.replace(self._counter_key, self._last_read, text)
+        self._update_trust(result)
         if enroll and self._trust is WitnessTrust.TRUSTED and self._binding.is_verified:
             log.info("witness: enrolled; it can now decide tiebreaks")
 
     def _update_trust(self, found: Record) -> None:
+        """Compare this array's counter record at the witness with the values that the array may have written."""
         self._last_read = found
         number = _parse_counter(found)
         if number > self._max_counter:
             self._trust = WitnessTrust.ARRAY_ROLLED_BACK
-        elif not number and self._min_counter == 1:
+        elif not number and self._min_counter == 1:  # the first write may never have arrived
             self._trust = WitnessTrust.UNKNOWN
         else:
             self._trust = WitnessTrust.TRUSTED if number >= self._min_counter else WitnessTrust.WITNESS_ROLLED_BACK
+
         if self._trust is WitnessTrust.TRUSTED:
             self._min_counter = max(self._min_counter, number)
             self._has_logged_distrust = False

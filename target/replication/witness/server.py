@@ -149,6 +149,7 @@ class WitnessServer:
             body = await stream.read_body(MAX_LOGIN_BYTES if call == _LOGIN else MAX_BODY_BYTES)
         except HttpError as error:
             raise RequestError(str(error)) from None
+
         try:
             return call, decode_json(Any, body or b"{}")
         except ValueError:
@@ -174,6 +175,7 @@ class WitnessServer:
             created = [key for key in changes if key not in self._file.keys]
             if changes:
                 await self._save(changes)
+
         if created and self._array_log.should_log(client.host):  # an enrolment, or the result of a tiebreak
             key, value = (each[:100].decode(errors="replace") for each in (created[0], changes[created[0]]))
             others = f", and {len(created) - 1} more keys" if created[1:] else ""

@@ -5,7 +5,7 @@ The witness can still withhold a record, or return an earlier one of the same ke
 =======================  ===============================================================================
 record                   an earlier one is harmless because
 =======================  ===============================================================================
-witness counter       it makes the witness untrusted, and marks no replica after the next connection
+witness counter          it makes the witness untrusted, and marks no replica after the next connection
 tiebreak register        it is written once, and its name is never used again
 takeover log             each entry is written once, and a later forced takeover has precedence
 retirement               it is final, and is ignored while the link is up

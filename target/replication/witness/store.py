@@ -169,6 +169,7 @@ class ReplaceableWitness:
         finally:
             self._requests[client] -= 1
             self._close_if_unused(client)
+
         if endpoints != self.endpoints:  # the caller would take the response for that of the new witness
             raise StoreUnreachable("the endpoints have just changed")
         return result

@@ -141,6 +141,7 @@ def _parse_branch(requests: list[object], max_operations: int) -> list[_Operatio
             raise RequestError("each operation of a txn request must contain exactly one request")
         ((name, inner),) = fields.items()
         operations.append(_parse(name.removeprefix("request_"), inner, max_operations))
+
     written = [key for operation in operations for key in _written_keys(operation)]
     if len(written) != len(set(written)):
         raise RequestError("duplicate key given in txn request")
