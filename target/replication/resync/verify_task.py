@@ -65,7 +65,8 @@ class VerifyTask:
         with self._aborting_on_error():
             if not progress.abort_reason:
                 for piece in self._busy_pieces:
-                    progress.busy += len(piece) * (not await self._try_compare(piece))
+                    if not await self._try_compare(piece):
+                        progress.busy += len(piece)
             self._check_readable(limit=1)
 
         progress.is_done = True

@@ -12,6 +12,7 @@ from storage_model.pair.states import PairRole, PairState, PairVerb
 from storage_model.protocol.link_frames import FrameType
 from storage_model.standards.scsi_task import TaskFunction
 from storage_model.volume import MediumFailure, ReplicationRefused
+from target.replication.resync.verify_task import PIECE_REGIONS
 from tests.support.two_sites.array import BLOCK, block, sleep
 from tests.support.two_sites.cluster import RELEASE, RESERVE, Cluster, Host
 from tests.support.two_sites.link import is_type
@@ -261,6 +262,25 @@ async def test_verify_of_a_split_disk_reports_damage_but_not_unmirrored_writes(c
     await cluster.quiet()
     assert (progress.is_done, progress.abort_reason, progress.busy) == (True, "", 1)
     assert cluster.disks["a"].replica.record.mismatches == ((REGION_BYTES, 2 * REGION_BYTES),)
+
+
+async def test_verify_of_a_split_disk_counts_an_unmirrored_write_in_a_retried_piece(cluster: Cluster) -> None:
+    primary = cluster.disks["a"]
+    secondary = cluster.disks["b"].disk.volume
+    await primary.do(PairVerb.SPLIT)
+    assert await cluster.host("a").write("unmirrored")
+    await secondary.write(PIECE_REGIONS * REGION_BYTES, block("holes are not read"))
+
+    # The first pass skips the locked piece, and waits in the next one.
+    held = await primary.replica.range_lock.acquire(0, BLOCK)
+    secondary.hold("read")
+    progress = primary.control.verify()
+    await cluster.quiet()
+
+    primary.replica.range_lock.release(held)
+    secondary.release("read")
+    await cluster.quiet()
+    assert (progress.is_done, progress.busy, progress.compared) == (True, 1, progress.total_regions - 1)
 
 
 async def test_win_does_not_replace_data_with_the_writes_of_a_split_secondary(cluster: Cluster) -> None:
