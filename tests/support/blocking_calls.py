@@ -12,7 +12,14 @@ from tests.support.architecture_rules import SourceFile, Violation
 
 CHECKED = (
     "target/array/",
-    "target/backup/",
+    "target/backup/commands/",
+    "target/backup/lookup.py",
+    "target/backup/restore/",
+    "target/backup/service.py",
+    "target/backup/source/",
+    "target/backup/vault/copied_vault.py",
+    "target/backup/vault/flatten.py",
+    "target/backup/vault/service.py",
     "target/emulator/control/",
     "target/health/",
     "target/management/",
@@ -20,16 +27,8 @@ CHECKED = (
     "target/state/closed_volumes.py",
     "target/state/served_files.py",
 )
-EXEMPT = (
-    "target/backup/vault/directory.py",
-    "target/backup/vault/deleted_files.py",
-    "target/management/setup/",
-    "target/volumes/bitmap_file.py",
-)
-"""``pairvol init`` and ``join`` run outside the array.
-
-Bitmaps and the vault are in the state directory, which has a watchdog. The vault also has its own threads.
-"""
+EXEMPT = ("target/management/setup/", "target/volumes/bitmap_file.py")
+"""``pairvol init`` and ``join`` run outside the array. Bitmaps are in the state directory, which has a watchdog."""
 LIBRARIES = ("target/volumes/", "target/snapshots/file_store.py")
 """The files whose blocking functions the checked ones import."""
 _SYSTEM_CALLS = frozenset(

@@ -142,7 +142,7 @@ class PointSource(UnfinishedPoint, RemoteSource):
         return Marker(offset_bytes, sha256(f"pairvol restore {self._order.record.id}".encode()).digest())
 
     async def write_back(self, progress: RestoreProgress) -> None:
-        """Copy the differing regions of the point to the volumes, and overwrite their markers last.
+        """Copy the differing regions of the point to the volumes, and overwrite their markers last. Raises UserError.
 
         If no volume has its marker, they are either restored already or have other data. They are then only compared.
         """

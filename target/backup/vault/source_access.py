@@ -29,7 +29,7 @@ class SourceAccess:
         self._written_bytes = 0  # since that measurement
 
     async def call(self, spec: CommandSpec[RequestT, ResultT], request: RequestT) -> ResultT:
-        """Execute a request with the source's suffix on its name, and hide all other sources in the result."""
+        """Execute a request with the source's suffix on its name, and hide all other sources. Raises UserError."""
         named: Any = request  # each request to a vault has a name
         if named.name is not None:
             if "@" in named.name:
