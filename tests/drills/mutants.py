@@ -76,8 +76,8 @@ MUTANTS = [
     Mutant(
         "promotion-forgets-the-group",
         "target/backup/restore/new_volumes.py",
-        "is_quorum=shape.is_quorum, group=group",
-        'is_quorum=shape.is_quorum, group=""',
+        "shape.settings.without_pair(group)",
+        'shape.settings.without_pair("")',
         "all-sites-lost/one-site/file/at-once",
     ),
     Mutant(
