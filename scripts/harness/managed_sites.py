@@ -5,10 +5,12 @@ import sys
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Self
+from typing import NamedTuple, Self
 
+from initiator_shim.initiator.chap import ChapCredentials
 from scripts.harness.witness import WitnessProcess
 from storage_model.options.address import Address
+from storage_model.options.secret import Secret
 from storage_model.options.token import JoinToken
 from target.api.commands.witness import WitnessSettings
 from target.api.protocol import JsonObject
@@ -21,11 +23,20 @@ from target.testing.harness.site import SiteProcess
 from target.testing.harness.waiting import wait_until
 
 TIMEOUT_SECONDS = 120.0
+_THIS_PAIRVOL = (sys.executable, "-m", "target")
 
 
 async def run_module(module: str, *arguments: str, wrapper: Sequence[str] = ()) -> ProcessResult:
     """Run a program of this checkout to its end. It is killed if the caller is cancelled."""
     return await run_to_end([*wrapper, sys.executable, "-m", module, *arguments], TIMEOUT_SECONDS)
+
+
+class HostAccount(NamedTuple):
+    """The credentials from ``host add``. ``shim_token`` is "" if the host needs no shim."""
+
+    iqn: str
+    chap: ChapCredentials
+    shim_token: str
 
 
 class ManagedSite(SiteProcess):
@@ -72,12 +83,24 @@ class ManagedSite(SiteProcess):
         self.settings = await commands.join(self.state, self.options, JoinToken.decode(token), {})
         return self.settings
 
-    async def pairvol(self, verb: str, *arguments: str) -> ProcessResult:
+    async def pairvol(self, verb: str, *arguments: str, program: Sequence[str] = _THIS_PAIRVOL) -> ProcessResult:
         """Run ``pairvol init`` or ``pairvol join`` with this site's name, address, ports and directory."""
         ports = f"--iscsi-port={self.options.iscsi_port}", f"--link-port={self.options.link_port}"
         own = self.site, f"--address={self.options.host}", *ports, f"--state-dir={self.state}"
         listen = () if self.options.listen is None else (f"--listen={self.options.listen}",)
-        return await run_module("target", verb, *own, *listen, *arguments)
+        return await run_to_end([*program, verb, *own, *listen, *arguments], TIMEOUT_SECONDS)
+
+    async def add_host(self, name: str, volumes: Sequence[str]) -> HostAccount:
+        """Give ``volumes`` to a new host near this site, with the default settings. Raises UserError."""
+        iqn = f"iqn.2026-11.org.example:{name}"
+        added = await self.manage("host add", name=iqn, near=self.site, volumes=volumes)
+        chap = ChapCredentials(added["chap"]["user"], Secret(added["chap"]["secret"].encode()))
+        return HostAccount(iqn, chap, added["shim"]["token"] if added.get("shim") else "")
+
+    async def list_files(self) -> dict[str, Path]:
+        """Return the backing file of each volume at this site, by name. Raises UserError."""
+        listed = await self.manage("volume list")
+        return {volume["name"]: Path(volume["file"]) for volume in listed["volumes"]}
 
     async def until_linked(self) -> None:
         """Wait until the replication link is up. Raises WaitTimeout."""
@@ -102,14 +125,17 @@ class ManagedSites:
     """The sites ``berlin`` and ``paris`` on loopback, with link TLS and no volumes. ``async with`` runs them.
 
     berlin has the lower serial number. ``witness`` is the built-in witness, which runs only if ``has_witness``.
+    If ``has_cable``, the replication link passes through ``cable``, a proxy in this process that can cut or delay it.
     """
 
-    def __init__(self, directory: Path, *, has_witness: bool = True) -> None:
+    def __init__(self, directory: Path, *, has_witness: bool = True, has_cable: bool = False) -> None:
         self.directory = directory
         self.witness = WitnessProcess(directory)
         self.berlin = ManagedSite(directory, "berlin")
         self.paris = ManagedSite(directory, "paris")
+        self.cable = LinkProxy()
         self._has_witness = has_witness
+        self._has_cable = has_cable
         self._machines = [self.berlin, self.paris]
 
     def __getitem__(self, site: str) -> ManagedSite:
@@ -129,12 +155,19 @@ class ManagedSites:
         """Set up and start both sites, and wait for the link. Call :meth:`stop` even if this raises."""
         if self._has_witness:
             await self.witness.start()
+        if self._has_cable:
+            await self.cable.listen()
+            self.paris.put_link_behind(self.cable)  # berlin opens the link
+
+        await self._init_and_join()
+        await self.linked()
+        return self
+
+    async def _init_and_join(self) -> None:
         token = self.berlin.init(*([self.witness.direct_url] if self._has_witness else []))
         await self.berlin.start()
         await self.paris.join(token)
         await self.paris.start()
-        await self.linked()
-        return self
 
     async def linked(self) -> None:
         """Wait until the link is up at both arrays. Raises WaitTimeout."""
@@ -153,7 +186,8 @@ class ManagedSites:
         return machine
 
     async def stop(self) -> None:
-        """Shut down all arrays and the witness."""
+        """Shut down all arrays and the witness, and close the cable."""
         for machine in self._machines:
             await machine.stop()
         await self.witness.stop()
+        await self.cable.close()

@@ -59,7 +59,7 @@ async def test_mutant_array_is_detected(tmp_path: Path, variant: str) -> None:
     assert status == 1, output
     assert re.search(rf"^(VIOLATION|FAILED): .*({CAUGHT[variant]})", output, re.MULTILINE), output
     assert f"--variant {variant}" in output and str(directory) in output
-    assert (directory / "array-a.log").exists()
+    assert (directory / "berlin.log").exists()
 
 
 def test_every_mutant_is_tested_or_listed_as_manual() -> None:

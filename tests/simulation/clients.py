@@ -28,7 +28,7 @@ class Client:
     port: int
     keepalive: float | None = 2.0
     counts: bool = False
-    target: str = IQN
+    target: str | None = IQN
     chap: ChapCredentials | None = None
 
     def __post_init__(self) -> None:

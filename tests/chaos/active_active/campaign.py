@@ -12,7 +12,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 
-from scripts.harness.configuration import PairSpec
+from scripts.harness.configuration import section
+from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from scripts.harness.witness import WitnessProcess
 from storage_model.pair.states import Arbiter, PairState
 from storage_model.pair.timeouts import P_VOL_HEAD_START_SECONDS, STARTUP_GRACE_SECONDS
@@ -22,8 +23,8 @@ from target.testing.harness.waiting import wait_until
 from tests.chaos.active_active import pausable_array
 from tests.chaos.active_active.history import Operation, around, first_impossible
 from tests.chaos.active_active.hosts import BLOCKS, Host
-from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
 
+_VOLUME = "data0"
 HOSTS_PER_SITE = 5
 HEALING_SECONDS = 40.0
 _CALM_SECONDS = 0.5
@@ -40,31 +41,34 @@ class Report:
 
 
 class Campaign:
-    """One chaos test run. ``log`` receives one line per fault; ``leased`` selects lease-based reads."""
+    """One chaos test run. ``log`` receives one line per fault; ``leased`` selects lease-based reads.
+
+    In the names of the faults, A is berlin, which has the P-VOL at first, and B is paris.
+    """
 
     def __init__(
         self, directory: Path, witness: WitnessProcess, random: Random, log: Callable[[str], None], *, leased: bool
     ) -> None:
-        self._directory = directory
         self._leased = leased
         self._random = random
         self._log = log
-        self.witness = witness
-        self.arrays: HandWrittenSites
+        self._files: dict[ManagedSite, Path] = {}
+        self.sites = ManagedSites(directory, has_cable=True)
+        self.witness = self.sites.witness = witness
         self.histories: list[list[Operation]] = [[] for _ in range(BLOCKS)]
         self.hosts: list[Host] = []
         self.faults: dict[str, Callable[[float], Awaitable[None]]] = {
             "link cut": lambda seconds: self._link(CutMode.RESET, seconds),
             "link silent": lambda seconds: self._link(CutMode.SILENT, seconds),
-            "array A killed": lambda seconds: self._killed(self.arrays.a, seconds),
-            "array B killed": lambda seconds: self._killed(self.arrays.b, seconds),
-            "array A frozen": lambda seconds: self._frozen(self.arrays.a, seconds),
-            "array B frozen": lambda seconds: self._frozen(self.arrays.b, seconds),
-            "machine A paused": lambda seconds: self._paused(self.arrays.a, seconds),
-            "machine B paused": lambda seconds: self._paused(self.arrays.b, seconds),
-            "array A lost power": lambda seconds: self._dark(self.arrays.a, seconds),
-            "array B lost power": lambda seconds: self._dark(self.arrays.b, seconds),
-            "array A stopped": lambda seconds: self._stopped(self.arrays.a, seconds),
+            "array A killed": lambda seconds: self._killed(self.sites.berlin, seconds),
+            "array B killed": lambda seconds: self._killed(self.sites.paris, seconds),
+            "array A frozen": lambda seconds: self._frozen(self.sites.berlin, seconds),
+            "array B frozen": lambda seconds: self._frozen(self.sites.paris, seconds),
+            "machine A paused": lambda seconds: self._paused(self.sites.berlin, seconds),
+            "machine B paused": lambda seconds: self._paused(self.sites.paris, seconds),
+            "array A lost power": lambda seconds: self._dark(self.sites.berlin, seconds),
+            "array B lost power": lambda seconds: self._dark(self.sites.paris, seconds),
+            "array A stopped": lambda seconds: self._stopped(self.sites.berlin, seconds),
             "witness killed": self._witness_killed,
             "witness lost for A": lambda seconds: self._path_cut(0, seconds),
             "witness lost, then the link": self._witness_then_link,
@@ -74,14 +78,25 @@ class Campaign:
         """Default faults. Excludes VM pauses with lease-based reads, because that combination returns stale data."""
 
     async def start(self) -> None:
-        """Start the witness and arrays, create the pair, and wait until it is failover-ready."""
+        """Set up the sites, add the volume and the hosts, and wait until the volume is failover-ready."""
+        sites = self.sites
         await self.witness.start()
         await self.witness.back_up()
-        spec = PairSpec("data0", size="1MiB", active_active=True, leased=self._leased)
-        self.arrays = HandWrittenSites(self._directory, (spec,), witnesses=self.witness.urls)
-        self.arrays.a.module = self.arrays.b.module = pausable_array.__name__
-        await self.arrays.start()
-        await self.arrays.create()
+        await self.witness.kill()  # the sites start it again
+
+        # Commands give both sites the same address of the witness. Only a file can send one through a proxy.
+        sites.berlin.use_file(section("[witness]", endpoints=[self.witness.urls[0]]))
+        sites.berlin.module = sites.paris.module = pausable_array.__name__
+        await sites.start()
+
+        reads = "lease" if self._leased else None
+        await sites.berlin.manage("volume add", name=_VOLUME, size="1MiB", mode="active/active", reads=reads)
+        numbers = itertools.count(1)
+        for site in sites.berlin, sites.paris:
+            self._files[site] = (await site.list_files())[_VOLUME]
+            for number in range(HOSTS_PER_SITE):
+                account = await site.add_host(f"{site.site}{number}", [_VOLUME])
+                self.hosts.append(Host(account, site, Random(self._random.random()), numbers, self.histories))
         await self.whole()
 
     async def whole(self) -> None:
@@ -90,7 +105,7 @@ class Campaign:
 
     async def _arbiter_is(self, arbiter: Arbiter) -> None:
         async def agreed() -> bool:
-            statuses = [await array.status(0) for array in (self.arrays.a, self.arrays.b)]
+            statuses = [await array.status(0) for array in (self.sites.berlin, self.sites.paris)]
             # During a tiebreak, the link can be up again and the arbiter unchanged, although a suspension follows.
             return all(
                 status.arbiter is arbiter
@@ -104,13 +119,6 @@ class Campaign:
     async def run(self, faults: list[str], seconds: float) -> Report:
         """Inject the faults in sequence under load, each for 0.5 to 1.5 times ``seconds``, and check the results."""
         report = Report()
-        numbers = itertools.count(1)
-        sites = {"a": self.arrays.a, "b": self.arrays.b}
-        self.hosts = [
-            Host(f"host-{site}{number}", array, Random(self._random.random()), numbers, self.histories)
-            for site, array in sites.items()
-            for number in range(HOSTS_PER_SITE)
-        ]
         tasks = [asyncio.create_task(host.run()) for host in self.hosts]
         try:
             for fault in faults:
@@ -138,7 +146,16 @@ class Campaign:
             if violation := first_impossible(history):
                 lines = "\n  ".join(map(str, around(history, violation)))
                 report.violations.append(f"block {lba}: impossible: {violation}; before it:\n  {lines}")
-        await wait_until(self.arrays.equal, within=10, what="equal copies")
+        await wait_until(self._are_replicas_equal, within=10, what="equal copies")
+
+    def _are_replicas_equal(self) -> bool:
+        return self._files[self.sites.berlin].read_bytes() == self._files[self.sites.paris].read_bytes()
+
+    async def _until_suspended(self, array: ManagedSite) -> None:
+        async def is_suspended() -> bool:
+            return (await array.status(0)).state is PairState.PSUE
+
+        await wait_until(is_suspended, within=HEALING_SECONDS, what=f"PSUE at {array.site}")
 
     def _silence(self, since: float) -> float:
         """Return the longest interval after ``since``, in seconds, in which no command completed."""
@@ -148,21 +165,22 @@ class Campaign:
     # ---------------------------------------------------------------------------------------------------------- faults
 
     async def _link(self, mode: CutMode, seconds: float) -> None:
-        self.arrays.cable.cut(mode)
+        self.sites.cable.cut(mode)
         await asyncio.sleep(seconds)
-        self.arrays.cable.restore()
+        self.sites.cable.restore()
 
-    async def _killed(self, array: ArrayUnderTest, seconds: float) -> None:
+    async def _killed(self, array: ManagedSite, seconds: float) -> None:
         await array.kill()
         await asyncio.sleep(seconds)
         await array.start()
 
-    async def _dark(self, array: ArrayUnderTest, seconds: float) -> None:
+    async def _dark(self, array: ManagedSite, seconds: float) -> None:
         """Simulate a power failure: kill the array, discard its latest writes, and change the recorded boot ID."""
-        earlier = array.file("data0")
-        await wait_until(lambda: array.file("data0") != earlier, what="a write")
+        file = self._files[array]
+        earlier = file.read_bytes()
+        await wait_until(lambda: file.read_bytes() != earlier, what="a write")
         await array.kill()
-        (array.state / "data0.vol").write_bytes(earlier)
+        file.write_bytes(earlier)
         with closing(sqlite3.connect(array.state / "metadata.sqlite")) as state, state:
             state.execute("UPDATE running SET boot = 'the one before'")
             state.execute("UPDATE pair SET record = json_remove(record, '$.is_clean')")  # as if never flushed
@@ -171,36 +189,36 @@ class Campaign:
 
     async def _witness_restored(self, seconds: float) -> None:
         """Let A take over, restore the witness from an older backup, and restart B with the link still down."""
-        self.arrays.cable.cut(CutMode.RESET)
-        await self.arrays.b.kill()
-        await self.arrays.a.until(0, PairState.PSUE, HEALING_SECONDS)
+        self.sites.cable.cut(CutMode.RESET)
+        await self.sites.paris.kill()
+        await self._until_suspended(self.sites.berlin)
         await self.witness.restore()
-        await self.arrays.b.start()
+        await self.sites.paris.start()
         await asyncio.sleep(STARTUP_GRACE_SECONDS + P_VOL_HEAD_START_SECONDS + seconds)
-        self.arrays.cable.restore()
+        self.sites.cable.restore()
 
-    async def _stopped(self, array: ArrayUnderTest, seconds: float) -> None:
+    async def _stopped(self, array: ManagedSite, seconds: float) -> None:
         await array.stop()
         await asyncio.sleep(seconds)
         await array.start()
 
-    async def _frozen(self, array: ArrayUnderTest, seconds: float) -> None:
+    async def _frozen(self, array: ManagedSite, seconds: float) -> None:
         os.kill(array.process.pid, signal.SIGSTOP)
         await asyncio.sleep(seconds)
         os.kill(array.process.pid, signal.SIGCONT)
 
-    async def _paused(self, array: ArrayUnderTest, seconds: float) -> None:
+    async def _paused(self, array: ManagedSite, seconds: float) -> None:
         """Pause an array and its clock until the peer takes over, then resume it with the link silently cut."""
-        other = self.arrays.b if array is self.arrays.a else self.arrays.a
+        other = self.sites.paris if array is self.sites.berlin else self.sites.berlin
         os.kill(array.process.pid, pausable_array.PAUSE)
-        self.arrays.cable.cut(CutMode.SILENT)
+        self.sites.cable.cut(CutMode.SILENT)
         try:
-            await other.until(0, PairState.PSUE, HEALING_SECONDS)
+            await self._until_suspended(other)
             await asyncio.sleep(seconds / 2)
         finally:
             os.kill(array.process.pid, signal.SIGCONT)
         await asyncio.sleep(seconds / 2)
-        self.arrays.cable.restore()
+        self.sites.cable.restore()
 
     async def _witness_killed(self, seconds: float) -> None:
         await self.witness.kill()
@@ -220,5 +238,4 @@ class Campaign:
 
     async def stop(self) -> None:
         """Stop the arrays and the witness."""
-        await self.arrays.stop()
-        await self.witness.stop()
+        await self.sites.stop()

@@ -9,9 +9,10 @@ from random import Random
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
+from scripts.harness.managed_sites import HostAccount, ManagedSite
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.chaos.active_active.history import EMPTY, Kind, Operation
-from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, write_cdb
+from tests.support.hand_written_sites import BLOCK, write_cdb
 
 BLOCKS = 16
 """Number of test blocks. Each is one 4 KiB page, so that commands take the fast path and are forwarded in batches."""
@@ -32,13 +33,14 @@ class Host:
 
     def __init__(
         self,
-        name: str,
-        array: ArrayUnderTest,
+        account: HostAccount,
+        array: ManagedSite,
         random: Random,
         numbers: "itertools.count[int]",
         histories: list[list[Operation]],
     ) -> None:
-        self.name = name
+        self.name = account.iqn.partition(":")[2]
+        self._account = account
         self._array = array
         self._random = random
         self._numbers = numbers
@@ -53,8 +55,9 @@ class Host:
         while True:
             try:
                 if self._session is None:
-                    name = f"iqn.2026-11.org.pairvol:{self.name}"
-                    self._session = await self._array.connect(name)
+                    self._session = await IscsiSession.connect(
+                        *self._array.address, self._array.iqn, self._account.iqn, chap=self._account.chap
+                    )
                 await self._one()
                 await asyncio.sleep(_THINK_SECONDS * self._random.expovariate(1.0))
             except SessionError:

@@ -4,7 +4,7 @@
 
     command.py            the options
     volumes.py            definitions of the pairs under test
-    stage.py              the processes of both sites, and the link proxy between them
+    stage.py              the sites, their volumes, and the hosts with their shims
     faults.py             fault injection and removal
     blocks.py             self-describing blocks and their allowed contents (no I/O)
     writers.py            initiators that write these blocks through the shims

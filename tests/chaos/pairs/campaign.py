@@ -21,10 +21,8 @@ from tests.chaos.pairs.ownership_history import OwnershipHistory
 from tests.chaos.pairs.stage import ARRAY, Stage
 from tests.chaos.pairs.volumes import DATA, QUORUM, SITES, VOLUMES
 from tests.chaos.pairs.writers import COMMAND_SECONDS, Initiator, VolumeUnderTest, Writer, reattach_if_needed
-from tests.simulation.clients import FLUSH, Client
+from tests.simulation.clients import FLUSH
 
-_HOSTS = (("a", "host-a"), ("b", "host-b"), ("a", "host-c"))
-"""Site and name of each host. Two share a site, so that their array's local RESERVE arbitrates first."""
 _UNARMED_SECONDS = (0.0, 0.15)
 _BEFORE_SECONDS = (0.1, 0.5)
 _AFTER_SECONDS = (0.0, 0.2)
@@ -56,24 +54,12 @@ class Campaign:
         self._kinds = faults
         self._stage = Stage(directory, program)
         self._volumes = {pair.name: VolumeUnderTest(pair) for pair in VOLUMES}
-        self._recorder = OwnershipRecorder(OwnershipHistory(), self.journal)
+        self._recorder = OwnershipRecorder(OwnershipHistory(is_armed=True), self.journal)
         self._logs = Logs()
-        self._writers: list[Writer] = []
         self._hosts: list[tuple[str, Initiator]] = []
         self._most_descriptors = 0
         self._qemu = second_client.installed()
-        for site, name in _HOSTS:
-            number = len(self._hosts) + 1
-            port = self._stage.sites[site].shim_port
-            client = Client(f"iqn.2026-11.org.pairvol:{name}", bytes((0, 2, 0x3D, 0, 0, number)), "127.0.0.1", port)
-            self._hosts.append((site, Initiator(number, client, self._stage.sites[site].array.state, self.journal)))
-        self._operator = Operator(
-            self._stage,
-            self._volumes,
-            {site: {initiator.number for at, initiator in self._hosts if at == site} for site in SITES},
-            self._recorder,
-            self.journal,
-        )
+        self._operator = Operator(self._stage, self._volumes, self._recorder, self.journal)
 
     async def run(self) -> bool:
         """Run all cycles, stopping at the first violation, and return True if there was none.
@@ -82,7 +68,11 @@ class Campaign:
         """
         try:
             await self._stage.start()
-            await self._operator.create_all()
+            await self._operator.until_in_sync()
+            for host in self._stage.hosts:
+                state_dir = self._stage[host.site].state
+                self._hosts.append((host.site, Initiator(host.number, host.client, state_dir, self.journal)))
+
             deck: list[str] = []
             shuffler = Random(f"{self._seed} order")
             for number in range(1, self._cycles + 1):
@@ -92,8 +82,6 @@ class Campaign:
                     return False
             return True
         finally:
-            for _, initiator in self._hosts:
-                initiator.client.close()
             await self._stage.stop()
             self.journal.close()
 
@@ -121,7 +109,7 @@ class Campaign:
             hosts_stop.set()
             await asyncio.wait([disturbing, *hosts])
             self._stage.check_running()
-            await self._stage.linked()
+            await self._stage.until_pairs_are_linked()
             disk_failed = not DISK_FAULTS.isdisjoint(faults)
             await self._operator.repair(random, disk_failed=disk_failed)
             writers_stop.set()
@@ -152,10 +140,10 @@ class Campaign:
     async def _second_client(self, random: Random) -> None:
         chance = random.random()
         pair = random.choice(DATA)
-        site = random.choice(SITES)
+        host = random.choice(self._stage.hosts)
         if self._qemu is not None and chance < _SECOND_CLIENT:
             self.journal.counts["qemu-img bench runs"] += 1
-            if await second_client.run(self._qemu, self._stage.sites[site], pair):
+            if await second_client.run(self._qemu, host, pair):
                 self.journal.counts["qemu-img bench complete"] += 1
 
     async def _faults(self, random: Random, kinds: list[str]) -> str:
@@ -192,7 +180,7 @@ class Campaign:
             for text in check_volume(self._stage, volume):
                 self.journal.violated(text)
         self._stage.check_running()
-        for text in self._logs.check(self._stage.directory) + check_descriptors(self._stage):
+        for text in self._logs.check(self._stage) + check_descriptors(self._stage):
             self.journal.violated(text)
         self._most_descriptors = max(self._most_descriptors, *map(descriptors, self._stage.children()))
 

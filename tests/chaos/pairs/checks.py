@@ -10,7 +10,7 @@ from tests.chaos.pairs.volumes import SITES
 from tests.chaos.pairs.writers import VolumeUnderTest
 
 DESCRIPTORS_MAX = 48
-"""Limit on the open file descriptors of an idle process; about twice the normal number."""
+"""Limit on the open file descriptors of an idle process. An array normally has up to about 35."""
 _BAD_LINE = re.compile(r"Traceback|internal error|never retrieved|never awaited|RuntimeWarning| CRITICAL ")
 _BAD_LINES_MAX = 5
 
@@ -21,10 +21,10 @@ class Logs:
     def __init__(self) -> None:
         self._read: dict[Path, int] = {}
 
-    def check(self, directory: Path) -> list[str]:
+    def check(self, stage: Stage) -> list[str]:
         """Return new log lines that indicate a bug, such as tracebacks (at most five per log)."""
         found = []
-        for log in sorted(directory.glob("array-*.log")) + sorted(directory.glob("shim-*.log")):
+        for log in (child.log for child in stage.children()):
             with log.open("rb") as file:
                 file.seek(self._read.get(log, 0))
                 text = file.read()
@@ -37,10 +37,10 @@ class Logs:
 def check_volume(stage: Stage, volume: VolumeUnderTest) -> list[str]:
     """Return violations of the rule that both replicas are identical and contain every acknowledged write."""
     contents = {name: stage.sites[name].content(volume.pair) for name in SITES}
-    found = [f"{volume.pair.name} at array a: {text}" for text in volume.blocks.check(contents["a"])[:4]]
-    if contents["a"] != contents["b"]:
+    found = [f"{volume.pair.name} at berlin: {text}" for text in volume.blocks.check(contents["berlin"])[:4]]
+    if contents["berlin"] != contents["paris"]:
         size = min(len(content) for content in contents.values())
-        at = next((at for at in range(size) if contents["a"][at] != contents["b"][at]), size)
+        at = next((at for at in range(size) if contents["berlin"][at] != contents["paris"][at]), size)
         found.append(f"{volume.pair.name}: the copies differ, first at byte {at}")
     return found
 

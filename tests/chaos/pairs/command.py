@@ -11,7 +11,7 @@ from tests.chaos.pairs.stage import ARRAY
 
 SUMMARY = "active/passive pairs, with a quorum disk and shims"
 DESCRIPTION = (
-    "Chaos test of active/passive pairs, with two arrays and two shims as real processes. Initiators "
+    "Chaos test of active/passive pairs, with two arrays and three shims as real processes. Initiators "
     "write, hosts race with RESERVE, and an operator splits, resyncs and swaps. Each cycle injects one or two "
     "faults, recovers, and verifies both replicas, quorum disk ownership, logs and file descriptors."
 )

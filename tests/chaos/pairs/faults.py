@@ -57,9 +57,9 @@ async def _array_restarted(stage: Stage, random: Random) -> Struck:
 
 
 async def _shim_killed(stage: Stage, random: Random) -> Struck:
-    site = _site(stage, random)
-    await site.shim.kill()
-    return Struck(site.shim.name, random.uniform(*_SHORT_SECONDS), site.shim.start)
+    shim = random.choice(stage.hosts).shim
+    await shim.kill()
+    return Struck(shim.name, random.uniform(*_SHORT_SECONDS), shim.start)
 
 
 def _pause(program: Program, seconds: float) -> Struck:
@@ -82,7 +82,7 @@ async def _array_paused_long(stage: Stage, random: Random) -> Struck:
 
 
 async def _shim_paused(stage: Stage, random: Random) -> Struck:
-    return _pause(_site(stage, random).shim, random.uniform(*_SHORT_SECONDS))
+    return _pause(random.choice(stage.hosts).shim, random.uniform(*_SHORT_SECONDS))
 
 
 async def _link_cut(stage: Stage, random: Random) -> Struck:

@@ -32,38 +32,30 @@ def _is_repaired(status: PairStatus) -> bool:
 
 
 class Operator:
-    """Operator with its own session to each array. ``writers`` maps each site to the numbers of its writers."""
+    """Operator with its own session to each array."""
 
     def __init__(
         self,
         stage: Stage,
         volumes: dict[str, VolumeUnderTest],
-        writers: dict[str, set[int]],
         recorder: OwnershipRecorder,
         journal: Journal,
     ) -> None:
         self._stage = stage
         self._volumes = volumes
-        self._writers = writers
         self._recorder = recorder
         self._journal = journal
 
-    async def create_all(self) -> None:
-        """Create all pairs and wait for PAIR. Called once, while the volumes are empty."""
-        for volume in VOLUMES:
-            await self._ask(volume.p_site, volume, PairControlOut(PairOut.CREATE))
-            await self.until_paired(volume)
+    async def until_in_sync(self) -> None:
+        """Wait for the initial copies, and until the quorum disk is armed. Raises PairvolError."""
 
-    async def until_paired(self, volume: PairedVolume) -> None:
-        """Wait until both arrays report PAIR. Raises WaitTimeout."""
-        for site in SITES:
+        async def are_ready() -> bool:
+            sites = self._stage.sites.values()
+            are_in_sync = [_is_repaired(await site.status(volume)) for site in sites for volume in VOLUMES]
+            are_armed = [(await site.status(QUORUM)).is_armed for site in sites]
+            return all(are_in_sync) and all(are_armed)
 
-            async def paired(site: str = site) -> bool:
-                return (await self._stage.sites[site].status(volume)).state is PairState.PAIR
-
-            await wait_until(
-                paired, within=_REPAIR_SECONDS, what=f"{volume.name} in PAIR at array {site}", retry_on=(SessionError,)
-            )
+        await wait_until(are_ready, within=_REPAIR_SECONDS, what="new pairs in sync, and the quorum disk armed")
 
     # ------------------------------------------------------------------------------------------------- disturbances
 
@@ -194,5 +186,5 @@ class Operator:
         blocks = self._volumes[volume.name].blocks
         if blocks.diverged:
             loser = site if good is not status.role else next(name for name in SITES if name != site)
-            blocks.discard(self._writers[loser])
+            blocks.discard({host.number for host in self._stage.hosts if host.site == loser})
         await self._ask(site, volume, PairControlOut(verb, _GOOD[good], expected_epoch=status.epoch))

@@ -214,8 +214,8 @@ class TooUncertain(PairvolError):
 class OwnershipHistory:
     """Online checker. Call :meth:`begin` and :meth:`end` for each request, in real-time order."""
 
-    def __init__(self) -> None:
-        self._worlds = {_World(None, False)}
+    def __init__(self, *, is_armed: bool = False) -> None:
+        self._worlds = {_World(None, is_armed)}
         self._explained = True
         self._numbers = 0
         self._tail: deque[str] = deque(maxlen=_TAIL)

@@ -5,9 +5,8 @@ import shutil
 from contextlib import suppress
 
 from target.testing.harness.processes import die_with_parent
-from tests.chaos.pairs.stage import Site
+from tests.chaos.pairs.stage import Host
 from tests.chaos.pairs.volumes import PairedVolume
-from tests.simulation.arrays import IQN
 
 _REQUEST_BYTES = 4096
 
@@ -17,12 +16,17 @@ def installed() -> str | None:
     return shutil.which("qemu-img")
 
 
-async def run(program: str, site: Site, volume: PairedVolume) -> bool:
-    """Write the volume's last quarter through the site's shim; return True on success. Cancelling kills qemu-img."""
+async def run(program: str, host: Host, volume: PairedVolume) -> bool:
+    """Write the volume's last quarter through the host's shim; return True on success. Cancelling kills qemu-img."""
     begin = volume.size_bytes * 3 // 4
     count = (volume.size_bytes - begin) // _REQUEST_BYTES
-    url = f"iscsi://127.0.0.1:{site.shim_port}/{IQN}/{volume.lun}"
-    options = ["-w", "-f", "raw", "-c", str(count), "-d", "4", "-s", str(_REQUEST_BYTES), "-o", str(begin), url]
+    account = host.account
+    disk = (
+        f"driver=iscsi,transport=tcp,portal=127.0.0.1:{host.client.port},target={host.client.target},lun={volume.lun},"
+        f"initiator-name={account.iqn},user={account.chap.user},password={account.chap.secret.value.decode()}"
+    )
+    options = ["-w", "-c", str(count), "-d", "4", "-s", str(_REQUEST_BYTES), "-o", str(begin), "--image-opts", disk]
+
     process = await asyncio.create_subprocess_exec(
         program,
         "bench",

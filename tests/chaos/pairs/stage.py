@@ -1,4 +1,4 @@
-"""The array and shim processes of both sites, and the proxy that carries the replication link."""
+"""The two sites from ``init`` and ``join``, with their volumes, and their hosts with a shim each."""
 
 import asyncio
 import resource
@@ -9,47 +9,54 @@ from typing import Self
 
 from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.pair_client import report_pair_status
-from scripts.harness.configuration import PairSpec
-from scripts.harness.sites import STATUS_SECONDS, SiteArray, TwoSites
-from storage_model.protocol.pair_status import PairStatus
+from scripts.harness.managed_sites import HostAccount, ManagedSite, ManagedSites
+from storage_model.process.locations import ISCSI_SOCKET
+from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME
+from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from target.emulator.faults.proxy import CutMode
-from target.testing.harness.arrays import ArrayProgram, NamedTarget, Shim
+from target.testing.harness.arrays import ArrayProgram, Shim
 from target.testing.harness.processes import ChildProcess, ProcessFailed, free_port
-from tests.chaos.pairs.volumes import VOLUMES, PairedVolume
-from tests.simulation.arrays import IQN
+from target.testing.harness.waiting import wait_until
+from tests.chaos.pairs.volumes import SITES, VOLUMES, PairedVolume
 from tests.simulation.clients import Client
 
 ARRAY = (ArrayProgram.module,)
 """The module that runs as the array, followed by its first arguments."""
-_OPERATOR = "iqn.2026-11.org.pairvol:admin"
+_HOSTS = (("berlin", "host-a"), ("paris", "host-b"), ("berlin", "host-c"))
+"""Site and name of each host. Two share a site, so that their array's local RESERVE arbitrates first."""
+_STATUS_SECONDS = 10.0
 
 
-class _Array(SiteArray):
-    """An array with the target name that the simulator's clients use at both sites."""
+class Host:
+    """A host near ``site``, with its shim and a client that logs in there. The shim's port survives restarts."""
 
-    @property
-    def portal(self) -> NamedTarget:
-        return NamedTarget(super().portal.address, IQN)
+    def __init__(self, name: str, number: int, site: ManagedSite, account: HostAccount) -> None:
+        port = free_port()
+        isid = bytes((0, 2, 0x3D, 0, 0, number))
+        self.number = number
+        self.site = site.site
+        self.account = account
+        self.shim = Shim(site.directory, account.shim_token, "--listen", f"127.0.0.1:{port}", name=f"shim-{name}")
+        self.client = Client(account.iqn, isid, "127.0.0.1", port, target=site.iqn, chap=account.chap)
 
 
 class Site:
-    """One array, its shim, and an operator session that reconnects. Ports and state survive restarts."""
+    """One array, and an operator session on its admin socket that reconnects."""
 
-    def __init__(self, array: SiteArray) -> None:
+    def __init__(self, array: ManagedSite) -> None:
         self.name = array.site
         self.array = array
-        self.shim_port = free_port()
-        addresses = "--listen", f"127.0.0.1:{self.shim_port}", "--array", f"127.0.0.1:{array.port}"
-        self.shim = Shim(array.directory, *addresses, "--name", f"shim-{self.name}", name=f"shim-{self.name}")
-        self.operator = Client(_OPERATOR, bytes((0x80, 0, 0, 0, 0, 1)), *array.address)
+        self.files: dict[str, Path] = {}
+        socket = str(array.state / ISCSI_SOCKET)
+        self.operator = Client(ADMIN_INITIATOR_NAME, bytes((0x80, 0, 0, 0, 0, 1)), socket, 0, target=None)
 
     async def status(self, volume: PairedVolume) -> PairStatus:
         """Query the status of a pair. Raises SessionError."""
-        return await report_pair_status(self.operator, volume.lun, STATUS_SECONDS)
+        return await report_pair_status(self.operator, volume.lun, _STATUS_SECONDS)
 
     def content(self, volume: PairedVolume) -> bytes:
         """Return the contents of the volume's backing file."""
-        return (self.array.state / _spec(volume).file_name).read_bytes()
+        return self.files[volume.name].read_bytes()
 
     def limit_files(self, size_bytes: int) -> None:
         """Simulate a full disk: the array's writes beyond ``size_bytes`` fail with EFBIG. -1 removes the limit."""
@@ -57,28 +64,56 @@ class Site:
         resource.prlimit(self.array.process.pid, resource.RLIMIT_FSIZE, (size_bytes, hard))
 
 
-def _spec(volume: PairedVolume) -> PairSpec:
-    return PairSpec(volume.name, str(volume.size_bytes), volume.fence, volume.quorum, volume.copy_rate)
-
-
-class Stage(TwoSites[_Array]):
-    """Two sites with a shim in front of each array. ``program`` has the form of ``ARRAY``."""
+class Stage(ManagedSites):
+    """Two sites with the volumes and the hosts of the test. ``program`` has the form of ``ARRAY``."""
 
     def __init__(self, directory: Path, program: Sequence[str] = ARRAY) -> None:
-        super().__init__(_Array, directory, [_spec(volume) for volume in VOLUMES])
-        self.directory = directory
-        self.sites = {array.site: Site(array) for array in (self.a, self.b)}
-        for array in (self.a, self.b):
+        super().__init__(directory, has_witness=False, has_cable=True)
+        self.sites = {name: Site(self[name]) for name in SITES}
+        self.hosts: list[Host] = []
+        for array in (self.berlin, self.paris):
             array.module = program[0]
             array.arguments[:0] = program[1:]
 
     async def start(self) -> Self:
         await super().start()
-        await asyncio.gather(*(site.shim.start() for site in self.sites.values()))
+        for volume in VOLUMES:
+            await self._add_volume(volume)
+        for site in self.sites.values():
+            site.files = await site.array.list_files()
+
+        for number, (near, name) in enumerate(_HOSTS, 1):
+            account = await self[near].add_host(name, [volume.name for volume in VOLUMES])
+            self.hosts.append(Host(name, number, self[near], account))
+        await asyncio.gather(*(host.shim.start() for host in self.hosts))
         return self
 
+    async def _add_volume(self, volume: PairedVolume) -> None:
+        await self[volume.p_site].manage(
+            "volume add",
+            name=volume.name,
+            size=str(volume.size_bytes),
+            lun=volume.lun,
+            mode="active/passive",
+            fence=volume.fence,
+            quorum=volume.quorum,
+            tuning={"copy_rate": volume.copy_rate},
+        )
+
+    async def until_pairs_are_linked(self) -> None:
+        """Wait until every pair reports the link as up at both arrays. Raises WaitTimeout.
+
+        Unlike :meth:`linked`, this does not read the logs, which a full disk can cut short.
+        """
+
+        async def are_linked() -> bool:
+            statuses = [await site.status(volume) for site in self.sites.values() for volume in VOLUMES]
+            return all(StatusFlag.LINK_UP in status.flags for status in statuses)
+
+        await wait_until(are_linked, what="link up at both arrays", retry_on=(SessionError,))
+
     def children(self) -> list[ChildProcess]:
-        return [program.process for site in self.sites.values() for program in (site.array, site.shim)]
+        return [self.berlin.process, self.paris.process, *(host.shim.process for host in self.hosts)]
 
     def check_running(self) -> None:
         """Raise ProcessFailed if an array or shim has exited."""
@@ -91,5 +126,7 @@ class Stage(TwoSites[_Array]):
         for site in self.sites.values():
             with suppress(SessionError):
                 site.operator.close()
-            await site.shim.stop()
+        for host in self.hosts:
+            host.client.close()
+            await host.shim.stop()
         await super().stop()

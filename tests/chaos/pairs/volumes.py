@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 BLOCK = 512
-SITES = ("a", "b")
+SITES = ("berlin", "paris")
 
 
 @dataclass(frozen=True)
@@ -19,11 +19,11 @@ class PairedVolume:
     copy_rate: str = "unlimited"
 
 
-QUORUM = PairedVolume("quorum0", 0, "data", 1 << 20, "a", quorum=True)
+QUORUM = PairedVolume("quorum0", 0, "data", 1 << 20, "berlin", quorum=True)
 DATA = (
-    PairedVolume("data1", 1, "never", 2 << 20, "a", copy_rate="8MiB"),
-    PairedVolume("data2", 2, "data", 2 << 20, "b", copy_rate="16MiB"),
-    PairedVolume("data3", 3, "status", 2 << 20, "a"),
+    PairedVolume("data1", 1, "never", 2 << 20, "berlin", copy_rate="8MiB"),
+    PairedVolume("data2", 2, "data", 2 << 20, "paris", copy_rate="16MiB"),
+    PairedVolume("data3", 3, "status", 2 << 20, "berlin"),
 )
 VOLUMES = (QUORUM, *DATA)
 

@@ -64,14 +64,13 @@ class Races:
         self._count = count
         self._faults = faults
         self._random = Random(seed)
-        self._link = LinkProxy()
         self._outages: defaultdict[Fault, list[float]] = defaultdict(list)
         self._history = ClusterHistory(journal.violated)
         self._cluster = Cluster(
             self._history, Random(seed), journal.note, journal.counts, (_DATA_LUN,), block_bytes=512, pause=0.2
         )
 
-        self._sites = ManagedSites(directory)
+        self._sites = ManagedSites(directory, has_cable=True)
         self._arrays = self._sites.berlin, self._sites.paris
         if variant is not None:
             for array in self._arrays:
@@ -111,10 +110,7 @@ class Races:
 
     async def _set_up(self, cleanup: AsyncExitStack) -> None:
         berlin, paris = self._arrays
-        await self._link.listen()
-        cleanup.push_async_callback(self._link.close)
-        self._link.delay = _LINK_DELAY_SECONDS
-        paris.put_link_behind(self._link)  # berlin opens the link
+        self._sites.cable.delay = _LINK_DELAY_SECONDS
         await cleanup.enter_async_context(self._sites)
 
         for volume in ("quorum 16M --quorum", "data 16M --active-passive"):
@@ -169,13 +165,13 @@ class Races:
     async def _inject(self, fault: Fault, victim: ManagedSite) -> AsyncIterator[None]:
         match fault:
             case Fault.CUT | Fault.BLACKHOLE:
-                self._link.cut(CutMode.RESET if fault is Fault.CUT else CutMode.SILENT)
+                self._sites.cable.cut(CutMode.RESET if fault is Fault.CUT else CutMode.SILENT)
                 yield
-                self._link.restore()
+                self._sites.cable.restore()
             case Fault.ONE_WAY:
-                self._link.hold(Direction.TO_TARGET if victim is self._sites.paris else Direction.FROM_TARGET)
+                self._sites.cable.hold(Direction.TO_TARGET if victim is self._sites.paris else Direction.FROM_TARGET)
                 yield
-                self._link.release()
+                self._sites.cable.release()
             case Fault.KILL | Fault.STOP:
                 await (victim.kill() if fault is Fault.KILL else victim.stop())
                 yield
@@ -190,12 +186,12 @@ class Races:
     @asynccontextmanager
     async def _isolate_sites(self) -> AsyncIterator[None]:
         """Let an array return without the link and the witness, so that it cannot know of the takeover."""
-        self._link.cut(CutMode.SILENT)
+        self._sites.cable.cut(CutMode.SILENT)
         os.kill(self._sites.witness.pid, signal.SIGSTOP)
         yield
         await asyncio.sleep(_OBSERVATION_SECONDS)
         os.kill(self._sites.witness.pid, signal.SIGCONT)
-        self._link.restore()
+        self._sites.cable.restore()
 
     async def _recover(self) -> Node:
         """Wait until the group is protected again without an operator, and return the owner."""
