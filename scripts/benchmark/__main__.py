@@ -18,6 +18,7 @@ from typing import TypeVar
 from scripts.benchmark import background, commits, operations, scale, workloads
 from scripts.benchmark.background import Background
 from scripts.benchmark.builds import THIS_BUILD, Build
+from scripts.benchmark.installation import Setup
 from scripts.benchmark.programs import Programs, output_of
 from scripts.benchmark.report import PUBLISHED, Origin, Report, is_missed
 from scripts.benchmark.rows import CHECK_ROWS, GIB, MAIN_ROWS, OTHER_ROWS, Row, Volume
@@ -202,8 +203,8 @@ async def _measure_rows(
 
 async def _run_experiment(
     name: str,
-    experiment: Callable[[scale.Setup], Awaitable[_T]],
-    setup: scale.Setup,
+    experiment: Callable[[Setup], Awaitable[_T]],
+    setup: Setup,
     other_build: Build | None,
     list_results: Callable[[_T], Mapping[str, object]],
 ) -> _T:
@@ -220,7 +221,7 @@ async def _run_experiment(
 
 
 async def _measure_workloads(
-    names: Sequence[str], setup: scale.Setup, rounds: int, other_build: Build | None
+    names: Sequence[str], setup: Setup, rounds: int, other_build: Build | None
 ) -> workloads.Workloads:
     replays = [replay for replay in commits.REPLAYS if str(replay) in names]
     times = await commits.measure(replays, setup, rounds, other_build, partial(print, flush=True))
@@ -249,15 +250,14 @@ async def _measure(rows: Sequence[Row], directory: Path, options: argparse.Names
     machine = await _describe_machine(directory)
     report = Report(Origin(commit, await _describe_environment(machine, options, has_qemu=has_qemu)))
     print(f"commit {commit}; {report.origin.environment}", flush=True)
+
+    setup = Setup(THIS_BUILD, directory, programs, options.size, options.seconds)
     if rows:
         async with AsyncExitStack() as stack:
-            report.rows = await _measure_rows(rows, Servers(directory, programs, stack), options, other_build)
+            report.rows = await _measure_rows(rows, Servers(setup, stack), options, other_build)
     if options.all:
-        report.operations, *others = [
-            await operations.copies(build, directory / build.name, programs, GIB) for build in builds
-        ]
+        report.operations, *others = [await operations.copies(replace(setup, build=build), GIB) for build in builds]
         _print_figures(report.operations, *others)
-    setup = scale.Setup(THIS_BUILD, directory, programs, options.size, options.seconds)
     for name in experiments:
         report.scale |= await _run_experiment(name, scale.EXPERIMENTS[name], setup, other_build, dict)
     for name in _select_experiments(options.background, background.EXPERIMENTS, is_all=options.all):

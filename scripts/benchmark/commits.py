@@ -15,10 +15,9 @@ from tempfile import TemporaryDirectory
 
 from scripts.benchmark.builds import Build
 from scripts.benchmark.command_traces import Command, Operation, build_commits, build_fill, read_recording
-from scripts.benchmark.installation import DISTANT, LOOPBACK, Hardware, MeasuredSites, SharedVolume
+from scripts.benchmark.installation import DISTANT, LOOPBACK, Hardware, MeasuredSites, Setup, SharedVolume
 from scripts.benchmark.programs import tgt
 from scripts.benchmark.rows import KIB, VOLUME_BYTES
-from scripts.benchmark.scale import Setup
 from scripts.benchmark.servers import create_sparse
 
 _SLOW_DISKS = Hardware(has_slow_disks=True)

@@ -1,25 +1,54 @@
 """Two sites, a witness and a vault, which are set up and managed as by users, with the default settings."""
 
-from collections.abc import AsyncIterator, Callable
+import re
+import time
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Self
+from typing import NamedTuple, Self
 
 from initiator_shim.pair_client import report_pair_status
-from scripts.benchmark.programs import INITIATOR, output_of
-from scripts.benchmark.scale import Setup
-from scripts.benchmark.sites import TIMEOUT_SECONDS
+from scripts.benchmark.builds import Build
+from scripts.benchmark.programs import INITIATOR, Programs, output_of
+from scripts.benchmark.rows import MIB
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
+from scripts.harness.witness import EtcdProcess
 from storage_model.options.token import VaultToken
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_status import HostService, PairStatus
-from target.testing.harness.processes import ProcessFailed, running
+from target.testing.harness.processes import ProcessFailed, free_port, running
 from target.testing.harness.waiting import wait_until
 
 HOST = f"{INITIATOR}-0"  # the first session of the load generator
+TIMEOUT_SECONDS = 300.0
+ACTIVE_ACTIVE = "active/active"
+ACTIVE_PASSIVE = "active/passive"
+LOCAL = "local"
 _POLL_SECONDS = 0.05
+_COPIED = re.compile(r"(\d+) bytes sent, (\d+) fetched, in ([\d.]+) s")
+
+
+@dataclass(frozen=True, slots=True)
+class Setup:
+    """The conditions of an experiment. ``size`` is the share of the full counts and lengths, at most 1.
+
+    ``seconds`` is the duration of a steady load.
+    """
+
+    build: Build
+    directory: Path
+    programs: Programs
+    size: float
+    seconds: float
+
+    def count(self, full: int) -> int:
+        return max(1, round(full * self.size))
+
+    def length(self, full_bytes: int) -> int:
+        return self.count(full_bytes // MIB) * MIB
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -40,7 +69,7 @@ DISTANT = Hardware(is_distant=True)
 
 @dataclass(frozen=True, slots=True)
 class SharedVolume:
-    """An active/active volume, with the host's URL at each site."""
+    """A volume, with the host's URL at each site. That of paris works only if the volume is replicated."""
 
     name: str
     size_bytes: int
@@ -49,46 +78,84 @@ class SharedVolume:
     paris_url: str
 
 
-class MeasuredSites:
-    """The running sites ``berlin`` and ``paris``. Create it with :meth:`run`. Its methods raise PairvolError."""
+class Copy(NamedTuple):
+    """The statistics of a finished copy. ``link_bytes`` counts both directions."""
 
-    def __init__(self, setup: Setup, sites: ManagedSites, stack: AsyncExitStack, *, is_distant: bool) -> None:
-        self.directory = sites.directory
-        self.berlin = sites.berlin
-        self.paris = sites.paris
+    link_bytes: int
+    seconds: float
+
+
+class MeasuredSites(ManagedSites):
+    """The sites of the build of ``setup``. Create them with :meth:`run`. Their methods raise PairvolError."""
+
+    def __init__(self, setup: Setup, directory: Path, stack: AsyncExitStack, hardware: Hardware) -> None:
+        super().__init__(directory)
         self._setup = setup
         self._stack = stack
-        self._is_distant = is_distant
+        self._is_distant = hardware.is_distant
+
+        wrapper = setup.programs.slow_disk_wrapper if hardware.has_slow_disks else ()
+        for site in self.berlin, self.paris:
+            site.installed_command = *wrapper, *setup.build.get_command(site.subcommand)
+            site.ready_seconds = TIMEOUT_SECONDS
 
     @classmethod
     @asynccontextmanager
-    async def run(cls, setup: Setup, hardware: Hardware = LOOPBACK) -> AsyncIterator[Self]:
-        """Start new sites without volumes."""
+    async def run(cls, setup: Setup, hardware: Hardware = LOOPBACK, *, has_etcd: bool = False) -> AsyncIterator[Self]:
+        """Start new sites without volumes. The witness is the built-in one unless ``has_etcd``."""
         async with AsyncExitStack() as stack:
-            sites = ManagedSites(Path(stack.enter_context(TemporaryDirectory(dir=setup.directory))))
-            wrapper = setup.programs.slow_disk_wrapper if hardware.has_slow_disks else ()
-            for site in sites.berlin, sites.paris:
-                site.installed_command = *wrapper, *setup.build.get_command(site.subcommand)
+            directory = Path(stack.enter_context(TemporaryDirectory(dir=setup.directory)))
+            sites = cls(setup, directory, stack, hardware)
+            if has_etcd:
+                sites.witness = EtcdProcess(directory)
             if hardware.is_distant:  # berlin connects, because it has the lower serial number
                 assert sites.paris.options.link_port is not None
                 relay_port = await stack.enter_async_context(setup.programs.delayed(sites.paris.options.link_port))
                 sites.paris.advertise_link_port(relay_port)
-            await stack.enter_async_context(sites)
-            yield cls(setup, sites, stack, is_distant=hardware.is_distant)
 
-    async def add_volume(self, name: str, size_bytes: int) -> SharedVolume:
-        """Add an empty volume whose primary site is berlin, give it to the host, and wait until it is protected."""
-        added = await self.berlin.manage("volume add", name=name, size=str(size_bytes), mode="active/active")
+            yield await stack.enter_async_context(sites)
+
+    async def _init_and_join(self) -> None:
+        await self.witness.until_serving()
+        await self._set_up(self.berlin, "init", "--witness", self.witness.direct_url)
+        await self.berlin.start()
+        await self._set_up(self.paris, "join", self.berlin.settings["token"])
+        await self.paris.start()
+
+    async def _set_up(self, site: ManagedSite, verb: str, *arguments: str) -> None:
+        """Run the build's own ``init`` or ``join``, because it may not read the formats of this checkout."""
+        completed = await site.pairvol(verb, "--json", *arguments, program=self._setup.build.get_command())
+        site.settings = completed.json()
+
+    async def add_volume(self, name: str, size_bytes: int, mode: str = ACTIVE_ACTIVE) -> SharedVolume:
+        """Add an empty volume whose primary site is berlin, give it to the host, and wait until it is ready."""
+        added = await self.berlin.manage("volume add", name=name, size=str(size_bytes), mode=mode)
         await self.berlin.manage("host add", name=HOST, volumes=[name], chap=False, force=True)
-        urls = {each["site"]: each["urls"][0] for each in added["sites"]}
-        volume = SharedVolume(name, size_bytes, added["lun"], urls["berlin"], urls["paris"])
-        await wait_for_state(self.berlin, volume.name, "protected")
-        return volume
+        await self._wait_until_ready(name, mode)
 
-    async def add_full_volume(self, name: str, size_bytes: int) -> SharedVolume:
-        volume = await self.add_volume(name, size_bytes)
+        lun = added["lun"]
+        urls = (f"iscsi://127.0.0.1:{site.port}/{site.iqn}/{lun}" for site in (self.berlin, self.paris))
+        return SharedVolume(name, size_bytes, lun, *urls)
+
+    async def add_full_volume(self, name: str, size_bytes: int, mode: str = ACTIVE_ACTIVE) -> SharedVolume:
+        volume = await self.add_volume(name, size_bytes, mode)
         await self.overwrite(volume, size_bytes)
         return volume
+
+    async def replicate(self, volume: SharedVolume, mode: str) -> Copy:
+        """Replicate a local volume, and return the statistics of its initial copy."""
+        await self.berlin.manage("volume add", name=volume.name, mode=mode)
+        await self._wait_until_ready(volume.name, mode)
+        return self.read_latest_copy()
+
+    def read_latest_copy(self) -> Copy:
+        """Return the statistics of berlin's latest initial copy or resync, from its log."""
+        sent, fetched, seconds = _COPIED.findall(self.berlin.log)[-1]
+        return Copy(int(sent) + int(fetched), float(seconds))
+
+    async def _wait_until_ready(self, volume: str, mode: str) -> None:
+        if mode != LOCAL:
+            await wait_for_state(self.berlin, volume, "protected" if mode == ACTIVE_ACTIVE else "in-sync")
 
     async def overwrite(self, volume: SharedVolume, length_bytes: int) -> None:
         """Write new data to the start of the volume, through berlin."""
@@ -102,7 +169,8 @@ class MeasuredSites:
     async def add_backup(self, volume: SharedVolume) -> ManagedSite:
         """Start a vault, complete the first backup, and return the vault. No further backup starts by itself."""
         vault = self._setup.build.select(ManagedSite(self.directory, "oslo"))
-        token = VaultToken.decode(vault.init_vault(None))
+        await self._set_up(vault, "init", "--vault", f"--vault-port={free_port()}")
+        token = VaultToken.decode(vault.settings["vault_token"])
         await self._stack.enter_async_context(running(vault))
         if self._is_distant:
             relay_port = await self._stack.enter_async_context(self._setup.programs.delayed(token.address.port))
@@ -122,25 +190,40 @@ class MeasuredSites:
 
     async def fail_over(self, volume: SharedVolume) -> None:
         """Kill berlin's array, and wait until paris serves the volume alone."""
-
-        def has_failed_over(status: PairStatus) -> bool:
-            return status.state is not PairState.PAIR and status.host_service is HostService.READ_WRITE
-
         await self.berlin.kill()
-        await self._wait_at_paris(volume, has_failed_over, "the failover")
+        await wait_for_pairs(self.paris, [volume.lun], has_failed_over)
 
     async def start_killed_array(self, volume: SharedVolume) -> None:
         """Start berlin's array after :meth:`fail_over`, and wait until the resync has begun."""
         await self.berlin.start()
-        await self._wait_at_paris(volume, lambda status: status.state in (PairState.COPY, PairState.PAIR), "the resync")
+        await wait_for_pairs(self.paris, [volume.lun], _is_mirroring)
 
-    async def _wait_at_paris(self, volume: SharedVolume, condition: Callable[[PairStatus], bool], what: str) -> None:
-        with closing(await self.paris.admin_session()) as session:
 
-            async def is_met() -> bool:
-                return condition(await report_pair_status(session, volume.lun, TIMEOUT_SECONDS))
+def has_failed_over(status: PairStatus) -> bool:
+    return status.state is not PairState.PAIR and status.host_service is HostService.READ_WRITE
 
-            await wait_until(is_met, within=TIMEOUT_SECONDS, what=f"{volume.name}: {what}", interval=_POLL_SECONDS)
+
+def _is_mirroring(status: PairStatus) -> bool:
+    return status.state in (PairState.COPY, PairState.PAIR)
+
+
+async def wait_for_pairs(
+    site: ManagedSite, luns: Iterable[int], condition: Callable[[PairStatus], bool], within: float = TIMEOUT_SECONDS
+) -> None:
+    """Wait until the pair at each LUN has met ``condition``. Raises WaitTimeout or SessionError.
+
+    Only one pair is polled at a time, so that the polling adds little load.
+    """
+    deadline = time.monotonic() + within
+    with closing(await site.admin_session()) as session:
+
+        async def is_met(lun: int) -> bool:
+            return condition(await report_pair_status(session, lun, TIMEOUT_SECONDS))
+
+        for lun in luns:
+            what = f"{site.name}: LUN {lun}: {condition.__name__}"
+            left = deadline - time.monotonic()
+            await wait_until(partial(is_met, lun), within=left, what=what, interval=_POLL_SECONDS)
 
 
 async def wait_for_state(site: ManagedSite, volume: str, state: str) -> None:

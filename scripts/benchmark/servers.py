@@ -2,15 +2,24 @@
 
 import os
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
 from scripts.benchmark.builds import THIS_BUILD, Build
-from scripts.benchmark.programs import Programs, Sample, replicating_qemu, tgt
+from scripts.benchmark.installation import (
+    ACTIVE_ACTIVE,
+    ACTIVE_PASSIVE,
+    DISTANT,
+    LOOPBACK,
+    Hardware,
+    MeasuredSites,
+    Setup,
+    SharedVolume,
+)
+from scripts.benchmark.programs import Sample, replicating_qemu, tgt
 from scripts.benchmark.rows import CACHED_BYTES, ROUND_TRIP_SECONDS, VOLUME_BYTES, Load, Row, Volume
-from scripts.benchmark.sites import Sites
-from scripts.harness.configuration import PairSpec
 from target.testing.harness.arrays import ArrayProgram, Shim
 from target.testing.harness.processes import running
 
@@ -38,11 +47,12 @@ class _Server(NamedTuple):
 
 
 class Servers:
-    """Servers with their files in ``directory``. They run until ``stack`` is closed."""
+    """Servers with their files in the directory of ``setup``. They run until ``stack`` is closed."""
 
-    def __init__(self, directory: Path, programs: Programs, stack: AsyncExitStack) -> None:
-        self._directory = directory
-        self._programs = programs
+    def __init__(self, setup: Setup, stack: AsyncExitStack) -> None:
+        self._setup = setup
+        self._programs = setup.programs
+        self._replica_files: list[Path] = []
         self._stack = stack
         self._urls: dict[_Server, str] = {}
         self._filled_bytes: dict[_Server, int] = {}
@@ -86,7 +96,7 @@ class Servers:
 
     def _write_back(self, *, evict: bool) -> None:
         """Flush all backing files, so that the writes of one run do not slow down the next."""
-        for path in self._directory.rglob("*.vol"):
+        for path in {*self._replica_files, *self._setup.directory.rglob("*.vol")}:
             with path.open("rb") as file:
                 os.fsync(file)
                 if evict:
@@ -100,7 +110,7 @@ class Servers:
 
     async def _start(self, volume: Volume, build: Build) -> dict[Volume, str]:
         """Start the servers of ``volume``, and return the URLs of all their volumes."""
-        directory = self._directory / build.name / volume.name.lower()
+        directory = self._setup.directory / build.name / volume.name.lower()
         directory.mkdir(parents=True)
         image = directory / "data.vol"
         enter = self._stack.enter_async_context
@@ -112,34 +122,28 @@ class Servers:
                 return {volume: await enter(replicating_qemu(directory, *images))}
             case Volume.UNREPLICATED:
                 options = "--portal=127.0.0.1:0", f"--volume={VOLUME_BYTES},file={image}"
-                return {
-                    volume: (await enter(running(build.select(ArrayProgram(directory, *options, name="array"))))).urls[
-                        0
-                    ]
-                }
+                array = await enter(running(build.select(ArrayProgram(directory, *options, name="array"))))
+                return {volume: array.urls[0]}
             case Volume.SHIM:
                 portal = (await self._url(_Server(Volume.UNREPLICATED, build))).split("/")[2]
                 options = "--listen=127.0.0.1:0", f"--array={portal}"
                 return {volume: (await enter(running(build.select(Shim(directory, *options, name="shim"))))).urls[0]}
             case Volume.ACTIVE_PASSIVE:
-                return {volume: (await self._start_pair(build, directory, is_active_active=False))[0]}
+                return {volume: (await self._start_pair(build, ACTIVE_PASSIVE)).berlin_url}
             case Volume.P_VOL | Volume.S_VOL:
-                p_vol, s_vol = await self._start_pair(build, directory)
-                return {Volume.P_VOL: p_vol, Volume.S_VOL: s_vol}
+                pair = await self._start_pair(build, ACTIVE_ACTIVE)
+                return {Volume.P_VOL: pair.berlin_url, Volume.S_VOL: pair.paris_url}
             case Volume.DISTANT_P_VOL | Volume.DISTANT_S_VOL:
-                p_vol, s_vol = await self._start_pair(build, directory, is_distant=True)
-                return {Volume.DISTANT_P_VOL: p_vol, Volume.DISTANT_S_VOL: s_vol}
+                pair = await self._start_pair(build, ACTIVE_ACTIVE, DISTANT)
+                return {Volume.DISTANT_P_VOL: pair.berlin_url, Volume.DISTANT_S_VOL: pair.paris_url}
 
-    async def _start_pair(
-        self, build: Build, directory: Path, *, is_active_active: bool = True, is_distant: bool = False
-    ) -> tuple[str, str]:
-        """Start two sites with one pair. Return the URLs of the P-VOL and the S-VOL."""
-        pairs = [PairSpec("data", str(VOLUME_BYTES), active_active=is_active_active)]
-        sites = await self._stack.enter_async_context(
-            Sites.run(build, directory, self._programs, pairs, is_distant=is_distant)
-        )
-        await sites.create_pairs()
-        return sites.a.url(0), sites.b.url(0)
+    async def _start_pair(self, build: Build, mode: str, hardware: Hardware = LOOPBACK) -> SharedVolume:
+        """Start two sites with one replicated volume, and return it."""
+        sites = await self._stack.enter_async_context(MeasuredSites.run(replace(self._setup, build=build), hardware))
+        volume = await sites.add_volume("data", VOLUME_BYTES, mode)
+        for site in sites.berlin, sites.paris:
+            self._replica_files += (await site.list_files()).values()
+        return volume
 
 
 def create_sparse(image: Path) -> Path:

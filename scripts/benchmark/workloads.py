@@ -12,9 +12,9 @@ from statistics import median, quantiles
 from initiator_shim.initiator.task import ScsiOutcome
 from scripts.benchmark.command_traces import BLOCK_BYTES, Command, Operation
 from scripts.benchmark.commits import CommitTime
-from scripts.benchmark.installation import HOST, MeasuredSites, wait_for_state
+from scripts.benchmark.installation import HOST, MeasuredSites, Setup, wait_for_state
 from scripts.benchmark.rows import CACHED_BYTES, GIB, KIB, MIB, TIB, Load, format_size
-from scripts.benchmark.scale import Figure, Figures, Setup
+from scripts.benchmark.scale import Figure, Figures
 from scripts.harness.managed_sites import ManagedSite
 from storage_model.standards.scsi_task import ScsiStatus
 from target.demo.disk import DemoDisk, format_outcome

@@ -17,6 +17,7 @@ from scripts.benchmark import background, operations, scale
 from scripts.benchmark.background import Background, Impact
 from scripts.benchmark.builds import THIS_BUILD
 from scripts.benchmark.command_traces import BLOCK_BYTES, Command, Operation, build_fill
+from scripts.benchmark.installation import Setup
 from scripts.benchmark.programs import Programs, replicating_qemu
 from scripts.benchmark.report import PUBLISHED, Origin, Report
 from scripts.benchmark.rows import KIB, MIB, ROUND_TRIP_SECONDS, Load, Row, Run, Volume
@@ -143,7 +144,7 @@ def test_publishing_the_background_part_keeps_the_other_results(
     before = replace(Report.load(PUBLISHED), background_origin=Origin())
     before.save(results)
 
-    async def experiment(_: scale.Setup) -> Background:
+    async def experiment(_: Setup) -> Background:
         return measured
 
     monkeypatch.setattr(command, "PUBLISHED", results)
@@ -243,7 +244,7 @@ async def test_relay_delivers_a_long_stream_unchanged(programs: Programs) -> Non
 
 
 async def test_resync_sends_little_more_than_the_overwritten_regions(programs: Programs, tmp_path: Path) -> None:
-    figures = await operations.copies(THIS_BUILD, tmp_path, programs, 32 * MIB)
+    figures = await operations.copies(Setup(THIS_BUILD, tmp_path, programs, size=1, seconds=1), 32 * MIB)
     assert 0.5 < float(figures["bytes sent by that resync per byte written"]) <= 1.2  # a region may be hit twice
 
 
