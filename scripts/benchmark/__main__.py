@@ -18,7 +18,7 @@ from typing import TypeVar
 from scripts.benchmark import background, commits, operations, scale, workloads
 from scripts.benchmark.background import Background
 from scripts.benchmark.builds import THIS_BUILD, Build
-from scripts.benchmark.installation import Setup
+from scripts.benchmark.measured_sites import Setup
 from scripts.benchmark.programs import Programs, output_of
 from scripts.benchmark.report import PUBLISHED, Origin, Report, is_missed
 from scripts.benchmark.rows import CHECK_ROWS, GIB, MAIN_ROWS, OTHER_ROWS, Row, Volume

@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple, Self
 
-from scripts.benchmark.installation import DISTANT, MeasuredSites, Setup, SharedVolume, wait_for_state
+from scripts.benchmark.measured_sites import DISTANT, MeasuredSites, Setup, SharedVolume, wait_for_state
 from scripts.benchmark.programs import Trace
 from scripts.benchmark.rows import GIB, KIB, MIB, TIB, Load, format_size
 from scripts.benchmark.scale import Figure, Figures

@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 
 from scripts.benchmark.builds import Build
 from scripts.benchmark.command_traces import Command, Operation, build_commits, build_fill, read_recording
-from scripts.benchmark.installation import DISTANT, LOOPBACK, Hardware, MeasuredSites, Setup, SharedVolume
+from scripts.benchmark.measured_sites import DISTANT, LOOPBACK, Hardware, MeasuredSites, Setup, SharedVolume
 from scripts.benchmark.programs import tgt
 from scripts.benchmark.rows import KIB, VOLUME_BYTES
 from scripts.benchmark.servers import create_sparse

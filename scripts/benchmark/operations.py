@@ -6,7 +6,7 @@ The pairs are active/passive. The figures are text, by description.
 import time
 from pathlib import Path
 
-from scripts.benchmark.installation import ACTIVE_PASSIVE, LOCAL, MeasuredSites, Setup, wait_for_state
+from scripts.benchmark.measured_sites import ACTIVE_PASSIVE, LOCAL, MeasuredSites, Setup, wait_for_state
 from scripts.benchmark.programs import output_of
 from scripts.benchmark.rows import MIB, Load
 from storage_model.pair.dirty_bitmap import REGION_BYTES

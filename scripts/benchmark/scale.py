@@ -19,7 +19,7 @@ from statistics import median
 from typing import NamedTuple
 
 from initiator_shim.pair_client import PairCommandFailed, report_pair_status, send_pair_control
-from scripts.benchmark.installation import (
+from scripts.benchmark.measured_sites import (
     ACTIVE_ACTIVE,
     DISTANT,
     HOST,

@@ -8,7 +8,7 @@ from statistics import median
 from typing import NamedTuple
 
 from scripts.benchmark.builds import THIS_BUILD, Build
-from scripts.benchmark.installation import (
+from scripts.benchmark.measured_sites import (
     ACTIVE_ACTIVE,
     ACTIVE_PASSIVE,
     DISTANT,

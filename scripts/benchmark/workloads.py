@@ -12,7 +12,7 @@ from statistics import median, quantiles
 from initiator_shim.initiator.task import ScsiOutcome
 from scripts.benchmark.command_traces import BLOCK_BYTES, Command, Operation
 from scripts.benchmark.commits import CommitTime
-from scripts.benchmark.installation import HOST, MeasuredSites, Setup, wait_for_state
+from scripts.benchmark.measured_sites import HOST, MeasuredSites, Setup, wait_for_state
 from scripts.benchmark.rows import CACHED_BYTES, GIB, KIB, MIB, TIB, Load, format_size
 from scripts.benchmark.scale import Figure, Figures
 from scripts.harness.managed_sites import ManagedSite

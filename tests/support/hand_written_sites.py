@@ -9,7 +9,6 @@ from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import report_pair_status, send_pair_control
 from scripts.harness.configuration import PairSpec
-from scripts.harness.sites import OPERATOR, SiteArray, TwoSites
 from storage_model.nexus import ITNexus
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import FenceLevel, PairState
@@ -20,6 +19,7 @@ from target.emulator.faults.proxy import CutMode
 from target.testing.harness.processes import ROOT
 from target.testing.harness.waiting import wait_until
 from tests.support.management import manage, reattach
+from tests.support.site_array import OPERATOR, SiteArray, TwoSites
 
 BLOCK = 512
 

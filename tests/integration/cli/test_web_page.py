@@ -17,7 +17,6 @@ import pytest
 from initiator_shim.pair_client import send_pair_control
 from scripts.harness.configuration import PairSpec
 from scripts.harness.managed_sites import ManagedSite
-from scripts.harness.sites import SiteArray, TwoSites
 from scripts.harness.witness import WitnessProcess
 from storage_model.options.address import Address
 from storage_model.protocol.pair_cdb import ADMIN_INITIATOR_NAME, PairControlOut, PairOption, PairOut, name_shim
@@ -31,6 +30,7 @@ from tests.support.hand_written_sites import write_cdb
 from tests.support.management import TIMEOUT_SECONDS, connect_admin, manage
 from tests.support.quorum_sites import quorum_sites, send
 from tests.support.shims import RESERVE_6
+from tests.support.site_array import SiteArray, TwoSites
 
 PAIRS = (
     PairSpec("db", "64MiB", active_active=True, group="shop"),

@@ -16,7 +16,6 @@ from initiator_shim.pyscsi_commands import Reserve6
 from pairvol.testing import ArrayPair
 from scripts.harness.configuration import PairSpec
 from scripts.harness.managed_sites import ManagedSite
-from scripts.harness.sites import OPERATOR, SiteArray, TwoSites
 from storage_model.errors import UserError
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from target.cli.commands.events import parse_since
@@ -24,6 +23,7 @@ from target.events.command_log import describe_command
 from target.testing.harness.processes import ROOT, running
 from target.testing.harness.waiting import wait_until
 from tests.support.management import TIMEOUT_SECONDS, connect_admin, local_cli, manage
+from tests.support.site_array import OPERATOR, SiteArray, TwoSites
 
 
 async def list_events(array: SiteArray, **arguments: Any) -> list[str]:

@@ -15,7 +15,6 @@ from initiator_shim.initiator.session_errors import LoginRefused
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import report_array
 from scripts.harness.configuration import PairSpec
-from scripts.harness.sites import SiteArray, TwoSites
 from storage_model.errors import UserError
 from storage_model.options.secret import Secret
 from target.api.array_report import ArrayReport
@@ -25,6 +24,7 @@ from target.testing.harness.processes import ROOT
 from target.testing.harness.waiting import wait_until
 from tests.support.client_tools import run_tool
 from tests.support.management import connect_admin, local_cli, manage
+from tests.support.site_array import SiteArray, TwoSites
 from tests.support.terminal import run_on_terminal
 
 NODE = "iqn.1993-08.org.debian:node1"

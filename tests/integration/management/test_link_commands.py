@@ -15,7 +15,6 @@ import pytest
 from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from scripts.harness.configuration import PairSpec
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
-from scripts.harness.sites import SERIALS
 from scripts.harness.witness import WitnessProcess
 from storage_model.errors import UserError
 from storage_model.pair.protection import Protection
@@ -30,6 +29,7 @@ from target.testing.harness.waiting import wait_until
 from tests.support.hand_written_sites import BLOCK, HandWrittenSites, hand_written_sites, write_cdb
 from tests.support.link_certificates import Authority
 from tests.support.management import local_cli, manage
+from tests.support.site_array import SERIALS
 
 ALL_CRASH_POINTS = bool(os.environ.get("PAIRVOL_ALL_CRASH_POINTS"))
 

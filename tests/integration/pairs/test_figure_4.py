@@ -12,12 +12,12 @@ import pytest
 
 from initiator_shim.pair_client import PairCommandFailed
 from scripts.harness.configuration import PairSpec
-from scripts.harness.sites import SERIALS
 from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOut
 from target.emulator.faults.proxy import CutMode
 from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites, hand_written_sites
+from tests.support.site_array import SERIALS
 
 RESYNC = PairOut.RESYNC
 SWAP = PairOut.SWAP_RESYNC

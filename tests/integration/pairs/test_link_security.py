@@ -5,7 +5,6 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.configuration import PairSpec
-from scripts.harness.sites import SERIALS
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.protocol.pair_status import StatusFlag
@@ -14,6 +13,7 @@ from target.testing.harness.waiting import wait_until
 from tests.support.cli import cli
 from tests.support.hand_written_sites import ArrayUnderTest
 from tests.support.link_certificates import Authority
+from tests.support.site_array import SERIALS
 
 PAIR = PairSpec("data", fence="never")
 

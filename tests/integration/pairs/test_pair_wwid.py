@@ -8,7 +8,6 @@ import pytest
 
 from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.configuration import PairSpec
-from scripts.harness.sites import OPERATOR
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from target.testing.harness.waiting import wait_until
@@ -16,6 +15,7 @@ from tests.support.array_process import identity
 from tests.support.cli import cli
 from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites, hand_written_sites, sense_of, write_cdb
 from tests.support.management import manage
+from tests.support.site_array import OPERATOR
 
 HOST = "iqn.2026-11.org.example:host"
 NOT_SUPPORTED = (0x5, 0x2500)

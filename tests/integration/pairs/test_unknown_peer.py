@@ -12,7 +12,6 @@ import crc32c
 import pytest
 
 from scripts.harness.configuration import PairSpec
-from scripts.harness.sites import SERIALS
 from storage_model.pair.record import PairEpoch
 from storage_model.pair.states import PairState
 from storage_model.protocol.hello_frames import MAX_HELLO_LENGTH, VERSIONS, AdvertisedPair, Hello
@@ -27,6 +26,7 @@ from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.configuration import parse_config
 from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, hand_written_sites
+from tests.support.site_array import SERIALS
 
 ANSWER_SECONDS = 8.0
 PAIR = PairSpec("data", fence="never")

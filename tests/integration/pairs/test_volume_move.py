@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.configuration import PairSpec
-from scripts.harness.sites import SERIALS
 from storage_model.errors import PairvolError, UserError
 from storage_model.pair.states import Arbiter, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
@@ -30,6 +29,7 @@ from tests.support.hand_written_sites import (
 from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
 from tests.support.management import local_cli, manage
 from tests.support.pair_reservations import equal_tables, read_wwid, register_and_reserve
+from tests.support.site_array import SERIALS
 
 RECORD = b"precious".ljust(BLOCK, b".")
 

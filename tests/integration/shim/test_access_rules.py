@@ -5,11 +5,11 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.configuration import section
-from scripts.harness.sites import OPERATOR
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.support.management import manage
 from tests.support.quorum_cluster import QUORUM, cluster
 from tests.support.shims import RESERVE_6
+from tests.support.site_array import OPERATOR
 
 
 @pytest.mark.slow

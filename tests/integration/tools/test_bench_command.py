@@ -17,7 +17,7 @@ from scripts.benchmark import background, operations, scale
 from scripts.benchmark.background import Background, Impact
 from scripts.benchmark.builds import THIS_BUILD
 from scripts.benchmark.command_traces import BLOCK_BYTES, Command, Operation, build_fill
-from scripts.benchmark.installation import Setup
+from scripts.benchmark.measured_sites import Setup
 from scripts.benchmark.programs import Programs, replicating_qemu
 from scripts.benchmark.report import PUBLISHED, Origin, Report
 from scripts.benchmark.rows import KIB, MIB, ROUND_TRIP_SECONDS, Load, Row, Run, Volume

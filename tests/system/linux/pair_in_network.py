@@ -7,11 +7,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from scripts.harness.configuration import PairSpec
-from scripts.harness.sites import SiteArray
 from target.testing.harness.arrays import NamedTarget
 from target.testing.harness.processes import READY_SECONDS
 from target.testing.harness.waiting import wait_until
 from tests.support.management import reattach
+from tests.support.site_array import SiteArray
 from tests.system.linux.network import HOST_ADDRESS, Network
 
 PAIR = "quorum0"
