@@ -1,4 +1,4 @@
-"""Two paired arrays in child processes, connected through a link proxy that a test can cut."""
+"""Two arrays with hand-written pairs in child processes, connected through a link proxy that a test can cut."""
 
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
@@ -15,11 +15,11 @@ from storage_model.pair.states import FenceLevel, PairState
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut, encode_claim
 from storage_model.protocol.pair_status import PairStatus
 from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
-from target.emulator.faults.proxy import CutMode
-from target.testing.harness.processes import ROOT
+from target.emulator.faults.proxy import CutMode, LinkProxy
+from target.testing.harness.processes import ROOT, free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.management import manage, reattach
-from tests.support.site_array import OPERATOR, SiteArray, TwoSites
+from tests.support.site_array import OPERATOR, SiteArray
 
 BLOCK = 512
 
@@ -27,11 +27,13 @@ BLOCK = 512
 class ArrayUnderTest(SiteArray):
     """The array of one site, with an operator session for SCSI and pair commands."""
 
+    has_operator = True
     session: IscsiSession | None = None
 
     async def start(self) -> Self:
         await super().start()
-        self.session = await self.connect(OPERATOR)
+        if self.has_operator:
+            self.session = await self.connect(OPERATOR)
         return self
 
     async def connect(self, initiator_name: str, isid: bytes = bytes.fromhex("00023d000001")) -> IscsiSession:
@@ -72,6 +74,8 @@ class ArrayUnderTest(SiteArray):
         return await self.execute(lun, read_cdb(lba, blocks), b"", blocks * BLOCK)
 
     async def status(self, lun: int) -> PairStatus:
+        if not self.has_operator:
+            return await super().status(lun)
         assert self.session is not None
         return await report_pair_status(self.session, lun, 5.0)
 
@@ -122,13 +126,65 @@ def sense_of(outcome: ScsiOutcome) -> tuple[int, int]:
     return outcome.sense[2] & 0xF, int.from_bytes(outcome.sense[12:14], "big")
 
 
-class HandWrittenSites(TwoSites[ArrayUnderTest]):
-    """Two sites with the steps that most pair tests share."""
+class HandWrittenSites:
+    """The arrays ``a`` and ``b`` on loopback, running the code of checkout ``root``. ``async with`` runs them.
+
+    The replication link passes through ``cable``, a proxy in this process that can cut or delay it. ``witnesses`` has
+    the witness URL for each array. Unless ``has_operator``, no session stays open, which the arrays would list.
+    """
 
     def __init__(
-        self, directory: Path, pairs: Sequence[PairSpec], root: Path = ROOT, witnesses: tuple[str, str] = ("", "")
+        self,
+        directory: Path,
+        pairs: Sequence[PairSpec],
+        root: Path = ROOT,
+        witnesses: tuple[str, str] = ("", ""),
+        *,
+        has_operator: bool = True,
     ) -> None:
-        super().__init__(ArrayUnderTest, directory, pairs, root, witnesses)
+        port_a = free_port()
+        port_b = free_port()
+        self.pairs = pairs
+        self.cable = LinkProxy(("127.0.0.1", port_b))
+        self._cable_port = free_port()
+
+        to_b = f"127.0.0.1:{self._cable_port}"
+        to_a = "127.0.0.1:1"  # unused, because A opens the link
+        self.a = ArrayUnderTest("a", directory, pairs, f"127.0.0.1:{port_a}", to_b, witnesses[0])
+        self.b = ArrayUnderTest("b", directory, pairs, f"127.0.0.1:{port_b}", to_a, witnesses[1])
+        for array in (self.a, self.b):
+            array.root = root
+            array.has_operator = has_operator
+
+    async def __aenter__(self) -> Self:
+        try:
+            return await self.start()
+        except BaseException:
+            await self.stop()
+            raise
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.stop()
+
+    async def start(self) -> Self:
+        """Start both arrays and wait for the link. Call :meth:`stop` even if this raises."""
+        await self.cable.listen(self._cable_port)
+        await self.b.start()
+        await self.a.start()
+        await self.linked()
+        return self
+
+    async def linked(self) -> None:
+        """Wait until every pair reports the link as up at both arrays. Raises WaitTimeout."""
+        for lun, pair in enumerate(self.pairs):
+            for array in (self.a, self.b) if pair.is_paired else ():
+                await array.until_linked(lun)
+
+    async def stop(self) -> None:
+        """Shut down both arrays and close the cable."""
+        await self.a.stop()
+        await self.b.stop()
+        await self.cable.close()
 
     def name_sites(self) -> None:
         """Call site A berlin and site B paris, from the next start or reload on."""

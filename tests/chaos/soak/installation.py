@@ -11,14 +11,17 @@ from target.api.health_report import Health
 from target.api.protocol import JsonObject
 from tests.chaos.pairs.journal import Journal
 from tests.chaos.soak.records import RING_BYTES
-from tests.system.linux.guest import Guest
 from tests.system.linux.guest_files import GuestFiles
-from tests.system.linux.guide_machines import PLACEHOLDERS, ArrayMachine, HostMachine, make_setup_script, start_witness
-from tests.system.linux.network import Network
+from tests.system.linux.guide_machines import (
+    PLACEHOLDERS,
+    WITNESS_ADDRESS,
+    GuideMachines,
+    make_setup_script,
+)
 
 SITES = ("berlin", "paris")
 VAULT = "oslo"
-ADDRESSES = {"berlin": "192.0.2.1", "paris": "192.0.2.2", VAULT: "192.0.2.7", "witness": "192.0.2.9"}
+ADDRESSES = {"berlin": "192.0.2.1", "paris": "192.0.2.2", VAULT: "192.0.2.7", "witness": WITNESS_ADDRESS}
 HOSTS = {"node1": "berlin", "node2": "paris"}
 """The hosts, each with the site that is near it."""
 VOLUMES = {"db": "--active-active --group shop", "data": "--active-passive --group cluster"}
@@ -31,30 +34,20 @@ class CommandFailed(PairvolError):
     """A ``pairvol`` command has ended with an exit status other than 0."""
 
 
-class SoakMachines:
+class SoakMachines(GuideMachines):
     """Two sites, a witness, a vault and two Linux hosts on one bridge. ``cleanup`` stops them."""
 
     def __init__(self, directory: Path, journal: Journal, cleanup: AsyncExitStack) -> None:
-        self.directory = directory
-        self.arrays: dict[str, ArrayMachine] = {}
-        self.hosts: dict[str, HostMachine] = {}
+        super().__init__(directory, cleanup)
         self._journal = journal
-        self._cleanup = cleanup
 
     async def start(self, files: GuestFiles) -> None:
         """Build the installation, and start the hosts' writers. Raises PairvolError."""
-        self.network = await Network.start(self.directory)
-        self._cleanup.push_async_callback(self.network.stop)
+        await self.start_network({site: ADDRESSES[site] for site in (*SITES, VAULT)})
         await self._set_up_sites()
         wwids = await self._add_volumes()
         await self._add_schedules()
         await asyncio.gather(*(self._add_host(number, name, wwids, files) for number, name in enumerate(HOSTS, 1)))
-
-    async def start_witness(self) -> str:
-        """Start or restart the witness, and return its token."""
-        self.witness, token = await start_witness(ADDRESSES["witness"], self.network, self.directory)
-        self._cleanup.push_async_callback(self.witness.kill)
-        return token
 
     async def run(self, machine: str, arguments: str) -> str:
         """Run ``pairvol ARGUMENTS`` on a machine, and return its output. Raises CommandFailed."""
@@ -81,9 +74,6 @@ class SoakMachines:
 
     async def _set_up_sites(self) -> None:
         witness = await self.start_witness()
-        for site in (*SITES, VAULT):
-            self.arrays[site] = await ArrayMachine.plug_in(site, ADDRESSES[site], self.network, self.directory)
-            self._cleanup.push_async_callback(self.arrays[site].stop)
         output = await self.run("berlin", f"init --systemd berlin --address {ADDRESSES['berlin']} --witness {witness}")
         token = PLACEHOLDERS["JOIN_TOKEN"].findall(output)[0]
         await self.run("paris", f"join --systemd paris --address {ADDRESSES['paris']} {token}")
@@ -107,9 +97,7 @@ class SoakMachines:
             await self.run("berlin", f"backup add {group} {token} --every 2min")
 
     async def _add_host(self, number: int, name: str, wwids: dict[str, str], files: GuestFiles) -> None:
-        guest = await Guest.boot(number, files, self.network, self.directory)
-        self._cleanup.push_async_callback(guest.kill)
-        self.hosts[name] = host = HostMachine(guest, self.directory)
+        host = await self.boot_host(number, name, files)
         initiator = f"iqn.1993-08.org.debian:{name}"
         output = await self.run("berlin", f"host add {initiator} --near {HOSTS[name]} --group cluster --volume db")
         (host.share / "setup.sh").write_text(make_setup_script(output))

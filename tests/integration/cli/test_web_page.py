@@ -26,11 +26,11 @@ from target.testing.harness.processes import free_port, running
 from target.testing.harness.waiting import wait_until
 from tests.support.backups import RARELY, scribble
 from tests.support.browser import DEADLINE_SECONDS, Browser, open_browser
-from tests.support.hand_written_sites import write_cdb
+from tests.support.hand_written_sites import HandWrittenSites, write_cdb
 from tests.support.management import TIMEOUT_SECONDS, connect_admin, manage
 from tests.support.quorum_sites import quorum_sites, send
 from tests.support.shims import RESERVE_6
-from tests.support.site_array import SiteArray, TwoSites
+from tests.support.site_array import SiteArray
 
 PAIRS = (
     PairSpec("db", "64MiB", active_active=True, group="shop"),
@@ -63,12 +63,6 @@ async def check_page(browser: Browser, situation: str, colour: str, *phrases: st
         assert await browser.evaluate("document.documentElement.scrollWidth") <= width, (situation, view)
 
 
-def name_sites(sites: TwoSites[SiteArray]) -> None:
-    for array, own, peer in ((sites.a, "berlin", "paris"), (sites.b, "paris", "berlin")):
-        text = array.config.read_text().replace("[array]", f'[array]\nsite = "{own}"')
-        array.config.write_text(text.replace("[remote_copy]", f'[remote_copy]\npeer_site = "{peer}"'))
-
-
 async def create_pair(array: SiteArray, lun: int, options: PairOption = PairOption.NO_COPY) -> None:
     session = await connect_admin(array.state)
     await send_pair_control(session, lun, PairControlOut(PairOut.CREATE, options), b"", TIMEOUT_SECONDS)
@@ -78,11 +72,13 @@ async def create_pair(array: SiteArray, lun: int, options: PairOption = PairOpti
 @pytest.mark.slow
 async def test_page_follows_the_loss_of_the_witness_and_of_a_site(tmp_path: Path, browser: Browser) -> None:
     async with WitnessProcess(tmp_path) as witness:
-        sites = TwoSites(SiteArray, tmp_path, PAIRS, witnesses=(witness.direct_url, witness.direct_url))
+        sites = HandWrittenSites(
+            tmp_path, PAIRS, witnesses=(witness.direct_url, witness.direct_url), has_operator=False
+        )
         berlin = sites.a
         paris = sites.b
         address = f"127.0.0.1:{free_port()}"
-        name_sites(sites)
+        sites.name_sites()
         paris.arguments += ["--http", address]
         async with sites:
             for array, lun in ((berlin, 0), (berlin, 1), (paris, 2)):
@@ -137,9 +133,9 @@ async def test_page_and_metrics_show_whether_a_node_could_take_over(tmp_path: Pa
 
 @pytest.mark.slow
 async def test_page_shows_a_copy_among_fifty_volumes(tmp_path: Path, browser: Browser) -> None:
-    sites = TwoSites(SiteArray, tmp_path, [PairSpec("db", "128MiB", copy_rate="1MiB")])
+    sites = HandWrittenSites(tmp_path, [PairSpec("db", "128MiB", copy_rate="1MiB")], has_operator=False)
     address = f"127.0.0.1:{free_port()}"
-    name_sites(sites)
+    sites.name_sites()
     sites.a.arguments += ["--http", address]
     sites.a.state.mkdir(mode=0o700)
     (sites.a.state / "db.vol").write_bytes(b"x" * (128 << 20))
@@ -154,9 +150,9 @@ async def test_page_shows_a_copy_among_fifty_volumes(tmp_path: Path, browser: Br
 
 @pytest.mark.slow
 async def test_page_shows_the_space_and_the_load_of_a_volume_and_the_link(tmp_path: Path, browser: Browser) -> None:
-    sites = TwoSites(SiteArray, tmp_path, [PairSpec("db", "64MiB"), PairSpec("idle")])
+    sites = HandWrittenSites(tmp_path, [PairSpec("db", "64MiB"), PairSpec("idle")], has_operator=False)
     address = free_port()
-    name_sites(sites)
+    sites.name_sites()
     sites.a.arguments += ["--http", f"127.0.0.1:{address}"]
     async with sites:
         await create_pair(sites.a, 0)

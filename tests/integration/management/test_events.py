@@ -22,8 +22,9 @@ from target.cli.commands.events import parse_since
 from target.events.command_log import describe_command
 from target.testing.harness.processes import ROOT, running
 from target.testing.harness.waiting import wait_until
+from tests.support.hand_written_sites import HandWrittenSites
 from tests.support.management import TIMEOUT_SECONDS, connect_admin, local_cli, manage
-from tests.support.site_array import OPERATOR, SiteArray, TwoSites
+from tests.support.site_array import OPERATOR, SiteArray
 
 
 async def list_events(array: SiteArray, **arguments: Any) -> list[str]:
@@ -47,7 +48,7 @@ async def run_commands(berlin: SiteArray, paris: SiteArray) -> None:
 
 @pytest.mark.slow
 async def test_history_has_both_sites_and_survives_a_crash_and_the_loss_of_a_site(tmp_path: Path) -> None:
-    sites = TwoSites(SiteArray, tmp_path, [PairSpec("db"), PairSpec("log")])
+    sites = HandWrittenSites(tmp_path, [PairSpec("db"), PairSpec("log")], has_operator=False)
     berlin = sites.a
     paris = sites.b
     user = re.escape(getpass.getuser())
@@ -87,7 +88,7 @@ async def test_history_has_both_sites_and_survives_a_crash_and_the_loss_of_a_sit
 
 @pytest.mark.slow
 async def test_follow_prints_each_new_event_once(tmp_path: Path) -> None:
-    sites = await TwoSites(SiteArray, tmp_path, [PairSpec("db")]).start()
+    sites = await HandWrittenSites(tmp_path, [PairSpec("db")], has_operator=False).start()
     command = "-m", "target", "-a", str(sites.a.state), "events", "--follow"
     process = await asyncio.create_subprocess_exec(sys.executable, *command, cwd=ROOT, stdout=asyncio.subprocess.PIPE)
     assert process.stdout is not None

@@ -23,25 +23,26 @@ from target.cli.commands.host import format_multipath_conf
 from target.testing.harness.processes import ROOT
 from target.testing.harness.waiting import wait_until
 from tests.support.client_tools import run_tool
+from tests.support.hand_written_sites import HandWrittenSites
 from tests.support.management import connect_admin, local_cli, manage
-from tests.support.site_array import SiteArray, TwoSites
+from tests.support.site_array import SiteArray
 from tests.support.terminal import run_on_terminal
 
 NODE = "iqn.1993-08.org.debian:node1"
 OTHER = "iqn.1993-08.org.debian:node2"
 TEST_UNIT_READY = bytes(6)
 RESERVE = b"\x16" + bytes(5)
-Sites = TwoSites[SiteArray]
 
 
 @pytest.fixture
-async def sites(tmp_path: Path) -> AsyncIterator[Sites]:
-    async with TwoSites(SiteArray, tmp_path, [PairSpec("db", group="shop"), PairSpec("log", group="shop")]) as sites:
+async def sites(tmp_path: Path) -> AsyncIterator[HandWrittenSites]:
+    pairs = [PairSpec("db", group="shop"), PairSpec("log", group="shop")]
+    async with HandWrittenSites(tmp_path, pairs, has_operator=False) as sites:
         await wait_until(lambda: has_no_sessions(sites), what="the end of the harness's sessions")
         yield sites
 
 
-async def has_no_sessions(sites: Sites) -> bool:
+async def has_no_sessions(sites: HandWrittenSites) -> bool:
     reports = [await report(array.state) for array in (sites.a, sites.b)]
     return all(len(each.sessions) == 1 for each in reports)
 
@@ -75,7 +76,7 @@ async def list_hosts(array: SiteArray, key: str) -> list[dict[str, Any]]:
     return [{host["name"]: host[key] for host in site["hosts"]} for site in sites]
 
 
-async def test_life_cycle_of_a_host(sites: Sites) -> None:
+async def test_life_cycle_of_a_host(sites: HandWrittenSites) -> None:
     a = sites.a
     b = sites.b
     host = await manage(a.state, "host add", name=NODE, volumes=["db"], near="30096", mutual=True)
@@ -114,7 +115,7 @@ async def test_life_cycle_of_a_host(sites: Sites) -> None:
             await array.connect(OTHER)
 
 
-async def test_set_changes_a_host_at_both_sites_but_creates_none(sites: Sites) -> None:
+async def test_set_changes_a_host_at_both_sites_but_creates_none(sites: HandWrittenSites) -> None:
     a = sites.a
     b = sites.b
     host = await manage(a.state, "host add", name=NODE, volumes=["db"])
@@ -128,7 +129,7 @@ async def test_set_changes_a_host_at_both_sites_but_creates_none(sites: Sites) -
     assert await list_hosts(a, "near") == 2 * [{NODE: "array 30096"}]
 
 
-async def test_set_prints_only_the_commands_for_its_change_and_is_logged_as_itself(sites: Sites) -> None:
+async def test_set_prints_only_the_commands_for_its_change_and_is_logged_as_itself(sites: HandWrittenSites) -> None:
     async def list_commands(*options: str) -> list[str]:
         status, output, error = await local_cli(sites.a.state, "host", "set", NODE, *options)
         assert status == 0 and format_multipath_conf() not in output, error
@@ -150,7 +151,9 @@ async def test_set_prints_only_the_commands_for_its_change_and_is_logged_as_itse
     assert f"host set {NODE} (new_secret) by" in (await local_cli(sites.a.state, "events")).output
 
 
-async def test_each_printed_login_selects_one_portal_and_iscsid_conf_follows_the_account(sites: Sites) -> None:
+async def test_each_printed_login_selects_one_portal_and_iscsid_conf_follows_the_account(
+    sites: HandWrittenSites,
+) -> None:
     added = (await local_cli(sites.a.state, "host", "add", NODE, "--volume", "db", "--mutual")).output
     nodes = re.findall(r"(?m)^(.* -p \S+) -o new$", added)
     assert added.splitlines()[-2:] == [f"{node} --login || [ $? = 15 ]" for node in nodes]
@@ -165,7 +168,7 @@ async def test_each_printed_login_selects_one_portal_and_iscsid_conf_follows_the
         assert dict(re.findall(r"(?m)^(node\S+) = (.*)", output)) == {"node.startup": "automatic"} | updates
 
 
-async def test_first_rule_keeps_hosts_that_are_logged_in_and_a_refusal_changes_nothing(sites: Sites) -> None:
+async def test_first_rule_keeps_hosts_that_are_logged_in_and_a_refusal_changes_nothing(sites: HandWrittenSites) -> None:
     a = sites.a
     b = sites.b
     session = await b.connect(OTHER)
@@ -189,7 +192,7 @@ async def test_first_rule_keeps_hosts_that_are_logged_in_and_a_refusal_changes_n
 
 
 @pytest.mark.slow
-async def test_hosts_change_at_each_site_alone_and_are_merged_when_it_returns(sites: Sites) -> None:
+async def test_hosts_change_at_each_site_alone_and_are_merged_when_it_returns(sites: HandWrittenSites) -> None:
     a = sites.a
     b = sites.b
     spare = "iqn.1993-08.org.debian:spare"
@@ -216,7 +219,7 @@ async def test_hosts_change_at_each_site_alone_and_are_merged_when_it_returns(si
 
 
 @pytest.mark.slow
-async def test_printed_account_works_at_every_printed_portal(sites: Sites, require_tool: Any) -> None:
+async def test_printed_account_works_at_every_printed_portal(sites: HandWrittenSites, require_tool: Any) -> None:
     added = await local_cli(sites.a.state, "host", "add", NODE, "--volume", "db", "log", "--mutual")
     assert added.status == 0 and format_multipath_conf() in added.output
     wwids = [volume["wwid"] for volume in (await manage(sites.a.state, "volume list"))["volumes"]]

@@ -4,6 +4,8 @@ import asyncio
 import re
 import shutil
 import sys
+from collections.abc import Mapping
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import NamedTuple
 
@@ -14,6 +16,7 @@ from target.testing.harness.waiting import wait_until
 from tests.support.pages import is_printed, page
 from tests.system.clusters.records import Acknowledged, parse
 from tests.system.linux.guest import Guest, Step
+from tests.system.linux.guest_files import GuestFiles
 from tests.system.linux.network import Namespace, Network
 
 PLACEHOLDERS = {
@@ -22,6 +25,7 @@ PLACEHOLDERS = {
     "WWID": re.compile(r"\b3[0-9a-f]{32}\b"),
 }
 """The words that stand for a value in an earlier output, with the pattern of that value."""
+WITNESS_ADDRESS = "192.0.2.9"
 _COMMAND_SECONDS = 180.0
 _SERVICE = re.compile(r"systemctl (restart|stop|start) pairvol")
 
@@ -189,3 +193,34 @@ class HostMachine:
     async def until_next_record(self) -> None:
         count = len(self.acknowledged())
         await wait_until(lambda: len(self.acknowledged()) > count + 1, within=120, interval=0.1, what="a new record")
+
+
+class GuideMachines:
+    """Machines for arrays, a witness and Linux hosts on one bridge, by name. ``cleanup`` stops them."""
+
+    def __init__(self, directory: Path, cleanup: AsyncExitStack) -> None:
+        self.directory = directory
+        self.cleanup = cleanup
+        self.arrays: dict[str, ArrayMachine] = {}
+        self.hosts: dict[str, HostMachine] = {}
+
+    async def start_network(self, addresses: Mapping[str, str]) -> None:
+        """Start the bridge, with an empty machine for each site in ``addresses``. Call this first."""
+        self.network = await Network.start(self.directory)
+        self.cleanup.push_async_callback(self.network.stop)
+        for site, address in addresses.items():
+            self.arrays[site] = await ArrayMachine.plug_in(site, address, self.network, self.directory)
+            self.cleanup.push_async_callback(self.arrays[site].stop)
+
+    async def start_witness(self, address: str = WITNESS_ADDRESS) -> str:
+        """Start or restart the witness at ``address``, and return its token."""
+        self.witness, token = await start_witness(address, self.network, self.directory)
+        self.cleanup.push_async_callback(self.witness.kill)
+        return token
+
+    async def boot_host(self, number: int, name: str, files: GuestFiles, *, uses_seccomp: bool = False) -> HostMachine:
+        """Boot a guest, and return it. Its services do not run yet."""
+        guest = await Guest.boot(number, files, self.network, self.directory, uses_seccomp=uses_seccomp)
+        self.cleanup.push_async_callback(guest.kill)
+        self.hosts[name] = HostMachine(guest, self.directory)
+        return self.hosts[name]

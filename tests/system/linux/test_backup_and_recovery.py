@@ -13,18 +13,16 @@ from pathlib import Path
 import pytest
 
 from target.testing.harness.waiting import wait_until
-from tests.system.linux.guest import Guest
 from tests.system.linux.guest_files import GuestFiles
 from tests.system.linux.guide_machines import (
     PLACEHOLDERS,
     ArrayMachine,
     Command,
+    GuideMachines,
     HostMachine,
     list_commands,
     make_setup_script,
-    start_witness,
 )
-from tests.system.linux.network import Network
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
@@ -118,26 +116,18 @@ class Administrator:
 
 async def start_machines(files: GuestFiles, directory: Path, cleanup: AsyncExitStack) -> Administrator:
     """Start the witness, two empty machines for the arrays, and three newly installed hosts."""
-    network = await Network.start(directory)
-    cleanup.push_async_callback(network.stop)
-    witness, token = await start_witness("192.0.2.9", network, directory)
-    cleanup.push_async_callback(witness.kill)
-    arrays = {}
-    hosts = {}
-    for site, address in _ADDRESSES.items():
-        arrays[site] = await ArrayMachine.plug_in(site, address, network, directory)
-        cleanup.push_async_callback(arrays[site].stop)
+    machines = GuideMachines(directory, cleanup)
+    await machines.start_network(_ADDRESSES)
+    token = await machines.start_witness()
 
     async def start_host(number: int, name: str) -> None:
-        guest = await Guest.boot(number, files, network, directory)
-        cleanup.push_async_callback(guest.kill)
-        hosts[name] = HostMachine(guest, directory)
-        await hosts[name].start(_IQN_PREFIX + name)
+        host = await machines.boot_host(number, name, files)
+        await host.start(_IQN_PREFIX + name)
 
     async with asyncio.TaskGroup() as group:
         for number, name in enumerate(("node1", "backup", "recovery"), 1):
             group.create_task(start_host(number, name))
-    return Administrator(arrays, hosts, token)
+    return Administrator(machines.arrays, machines.hosts, token)
 
 
 async def test_fsynced_files_survive_backup_restore_and_site_replacement(

@@ -11,8 +11,7 @@ import pytest
 from target.management.setup.witness_service import WitnessDirectory
 from target.testing.harness.processes import ChildProcess
 from target.testing.harness.waiting import wait_until
-from tests.system.linux.guide_machines import PLACEHOLDERS, ArrayMachine, Command, list_commands, start_witness
-from tests.system.linux.network import Network
+from tests.system.linux.guide_machines import PLACEHOLDERS, ArrayMachine, Command, GuideMachines, list_commands
 
 pytestmark = pytest.mark.slow
 
@@ -20,18 +19,16 @@ _NODE1 = "iqn.1993-08.org.debian:node1"
 _URL = re.compile(r"iscsi://(?P<PORTAL>[\d.:]+)/(?P<TARGET>[^/\s]+)/(?P<LUN>\d+)")
 
 
-class GuideReader:
+class GuideReader(GuideMachines):
     """The machines berlin, paris and oslo, the witness, and the values of the placeholders in the commands."""
 
-    def __init__(self, machines: dict[str, ArrayMachine], witness: ChildProcess, directory: Path) -> None:
-        self.machines = machines
-        self.witness = witness
-        self.directory = directory
+    def __init__(self, directory: Path, cleanup: AsyncExitStack) -> None:
+        super().__init__(directory, cleanup)
         self.values: dict[str, str] = {}
 
     async def run(self, command: Command) -> str:
         text = re.sub(r"\b[A-Z_]+\b", lambda word: self.values.get(word[0], word[0]), command.text)
-        status, output = await self.machines[command.machine].run(text)
+        status, output = await self.arrays[command.machine].run(text)
         print(f"{command.machine}$ {text}\n{output}")  # pytest shows the transcript if the test fails
         command.check(status, output)
         self.values |= {name: found[0] for name, each in PLACEHOLDERS.items() if (found := each.search(output))}
@@ -44,7 +41,7 @@ class GuideReader:
 
     async def until_health(self, site: str, phrase: str) -> None:
         async def check_report() -> bool:
-            _, report = await self.machines[site].run("pairvol health")
+            _, report = await self.arrays[site].run("pairvol health")
             assert phrase in report, report
             return True
 
@@ -52,7 +49,7 @@ class GuideReader:
 
     async def run_io(self, site: str, lun: int, operation: str) -> None:
         """Run a command of qemu-io as node1, which logs in without CHAP."""
-        await self.machines[site].run(f"pairvol host set {_NODE1} --no-chap --accept security:{_NODE1}")
+        await self.arrays[site].run(f"pairvol host set {_NODE1} --no-chap --accept security:{_NODE1}")
         row = (await self.run(Command(site, "pairvol site list"))).splitlines()[1]
         *_, portal, _store, target = re.split(r"  +", row.strip())
         disk = f"driver=iscsi,transport=tcp,portal={portal},target={target},lun={lun},initiator-name={_NODE1}"
@@ -64,16 +61,9 @@ async def sites(tmp_path: Path, require_root: None, require_tool: Callable[[str]
     """Three empty machines, and a running witness."""
     require_tool("qemu-io")
     async with AsyncExitStack() as cleanup:
-        network = await Network.start(tmp_path)
-        cleanup.push_async_callback(network.stop)
-        witness, token = await start_witness("192.0.2.9", network, tmp_path)
-        cleanup.push_async_callback(witness.kill)
-        machines = {}
-        for site, number in (("berlin", 1), ("paris", 2), ("oslo", 7)):
-            machines[site] = await ArrayMachine.plug_in(site, f"192.0.2.{number}", network, tmp_path)
-            cleanup.push_async_callback(machines[site].stop)
-        sites = GuideReader(machines, witness, tmp_path)
-        sites.values["WITNESS_TOKEN"] = token
+        sites = GuideReader(tmp_path, cleanup)
+        await sites.start_network({"berlin": "192.0.2.1", "paris": "192.0.2.2", "oslo": "192.0.2.7"})
+        sites.values["WITNESS_TOKEN"] = await sites.start_witness()
         yield sites
 
 
@@ -91,7 +81,7 @@ async def test_image_backup_is_restored_at_both_sites(sites: GuideReader) -> Non
     await sites.follow("restoring", "Restore a disk image")
     listed = await sites.run(Command("paris", "pairvol volume list"))
     (lun,) = re.findall(r"^db-restored +(\d+)", listed, re.MULTILINE)
-    await sites.machines["berlin"].array.stop()
+    await sites.arrays["berlin"].array.stop()
     await sites.run_io("paris", int(lun), "read -P 1 1M 1M")
 
 
@@ -108,7 +98,7 @@ async def test_vault_undoes_a_mistake_and_outlives_both_sites(sites: GuideReader
     await sites.follow("restoring", "Restore a recovery point")
     await sites.run_io("paris", 0, "read -P 8 0 1M")
     for site in ("berlin", "paris"):
-        await sites.machines[site].destroy()
+        await sites.arrays[site].destroy()
     await sites.follow("losing-both-sites", "Restore to a new installation")
     await sites.follow("losing-both-sites", "Promote a recovery point")
     await sites.run(Command("berlin", f"pairvol host add {_NODE1} --volume db"))
@@ -139,7 +129,7 @@ async def test_backup_is_monitored_rehearsed_thinned_out_and_ended(sites: GuideR
 
 
 async def test_restored_machine_is_resynced_and_then_decommissioned(sites: GuideReader) -> None:
-    paris = sites.machines["paris"]
+    paris = sites.arrays["paris"]
     await sites.follow("running-two-sites", "Set up two sites")
     await paris.array.stop()
     await sites.run(Command("paris", f"cp -a {paris.state} backup"))
@@ -168,8 +158,8 @@ async def test_restored_machine_is_resynced_and_then_decommissioned(sites: Guide
 
 
 async def test_takeover_split_brain_and_failback(sites: GuideReader) -> None:
-    berlin = sites.machines["berlin"].array
-    paris = sites.machines["paris"].array
+    berlin = sites.arrays["berlin"].array
+    paris = sites.arrays["paris"].array
     await sites.follow("running-two-sites", "Set up two sites")
     await sites.run(Command("berlin", "pairvol volume set db --active-passive --force"))
     await sites.until_health("berlin", "HEALTHY")
@@ -199,7 +189,7 @@ async def test_site_moves_to_a_new_machine_address_and_disk(
     sites: GuideReader, require_tool: Callable[[str], str]
 ) -> None:
     require_tool("rsync")
-    new = sites.machines["new"] = sites.machines["oslo"]
+    new = sites.arrays["new"] = sites.arrays["oslo"]
     await change_address(new, "192.0.2.22")
     for command in list_commands("running-two-sites", "Set up two sites"):
         await sites.run(Command(command.machine, command.text.replace("100G", "8M")))  # rsync reads the holes too
@@ -244,7 +234,7 @@ async def test_backups_continue_at_the_new_address_of_a_vault(sites: GuideReader
     await sites.run(Command("berlin", "pairvol volume add db 1M --local --group shop"))
     await sites.follow("backup", "Back up to a vault")
 
-    await change_address(sites.machines["oslo"], "192.0.2.77")
+    await change_address(sites.arrays["oslo"], "192.0.2.77")
     await sites.until_health("oslo", "pairvol site set oslo --link-address ADDRESS")
     await sites.run(Command("oslo", "systemctl restart pairvol"))
     await sites.follow("moving", "Move a vault")
@@ -259,7 +249,7 @@ async def test_witness_moves_to_a_new_address(sites: GuideReader) -> None:
     await sites.run(Command("oslo", "cp -a witness-192.0.2.9 moved"))
 
     serve = "witness", "serve", "--address=192.0.2.7", f"--state-dir={sites.directory}/moved"
-    command = sites.machines["oslo"].namespace.inside(sys.executable, "-m", "target", *serve)
+    command = sites.arrays["oslo"].namespace.inside(sys.executable, "-m", "target", *serve)
     async with AsyncExitStack() as cleanup:
         witness = await ChildProcess.start("moved", command, sites.directory)
         cleanup.push_async_callback(witness.kill)

@@ -11,10 +11,15 @@ import pytest
 
 from target.testing.harness.waiting import wait_until
 from tests.support.pages import page
-from tests.system.linux.guest import Guest
 from tests.system.linux.guest_files import GuestFiles
-from tests.system.linux.guide_machines import PLACEHOLDERS, ArrayMachine, HostMachine, list_commands, make_setup_script
-from tests.system.linux.network import Network
+from tests.system.linux.guide_machines import (
+    PLACEHOLDERS,
+    ArrayMachine,
+    GuideMachines,
+    HostMachine,
+    list_commands,
+    make_setup_script,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -40,15 +45,10 @@ class Machines:
 async def machines(linux_files: GuestFiles, linux_directory: Path) -> AsyncIterator[Machines]:
     directory = Path(mkdtemp(dir=linux_directory))
     async with AsyncExitStack() as cleanup:
-        network = await Network.start(directory)
-        cleanup.push_async_callback(network.stop)
-        arrays = []
-        for site, address in (("berlin", "192.0.2.3"), ("paris", "192.0.2.2")):  # the old target has 192.0.2.1
-            arrays.append(await ArrayMachine.plug_in(site, address, network, directory))
-            cleanup.push_async_callback(arrays[-1].stop)
-        guest = await Guest.boot(1, linux_files, network, directory, uses_seccomp=True)
-        cleanup.push_async_callback(guest.kill)
-        yield Machines(directory, arrays[0], arrays[1], HostMachine(guest, directory))
+        started = GuideMachines(directory, cleanup)
+        await started.start_network({"berlin": "192.0.2.3", "paris": "192.0.2.2"})  # the old target has 192.0.2.1
+        host = await started.boot_host(1, "node1", linux_files, uses_seccomp=True)
+        yield Machines(directory, started.arrays["berlin"], started.arrays["paris"], host)
 
 
 async def run(machine: ArrayMachine | HostMachine, command: str) -> str:

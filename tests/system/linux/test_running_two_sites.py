@@ -17,17 +17,13 @@ from target.testing.harness.waiting import wait_until
 from tests.support.pages import page
 from tests.system.clusters.records import missing
 from tests.system.linux.failing_disk import failing_disk
-from tests.system.linux.guest import Guest
 from tests.system.linux.guest_files import GuestFiles
 from tests.system.linux.guide_machines import (
     PLACEHOLDERS,
-    ArrayMachine,
     Command,
-    HostMachine,
+    GuideMachines,
     list_commands,
-    start_witness,
 )
-from tests.system.linux.network import Network
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
@@ -56,31 +52,19 @@ def list_procedures() -> dict[str, list[Command]]:
     }
 
 
-class MachinesUnderLoad:
+class MachinesUnderLoad(GuideMachines):
     """The guide's machines by name, and the values of its placeholders. ``cleanup`` stops everything."""
 
     def __init__(self, directory: Path, cleanup: AsyncExitStack) -> None:
-        self.directory = directory
-        self.cleanup = cleanup
-        self.arrays: dict[str, ArrayMachine] = {}
-        self.hosts: dict[str, HostMachine] = {}
+        super().__init__(directory, cleanup)
         self.values: dict[str, str] = {}
         self.outputs: dict[str, str] = {}
 
     async def start(self, files: GuestFiles) -> None:
-        self.network = network = await Network.start(self.directory)
-        self.cleanup.push_async_callback(network.stop)
-        await self.start_witness("192.0.2.9")
-        for number, site in enumerate(("berlin", "paris"), 1):
-            self.arrays[site] = await ArrayMachine.plug_in(site, f"192.0.2.{number}", network, self.directory)
-            self.cleanup.push_async_callback(self.arrays[site].stop)
-        for guest in await asyncio.gather(*(Guest.boot(number, files, network, self.directory) for number in (1, 2))):
-            self.cleanup.push_async_callback(guest.kill)
-            self.hosts[f"node{guest.number}"] = HostMachine(guest, self.directory)
-
-    async def start_witness(self, address: str) -> None:
-        self.witness, self.values["WITNESS_TOKEN"] = await start_witness(address, self.network, self.directory)
-        self.cleanup.push_async_callback(self.witness.kill)
+        await self.start_network({"berlin": "192.0.2.1", "paris": "192.0.2.2"})
+        self.values["WITNESS_TOKEN"] = await self.start_witness()
+        await asyncio.gather(*(self.boot_host(number, f"node{number}", files) for number in (1, 2)))
+        self.hosts = dict(sorted(self.hosts.items()))  # the order of the report's columns
 
     async def run(self, command: Command) -> None:
         text = command.text
@@ -126,7 +110,7 @@ class MachinesUnderLoad:
         elif heading == "Replace the witness":
             await self.witness.kill()
             await self.until_health(1)
-            await self.start_witness("192.0.2.10")
+            self.values["WITNESS_TOKEN"] = await self.start_witness("192.0.2.10")
         elif heading == "Replace a failed disk":
             disk = self.cleanup.enter_context(failing_disk(self.directory, 96 << 20))
             command = f"pairvol volume move db --site paris --file {disk.directory}/db.img --force"
