@@ -42,6 +42,7 @@ class HostHeartbeat:
         while not self._is_stopped:
             await self._client.publish(_TOPIC, self._payload)
             await asyncio.sleep(_INTERVAL_SECONDS)
+
             self._missed += 1
             while len(self._client.messages):
                 message = await anext(self._client.messages)
@@ -63,6 +64,7 @@ class HeartbeatNetwork:
             async with aiomqtt.Client(*server.sockets[0].getsockname()) as client:
                 server.close()
                 await client.subscribe(_TOPIC)
+
                 heartbeat = HostHeartbeat(host, client)
                 task = asyncio.create_task(heartbeat.run())
                 try:
@@ -73,12 +75,18 @@ class HeartbeatNetwork:
 
     async def _serve_client(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), suppress(asyncio.IncompleteReadError, ConnectionError, asyncio.CancelledError):
-            while (header := await reader.readexactly(2))[1] <= _MAX_PACKET_BYTES:
-                self._handle_packet(header, await reader.readexactly(header[1]), writer)
+            while True:
+                header = await reader.readexactly(2)
+                body_bytes = header[1]
+                if body_bytes > _MAX_PACKET_BYTES:
+                    break
+                self._handle_packet(header, await reader.readexactly(body_bytes), writer)
         self._subscribers.discard(writer)
 
     def _handle_packet(self, header: bytes, body: bytes, client: asyncio.StreamWriter) -> None:
-        match header[0] & 0xF0:
+        """Acknowledge a request, or forward a heartbeat. A reply consists of its type, its length and its body."""
+        packet_type = header[0] & 0xF0
+        match packet_type:
             case MessageType.CONNECT:
                 client.write(bytes((MessageType.CONNACK, 2, 0, 0)))
             case MessageType.SUBSCRIBE:

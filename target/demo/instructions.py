@@ -9,9 +9,11 @@ from target.demo.sites import DATA, QUORUM, DemoSite, Sites
 
 
 def print_instructions(sites: Sites) -> None:
+    """Print sample commands for the running sites, the logins of their hosts, and the addresses of the web UIs."""
     berlin = _format_command(sites.berlin)
     luns = ", ".join(f"{volume.lun} is {volume.name}" for volume in (QUORUM, DATA))
     transcript = sites.transcript
+
     transcript.begin_section(
         "Both sites stay up",
         "Run any command in another terminal. The last one admits your own initiator, and prints its login:",
@@ -21,6 +23,7 @@ def print_instructions(sites: Sites) -> None:
         f"{_format_command(sites.paris)} events",
         f"{berlin} host add iqn.2026-11.org.example:mine --volume data",
     )
+
     transcript.print("", f"Or log in as one of the demo's hosts, through its shim. LUN {luns}.")
     for site in sites.both:
         address, port = site.portal.address

@@ -96,6 +96,7 @@ class QuorumDiskScenario:
         return [host for host, has_won in zip(hosts, results, strict=True) if has_won]
 
     async def _start_cluster(self, host: Host) -> _Owner:
+        """Let the winner of the race defend the quorum disk and start the application (Figures 8 to 11)."""
         transcript = self._transcript
         defence = Defence(host)
         await self._check_owner(host, PairState.PAIR)
@@ -119,6 +120,7 @@ class QuorumDiskScenario:
     # The failures (¶58-61)
 
     async def _cut_heartbeat(self, owner: _Owner, standby: Host) -> None:
+        """Let the standby challenge a living owner, and check that the owner keeps the quorum disk."""
         transcript = self._transcript
         await transcript.begin_step("The hosts' heartbeat is cut", figure=12)
         self._network.is_cut = True
@@ -139,6 +141,7 @@ class QuorumDiskScenario:
         transcript = self._transcript
         await transcript.begin_step("The owner's site is lost: its array and its host are killed", figure=13)
         await self._sites.wait_until_protected()
+
         lost_at = time.monotonic()
         await owner.host.site.kill()
         owner.host.heartbeat.stop()
@@ -159,6 +162,7 @@ class QuorumDiskScenario:
         return _Owner(standby, defence, application)
 
     async def _restore_site(self, site: DemoSite, owner: _Owner) -> None:
+        """Restart the former owner's site. Check that it gets every record, and that its host cannot write."""
         transcript = self._transcript
         await transcript.begin_step("The lost site returns, and catches up by itself")
         await site.restart()
@@ -222,6 +226,6 @@ class QuorumDiskScenario:
     async def _check_owner(self, host: Host | None, state: PairState, *, is_detail: bool = False) -> None:
         status = await self._sites.wait_for_state(QUORUM, state, is_detail=is_detail)
         expected = host.name if host else "no host"
-        found = shorten_iqn(status.owner.initiator_name) if status.owner else "no host"
+        reported = shorten_iqn(status.owner.initiator_name) if status.owner else "no host"
         claim = f"each running array reports that {expected} owns the quorum disk"
-        self._transcript.check(claim, found == expected, f"{found} owns it", is_detail=True)
+        self._transcript.check(claim, reported == expected, f"{reported} owns it", is_detail=True)

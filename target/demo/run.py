@@ -34,15 +34,17 @@ def run_demo(options: Options) -> int:
     directory = Path(tempfile.mkdtemp(prefix="pairvol-demo-")).absolute()
     with ExitStack() as removal:
         removal.callback(shutil.rmtree, directory, ignore_errors=True)
+
         try:
             asyncio.run(_run(options, directory))
         except asyncio.CancelledError:
             return INTERRUPTED
         except (PairvolError, MqttError, TimeoutError) as error:
-            if isinstance(error, CheckFailed) and not options.has_shims:
+            is_expected = isinstance(error, CheckFailed) and not options.has_shims
+            if is_expected:
                 print("\nEach array granted the RESERVE on its own replica. This is the problem that the shims solve.")
             else:
-                removal.pop_all()
+                removal.pop_all()  # keeps the logs
                 problem = " ".join(str(error).split()) or "a command timed out"
                 print(f"pairvol: demo: {problem}; the logs are in {directory}", file=sys.stderr)
             return _FAILED
@@ -50,6 +52,7 @@ def run_demo(options: Options) -> int:
 
 
 async def _run(options: Options, directory: Path) -> None:
+    """Set up the sites and run the scenario. With ``--keep``, the sites then stay up until a signal."""
     _cancel_at_signals()
     pause_seconds = _WATCH_PAUSE_SECONDS if options.is_watched else 0.0
     transcript = Transcript(is_verbose=options.is_verbose, pause_seconds=pause_seconds)
@@ -89,6 +92,7 @@ async def _wait_for_enter() -> None:
     """Wait for a line from the terminal, if there is one."""
     if not sys.stdin.isatty():
         return
+
     loop = asyncio.get_running_loop()
     has_line = asyncio.Event()
     loop.add_reader(sys.stdin, has_line.set)

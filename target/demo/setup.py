@@ -53,6 +53,7 @@ class DemoOperator:
         port = free_port()
         options = f"--address={_LOOPBACK}", f"--port={port}", f"--state-dir={state}"
         command = sys.executable, "-m", "target", "witness", "serve", *options
+
         witness = await ChildProcess.start("witness", command, self._directory)
         self._cleanup.push_async_callback(witness.kill)
         await witness.until_listening(port)
@@ -86,6 +87,7 @@ class DemoOperator:
         command = f"host add {name} --near {array.name} --group cluster"
         host = HostAddResult.from_json(await self._run_command(array, command))
         assert host.chap is not None, "CHAP is the default"
+
         shim = None
         if host.shim is not None:
             listen = f"--listen={_LOOPBACK}:{free_port()}"

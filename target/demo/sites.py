@@ -104,8 +104,9 @@ class Sites:
         async def fetch_if_agreed() -> list[PairStatus]:
             statuses = await asyncio.gather(*(array.status(volume.lun) for array in arrays))
             views = {(each.state, each.epoch, each.owner, _name_primary(each)) for each in statuses}
+            is_agreed = len(views) == 1 and statuses[0].state is state
             is_settled = state is PairState.PSUE or all(map(_is_protected, statuses))
-            return statuses if is_settled and len(views) == 1 and statuses[0].state is state else []
+            return statuses if is_agreed and is_settled else []
 
         what = f"{volume.name} in state {state.name}"
         statuses = await wait_until(fetch_if_agreed, within=TIMEOUT_SECONDS, interval=0.1, what=what)
@@ -115,6 +116,7 @@ class Sites:
         if volume is QUORUM:
             summary += f", owner {shorten_iqn(status.owner.initiator_name)}" if status.owner else ", no owner"
         self.transcript.report(volume.name, summary, is_detail=is_detail)
+
         replicas = ", ".join(f"{each.site} {each.role.cci_label} {each.state.name}" for each in statuses)
         self.transcript.report("", replicas, is_detail=True)
         return status
@@ -138,6 +140,7 @@ class Sites:
         deadline = time.monotonic() + TIMEOUT_SECONDS
         while (problems := await list_problems()) and time.monotonic() < deadline:  # noqa: ASYNC110 - no event
             await asyncio.sleep(0.1)
+
         self.transcript.check("both sites have recovered", not problems, "; ".join(problems), is_detail=True)
         self.transcript.report("health", (await self.berlin.array.fetch_health()).format_headline())
 

@@ -44,18 +44,21 @@ class IscsiArray:
         self.thread = LoopThread("iSCSI array")
         """The thread that runs the array's event loop."""
         self._exit_stack.callback(self.thread.stop)
+
         self._testbed = Testbed(records=record)
         self._source = source
         self._services = AsyncExitStack()
         self._chap = chap
         self._inspected: set[SetFault] = set()  # the faults whose hits the test has read
         self._is_closed = False
+
         try:
             self.thread.run(self._start())
         except BaseException:
             self._exit_stack.close()
             raise
         self._exit_stack.callback(lambda: self.thread.run(self._stop()))
+
         self.address = self.ports[0].address
         """The ``host:port`` of the first port."""
 
@@ -85,12 +88,16 @@ class IscsiArray:
         """Close the devices, stop the array, and warn about each fault that never fired. May be called repeatedly."""
         if self._is_closed:
             return
-        unfired = [each for each in self.thread.call(self._testbed.faults.list_unfired) if each not in self._inspected]
+
+        unfired = self.thread.call(self._testbed.faults.list_unfired)
+        unnoticed = [fault for fault in unfired if fault not in self._inspected]
+
         self.heal()  # a fault could block the logout of a device
         self._is_closed = True
         self._exit_stack.close()
-        for each in unfired:
-            warnings.warn(UnusedFaultWarning(each.explain_no_hits()), stacklevel=2)
+
+        for fault in unnoticed:
+            warnings.warn(UnusedFaultWarning(fault.explain_no_hits()), stacklevel=2)
 
     @property
     def url(self) -> str:
@@ -116,6 +123,7 @@ class IscsiArray:
         """
         array = str(self.state_dir or f"iscsi://{self.address}/{self.iqn}")
         command = [sys.executable, "-P", "-m", "target", "-a", array, *arguments]
+
         done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)  # noqa: S603 - the test's own arguments
         if check and done.returncode:
             raise UserError(f"exit status {done.returncode}: {(done.stdout + done.stderr).strip()}", fix="")
@@ -171,6 +179,8 @@ class IscsiArray:
         ``rewrite`` gets each outgoing PDU, and returns its replacement: a PDU, a list of PDUs, or the bytes to send.
         """
         target_port = self.ports[0] if port is None else self.port(port)
+
+        # The array drops the unit attentions itself. TEST UNIT READY would hit faults, and appear in the history.
         device = Device(
             f"iscsi://{target_port.address}/{self.iqn}/{lun}",
             expand_host_name(host),
@@ -450,9 +460,11 @@ class Port:
             raise UserError(
                 f"cannot redirect to {to!r}", fix="give a port such as array.port(2), an array or 'HOST:PORT'"
             )
+
         to = to.ports[0] if isinstance(to, IscsiArray) else to
         if isinstance(to, Port):
             to._thread.call(partial(to._testbed.portal.accept_target_name, self._testbed.array.config.iqn))
+
         address = to.address if isinstance(to, Port) else to or ""
         self._thread.call(partial(self._testbed.portal.redirect, self.number, address))
 

@@ -70,12 +70,12 @@ class InjectedFault:
 
 def format_fault(text: str, options: Mapping[str, Option]) -> str:
     """Append keyword arguments to a fault in text form. The parser validates the result."""
-    return ",".join(
-        [text, *(f"{key}={_format_value(key, value)}" for key, value in options.items() if value is not None)]
-    )
+    settings = [f"{key}={_format_value(key, value)}" for key, value in options.items() if value is not None]
+    return ",".join([text, *settings])
 
 
 def _format_value(key: str, value: Option) -> str:
+    """Return a Python value in the fault syntax of the option ``key``. Raises UserError for a range in ``lba``."""
     match key, value:
         case _, Enum():
             return value.name.replace("_", " ")
@@ -86,6 +86,7 @@ def _format_value(key: str, value: Option) -> str:
         case "page", [*codes]:
             return "/".join(_format_value(key, code) for code in codes)
         case "sense", (int(sense_key), int(asc_ascq)) if asc_ascq > 0xFF or not asc_ascq:
+            # ASC and ASCQ as one 16-bit number. A value from 01h to FFh could also be an ASC without its ASCQ.
             return f"{sense_key:X}/{asc_ascq >> 8:02X}/{asc_ascq & 0xFF:02X}"
         case "sense", [*numbers]:
             return "/".join(f"{each:02X}" if isinstance(each, int) else str(each) for each in numbers)

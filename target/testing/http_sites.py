@@ -33,6 +33,7 @@ class SiteResources:
         self._thread.shutdown(cancel_futures=True)
 
     def list_routes(self) -> list[web.RouteDef]:
+        """Return the routes for the link, the witness, the waits, any quorum disk, and each site."""
         pair = self._pair
         routes = [
             web.get("/", self._describe),
@@ -46,19 +47,25 @@ class SiteResources:
             web.post("/witness/stop", partial(self._change, lambda: pair.witness.stop())),
             web.post("/witness/start", partial(self._change, lambda: pair.witness.start())),
         ]
+
         if isinstance(pair, ArrayPair):
             routes += [
                 web.get("/owner", partial(self._report_owner, pair)),
                 web.get("/wait/armed", partial(self._wait, pair.wait_until_armed)),
             ]
-        for site in pair.a, pair.b:
-            prefix = f"/sites/{site.name}"
-            own = {"/kill": site.kill, "/restart": site.restart}
-            routes += [web.post(prefix + path, partial(self._change, method)) for path, method in own.items()]
-            for route in ArrayResources(site.testbed).list_routes():
-                if route.path not in own and not route.path.startswith(_FOR_UNPAIRED_ARRAYS):
-                    handler = partial(_handle_at, site, cast(Handler, route.handler))
-                    routes.append(web.route(route.method, prefix + route.path.rstrip("/"), handler))
+
+        return routes + self._list_site_routes(pair.a) + self._list_site_routes(pair.b)
+
+    def _list_site_routes(self, site: Site) -> list[web.RouteDef]:
+        """Return the routes below ``/sites/NAME``: kill, restart, and those of a single array that apply to a site."""
+        prefix = f"/sites/{site.name}"
+        own = {"/kill": site.kill, "/restart": site.restart}
+        routes = [web.post(prefix + path, partial(self._change, method)) for path, method in own.items()]
+
+        for route in ArrayResources(site.testbed).list_routes():
+            if route.path not in own and not route.path.startswith(_FOR_UNPAIRED_ARRAYS):
+                handler = partial(_handle_at, site, cast(Handler, route.handler))
+                routes.append(web.route(route.method, prefix + route.path.rstrip("/"), handler))
         return routes
 
     async def _call(self, method: Callable[[], _T]) -> _T:
@@ -90,12 +97,14 @@ class SiteResources:
         """Poll ``wait`` without blocking the thread, which the request that ends the wait may need."""
         seconds = parse_seconds("timeout", request.query.get("timeout", str(WAIT_SECONDS)))
         deadline = time.monotonic() + seconds
+
         while True:
             with suppress(TimeoutError):
                 site = await self._call(partial(wait, 0))
                 if site is None:
                     return web.Response(status=204)
                 return web.json_response({"site": site.name, "url": site.public_urls[0]})
+
             if time.monotonic() > deadline:
                 raise web.HTTPGatewayTimeout(text=f"waited {seconds:g} s; {await self._call(self._pair.describe)}\n")
             await asyncio.sleep(_POLL_SECONDS)

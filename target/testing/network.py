@@ -39,11 +39,13 @@ class Link:
         self.target = target
         self.is_cut = False
         self._wait_for_loss = wait_for_loss
+
         with ExitStack() as stack:
             self._proxy = LinkProxy(target)
             self._proxy.hold()
             self._thread = LoopThread("replication link")
             stack.callback(self._thread.stop)
+
             self.address = Address(*self._thread.run(self._proxy.listen()))
             stack.callback(lambda: self._thread.run(self._proxy.close()))
             stack.callback(self._thread.call, partial(self._proxy.cut, CutMode.RESET))

@@ -111,6 +111,7 @@ class Site(IscsiArray):
         """
         initiator_name = self.add_host(name)
         login = self._logins[initiator_name]
+
         device = Device(
             f"{login.target_url}/{lun}",
             initiator_name,
@@ -125,16 +126,22 @@ class Site(IscsiArray):
         initiator_name = expand_host_name(name or f"node-{self.name}")
         if initiator_name in self._logins:
             return initiator_name
+
         config = self.array.config
         if any(rule.initiator == initiator_name and rule.near is False for rule in config.access):
             raise UserError(f"host {initiator_name} is at site {config.peer_site_name}", fix="choose another name")
+
         volumes = tuple(volume.name for volume in config.volumes)
         added = self.submit(HOST_ADD, HostAddRequest(initiator_name, volumes, near=self.name, chap=True)).result()
         assert added.chap is not None
+
         url = self.url
         if added.shim is not None:
-            url, *_ = self._start_shim(ShimConfig.from_token(ShimToken.decode(added.shim.token), _ANY_PORT))
-        self._logins[initiator_name] = _Login(url.rpartition("/")[0], (added.chap.user, added.chap.secret))
+            shim_config = ShimConfig.from_token(ShimToken.decode(added.shim.token), _ANY_PORT)
+            url = self._start_shim(shim_config)[0]
+
+        target_url, _, _lun = url.rpartition("/")
+        self._logins[initiator_name] = _Login(target_url, (added.chap.user, added.chap.secret))
         return initiator_name
 
     def start_shared_shim(self) -> None:

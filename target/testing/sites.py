@@ -60,6 +60,7 @@ class TwoSites(ABC):
         self._access = access or _OPEN_ACCESS
         self._configure = configure
         self._exit_stack = ExitStack()
+
         try:
             self._set_up_sites()
             self._add_volumes(size)
@@ -118,11 +119,10 @@ class TwoSites(ABC):
         self.wait_until(lambda: self._holds_at_both(_is_protected), timeout, what="the pair to be protected")
 
     def _list_standalone(self) -> list[Site]:
+        """Return the sites that serve hosts alone, or none while a site still mirrors or has not decided."""
         statuses = {site: site.status() for site in (self.a, self.b) if site.is_running}
-        serving = {site: each for site, each in statuses.items() if each.host_service is not HostService.NONE}
-        is_decided = all(
-            each.host_service is HostService.READ_WRITE and _is_suspended(each) for each in serving.values()
-        )
+        serving = {site: status for site, status in statuses.items() if status.host_service is not HostService.NONE}
+        is_decided = all(map(_is_standalone, serving.values()))
         return list(serving) if is_decided else []
 
     def _set_up_sites(self) -> None:
@@ -143,6 +143,8 @@ class TwoSites(ABC):
         self.a.thread.run(join(state_b, options_b, token, files={}))
         self.b = self._start_site("b", state_b)
         self.b.testbed.faults.obscured = self.a.testbed.faults.obscured  # hosts trust a reply on every path
+
+        # The proxy has held the first connection of site a, which would otherwise have failed before b listened.
         self.link.restore()
         self.wait_until(lambda: _is_connected(self.a) and _is_connected(self.b), what="the link to come up")
 
@@ -260,10 +262,12 @@ class ArrayPair(TwoSites):
         statuses = [site.status() for site in (self.a, self.b) if site.is_running]
         if not statuses:
             raise UserError("both sites have been killed", fix="call restart() first")
+
         latest = max(statuses, key=lambda status: status.epoch)  # one array may not know of the last change yet
         if latest.owner is None:
             return None, None
-        return latest.owner.initiator_name, self.a if latest.owner_serial == self.a.array.config.serial else self.b
+        site = self.a if latest.owner_serial == self.a.array.config.serial else self.b
+        return latest.owner.initiator_name, site
 
     def wait_until_armed(self, timeout: float = WAIT_SECONDS) -> None:
         """Wait until the next RESERVE wins the quorum disk, as after a reset without a renewal by the owner.
@@ -339,6 +343,10 @@ def _is_mirrored(status: PairStatus) -> bool:
 
 def _is_suspended(status: PairStatus) -> bool:
     return status.replication_state not in (PairState.COPY, PairState.PAIR)
+
+
+def _is_standalone(status: PairStatus) -> bool:
+    return status.host_service is HostService.READ_WRITE and _is_suspended(status)
 
 
 def _is_protected(status: PairStatus) -> bool:

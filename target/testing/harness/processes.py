@@ -77,6 +77,7 @@ async def run_to_end(command: Sequence[str], timeout: float) -> ProcessResult:
     process = await spawn(
         *command, cwd=ROOT, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE, preexec_fn=die_with_parent
     )
+
     try:
         async with asyncio.timeout(timeout):
             output, error = await process.communicate()
@@ -84,6 +85,7 @@ async def run_to_end(command: Sequence[str], timeout: float) -> ProcessResult:
         if process.returncode is None:
             process.kill()
             await process.communicate()
+
     assert process.returncode is not None
     return ProcessResult(process.returncode, output.decode(), error.decode())
 
@@ -105,6 +107,7 @@ class ChildProcess:
         """
         log = log_directory / f"{name}.log"
         search_path = {} if root == ROOT else {"PYTHONPATH": str(root)}
+
         with log.open("ab") as log_file:
             process = await spawn(
                 *command,
@@ -159,6 +162,8 @@ class ChildProcess:
                     lines.append(line)
         except TimeoutError:
             raise ProcessFailed(f"{self.name} was not ready within {deadline:g} s:\n{self.log_tail()}") from None
+
+        # Without a reader, the pipe would fill up and block the child.
         self._drain = asyncio.create_task(self._drain_output())
         return lines
 

@@ -43,6 +43,7 @@ async def wait_until(
     """
     now = asyncio.get_running_loop().time
     deadline = now() + within
+
     while True:
         last: object
         try:
@@ -53,6 +54,7 @@ async def wait_until(
             last = value
         except retry_on as error:
             last = error
+
         if now() >= deadline:
             raise WaitTimeout(f"timed out after {within:g} s waiting for: {what or condition}; last value {last!r}")
         await asyncio.sleep(interval)

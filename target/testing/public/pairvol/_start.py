@@ -50,15 +50,22 @@ def start_array(
     if not isinstance(ports, int) or not 1 <= ports <= MAX_PORTAL_GROUPS:
         raise UserError(f"ports={ports!r} must be a number from 1 to {MAX_PORTAL_GROUPS}")
     credentials = None if chap is None else make_credentials(chap)
+
     arguments = [f"--portal={format_address((address, 0))},{number}" for number in range(1, ports + 1)]
     arguments += [f"--volume={volume}" for volume in _as_list(volumes)]
     arguments += [f"--login={key}={_format_login_value(value)}" for key, value in (login or {}).items()]
-    arguments += ["--allow-faults", *([f"--iqn={iqn}"] if iqn else [])]
-    arguments += [f"--state-dir={state_dir}"] if state_dir else []
+    arguments.append("--allow-faults")
+    if iqn:
+        arguments.append(f"--iqn={iqn}")
+    if state_dir:
+        arguments.append(f"--state-dir={state_dir}")
+
     with ExitStack() as files:
+        # CHAP is a setting of an access rule, so it needs a rule even if every initiator is admitted.
         chap_settings = files.enter_context(_writing_secrets(credentials))
         rules = _as_list(access) or (["initiator=*"] if credentials else [])
         arguments += [f"--access={rule}{chap_settings}" for rule in rules]
+
         source = ConfigSource.from_options(parse_array_arguments(arguments))
         array = IscsiArray(source, record=record, chap=chap)
         array.call_on_close(files.pop_all().close)  # the reload of add_volume reads the secrets again
@@ -66,7 +73,8 @@ def start_array(
 
 
 def _explain_unknown(argument: str) -> UserError:
-    if key := list_volume_settings().get(setting := argument.replace("_", "-")):
+    setting = argument.replace("_", "-")
+    if key := list_volume_settings().get(setting):
         return UserError(f"{argument} is a volume setting", fix=f'give volumes="64M,{describe_setting(setting, key)}"')
     known = getfullargspec(start_array)
     return UserError(f"unknown argument {argument!r}{suggest_name(argument, known.args + known.kwonlyargs)}")
@@ -86,11 +94,13 @@ def _writing_secrets(chap: ChapCredentials | None) -> Iterator[str]:
     if chap is None:
         yield ""
         return
+
     with TemporaryDirectory() as directory:
         settings = ""
         for kind, user, secret in (("chap", chap.user, chap.secret), ("mutual", chap.target_user, chap.target_secret)):
             if secret is not None:
-                (file := Path(directory, kind)).touch(0o600)
+                file = Path(directory, kind)
+                file.touch(0o600)
                 file.write_bytes(secret.value)
                 settings += f",{kind}-user={user},{kind}-secret-file={file}"
         yield settings
