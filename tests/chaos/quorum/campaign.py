@@ -20,7 +20,7 @@ from storage_model.errors import PairvolError
 from storage_model.options.token import ShimToken
 from storage_model.pair.protection import Protection
 from storage_model.pair.timeouts import HOST_PATH_TIMEOUT_SECONDS
-from target.emulator.faults.proxy import CutMode, Direction, LinkProxy
+from target.emulator.faults.proxy import CutMode, Direction
 from target.testing.harness.arrays import Shim
 from target.testing.harness.processes import free_port, running
 from target.testing.harness.waiting import wait_until
