@@ -161,10 +161,10 @@ def _not_saved(original: Method) -> Method:
 
 
 def _nothing_to_do_in_pair(original: Method) -> Method:
-    async def request(self: Any, request: PairRequest) -> int:
+    async def request(self: Any, request: PairRequest, precondition: Any = None) -> int:
         if request.verb is PairVerb.RESYNC and self.replica.state is PairState.PAIR:
             return int(self.replica.record.committed.epoch)
-        return int(await original(self, request))
+        return int(await original(self, request, precondition))
 
     return request
 
