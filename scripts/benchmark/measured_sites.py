@@ -113,7 +113,7 @@ class MeasuredSites(ManagedSites):
                 relay_port = await stack.enter_async_context(setup.programs.delayed(sites.paris.options.link_port))
                 sites.paris.advertise_link_port(relay_port)
 
-            yield await stack.enter_async_context(sites)
+            yield await stack.enter_async_context(running(sites))
 
     async def _init_and_join(self) -> None:
         await self.witness.until_serving()
