@@ -62,6 +62,7 @@ async def arbitrate(
     decision = await _decide(executor, nexus, lun, deadline, is_wanted)
     if decision.has_won and decision.is_arbitrated and not is_wanted():
         decision = Decision(False, decision.epoch, f"{_ABORTED_REASON}, after {decision.reason}")
+
     if decision.has_won:
         return decision  # 117
     return await withdraw_claim(executor, nexus, lun, decision)  # 116
@@ -76,6 +77,7 @@ async def withdraw_claim(executor: CommandExecutor, nexus: ITNexus, lun: int, lo
     """
     claim = encode_claim(nexus)
     command = PairControlOut(PairOut.WITHDRAW, parameter_list_length=len(claim))
+
     try:
         await send_pair_control(executor, lun, command, claim, WITHDRAW_TIMEOUT_SECONDS)
     except PairCommandFailed as refused:
@@ -83,33 +85,46 @@ async def withdraw_claim(executor: CommandExecutor, nexus: ITNexus, lun: int, lo
             return _withdraw_failed_decision(lost, refused)
     except SessionError as error:
         return _withdraw_failed_decision(lost, error)
+
     return replace(lost, is_withdrawn=True)  # a retry passes the decision of the failed attempt
 
 
 async def _decide(
     executor: CommandExecutor, nexus: ITNexus, lun: int, deadline: Deadline, is_wanted: Callable[[], bool]
 ) -> Decision:
+    """Read the pair's status and claim the quorum volume for ``nexus``. The caller withdraws a lost claim.
+
+    The host wins if the volume needs no arbitration, or if the array accepts the claim. It loses after any other
+    refusal, an abort, an error or the deadline. Numbers refer to Figure 5 of the patent.
+    """
     epoch = 0
     try:
         for attempt in range(_MAX_CLAIM_ATTEMPTS):
             status = await report_pair_status(executor, lun, _remaining_or_raise(deadline))  # 113
             epoch = status.epoch
+            is_retry = attempt > 0
+
+            # For these volumes, the local array's GOOD is already final.
             if not status.flags & StatusFlag.QUORUM:
                 return Decision(True, 0, "not a quorum volume", is_arbitrated=False)  # Figure 6
             if status.is_active_active:
                 return Decision(
                     True, 0, "the arrays replicate the RESERVE of an active/active pair", is_arbitrated=False
                 )
+
             if not is_wanted():
                 return Decision(False, epoch, _ABORTED_REASON)
             if status.role is PairRole.SMPL:
                 return Decision(False, epoch, "the quorum volume is not paired")
-            if attempt and not status.is_owned_here_by(nexus.initiator_name):
+            if is_retry and not status.is_owned_here_by(nexus.initiator_name):
                 return Decision(False, epoch, f"the pair changed during arbitration; {_describe_owner(status)}")
+
+            # The claim is conditional on the epoch just read. If that has moved, read the status once more, because
+            # this host may be the owner in the new epoch.
             try:
                 await _claim(executor, nexus, lun, status, deadline)
             except PairCommandFailed as refused:
-                if attempt or not _has_epoch_moved(refused, nexus, status):
+                if is_retry or not _has_epoch_moved(refused, nexus, status):
                     cause = refused.describe(status.sites)
                     return Decision(False, epoch, f"{cause}; {_describe_owner(status)}{_refusal_hint(refused, status)}")
             else:
@@ -120,7 +135,7 @@ async def _decide(
         return Decision(False, epoch, str(refused))
     except SessionError as error:
         return Decision(False, epoch, f"no valid response from the array: {error}")
-    raise AssertionError("every try returns")
+    raise AssertionError("the last attempt always returns")
 
 
 async def _claim(executor: CommandExecutor, nexus: ITNexus, lun: int, status: PairStatus, deadline: Deadline) -> None:

@@ -34,6 +34,7 @@ def load_chap_credentials(args: argparse.Namespace) -> ChapCredentials | None:
                 "--mutual-user requires --chap-user", fix="add --chap-user with the name of the account, such as admin"
             )
         return None
+
     try:
         return ChapCredentials(*own, *(target or (None, None)))
     except UserError as error:
@@ -46,6 +47,7 @@ def load_account(flag: str, user: str | None, file: str | None, variable: str | 
         if file is not None or variable is not None:
             raise UserError(f"{flag}-secret-{'env' if file is None else 'file'} requires {flag}-user")
         return None
+
     if (file is None) == (variable is None):
         raise UserError(f"{flag}-user requires exactly one of {flag}-secret-file and {flag}-secret-env")
     key = "file" if variable is None else "env"

@@ -84,12 +84,14 @@ def parse_unit_url(text: str, flag: str) -> UnitUrl:
             f"{flag} iscsi://…@{location}: credentials are not allowed in the URL",
             fix="use --chap-user and --chap-secret-file",
         )
+
     try:
         parts = urlsplit(text)
     except ValueError:  # unbalanced brackets
         parts = urlsplit("")
     if parts.scheme != "iscsi" or not parts.netloc:
         raise UserError(f"{flag} {text}: expected iscsi://HOST:PORT[/TARGET[/LUN]]")
+
     address = parse_address(parts.netloc, flag, ISCSI_PORT)
     target_name, _, lun = parts.path.strip("/").partition("/")
     if lun and not (lun.isascii() and lun.isdecimal()):

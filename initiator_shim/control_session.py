@@ -78,6 +78,7 @@ class ControlSession:
                 await self._ready.wait()
         except TimeoutError:
             raise SessionLost("the array is unreachable") from None
+
         assert self._session is not None
         return await self._session.execute(lun, cdb, data_out, data_in_length, deadline - loop.time())
 
@@ -91,6 +92,7 @@ class ControlSession:
             self._session.close()
 
     async def _open(self) -> None:
+        """Log in, read the LUNs and the target port, and then release the commands that wait for a session."""
         session = await RetryingSession.connect(
             self.array.host,
             self.array.port,
@@ -101,32 +103,38 @@ class ControlSession:
             keepalive=_KEEPALIVE_SECONDS,
             chap=self._chap,
         )
+
+        # A claim names the host's I_T nexus as the array sees it, which includes the target port.
         try:
             self.luns = await report_luns(session)
             port = await read_relative_target_port(session, self.luns[0]) if self.luns else None
         except BaseException:
             session.close()
             raise
+
         self.target_port = port or self.target_port
         self._session = session
         self._ready.set()
 
     async def _keep_open(self) -> None:
+        """Log in again whenever the session ends, with backoff, until cancelled."""
         failures = 0
         while True:
             if self._session is not None:
+                # Without the shield, cancelling this task would cancel the session's own future.
                 error = await asyncio.shield(self._session.ended)
                 self._session = None
                 self._ready.clear()
                 _log.warning(
                     "control session with %s at %s lost: %s; reconnecting", self.target_name, self.array, error
                 )
+
             try:
                 await self._open()
                 failures = 0
                 _log.info("control session with %s at %s open", self.target_name, self.array)
             except PairvolError as error:
-                if not failures:
+                if not failures:  # one warning per outage
                     _log.warning("control session with %s at %s: %s; retrying", self.target_name, self.array, error)
                 await asyncio.sleep(_RETRY_DELAYS_SECONDS[min(failures, len(_RETRY_DELAYS_SECONDS) - 1)])
                 failures += 1

@@ -135,14 +135,16 @@ class Device:
         unit = parse_unit_url(self.url, "device")
         if unit.target_name is None or unit.lun is None:
             raise UserError(f"device {self.url}: target and LUN are required: iscsi://HOST:PORT/TARGET/LUN")
+
         self.initiator_name = initiator_name
-        self.isid = isid or b"\x80" + secrets.token_bytes(5)
+        self.isid = isid or b"\x80" + secrets.token_bytes(5)  # RFC 7143 §11.12.5: type 10b, "random"
         self.opcodes: Any = scsi_enum_command.spc  # pyscsi sets this and the device type after its INQUIRY
         self.devicetype: int | None = None
         self._lun = unit.lun
         self._timeout = timeout
         self._clear_unit_attention = clear_unit_attention
         self._retries_unit_attention = retry_unit_attention
+
         self._connect = partial(
             IscsiSession.connect,
             *unit.address,
@@ -154,6 +156,7 @@ class Device:
             chap=None if account is None else make_credentials(account),
             encode=partial(_encode_rewritten, rewrite),
         )
+
         self._loop: LoopThread | None = None
         self.open()
 
@@ -170,6 +173,7 @@ class Device:
         """Log in, also after :meth:`close`. Has no effect if the device is open. Raises SessionError."""
         if self._loop is not None:
             return
+
         loop = LoopThread("device")
         try:
             self._session = loop.run(self._connect())
@@ -177,6 +181,7 @@ class Device:
             loop.stop()
             raise
         self._loop = loop
+
         try:
             if callable(self._clear_unit_attention):
                 self._clear_unit_attention(self)
@@ -237,10 +242,12 @@ class Device:
         """
         data_out = bytes(cmd.dataout or b"")  # dataout is None for WRITE SAME with NDOB
         outcome = self._thread.run(self._execute(bytes(cmd.cdb), data_out, len(cmd.datain), self._timeout))
+
         cmd.datain[: len(outcome.data_in)] = outcome.data_in
         cmd.sense = bytearray(outcome.sense)
         if en_raw_sense:
             cmd.raw_sense_data = bytearray(outcome.sense)
+
         if outcome.status == ScsiStatus.CHECK_CONDITION:
             raise CheckCondition(outcome.sense)
         if outcome.status == ScsiStatus.RESERVATION_CONFLICT:
@@ -305,11 +312,13 @@ def _split_account(url: str, chap: Sequence[str] | None) -> tuple[str, Sequence[
     account, at, location = url.removeprefix("iscsi://").rpartition("@")
     if not at:
         return url, chap
+
     user, percent, secret = account.partition("%")
     if not (url.startswith("iscsi://") and user and percent):
         raise UserError(f"device …@{location}: expected iscsi://USER%SECRET@HOST:PORT/TARGET/LUN")
     if chap is not None:
         raise UserError(f"device …@{location}: both the URL and chap= have an account", fix="omit one of them")
+
     return f"iscsi://{location}", (user, secret)
 
 
@@ -340,6 +349,7 @@ def _parse_cdb(cdb: str | Buffer) -> bytes:
         raise UserError(
             f"CDB {cdb!r} is invalid", fix="give bytes, or hexadecimal such as '12 00 00 00 24 00'"
         ) from None
+
     is_standard = bool(parsed) and parsed[0] >> 5 not in (3, 6, 7)  # the other groups have no fixed length
     length = cdb_length(parsed[0]) if is_standard else len(parsed)
     if not 0 < length <= len(parsed) <= _MAX_CDB_BYTES or any(parsed[length:]):

@@ -63,19 +63,24 @@ class ShimEventBus:
         )
 
     async def _publish_loop(self, client: aiomqtt.Client) -> None:
+        """Publish heartbeats and queued events on one broker connection. On cancellation, publish "offline"."""
         loop = asyncio.get_running_loop()
         next_heartbeat = loop.time()
         try:
             while True:
                 if is_cancelled():
                     raise asyncio.CancelledError
+
                 if loop.time() >= next_heartbeat:
                     self._seq += 1
                     await self._publish_presence(client, online=True)
                     next_heartbeat += self._heartbeat_seconds
+
+                # Dequeue only after the broker's acknowledgement, so that an event survives a reconnect.
                 while self._events:
                     await client.publish(f"{self._topic}/event", json.dumps(self._events[0]), qos=1)
                     self._events.popleft()
+
                 self._wakeup.clear()
                 try:
                     async with asyncio.timeout_at(next_heartbeat):

@@ -87,6 +87,7 @@ class ShimPortal:
         self._on_decision = on_decision
         self._advertise = advertise
         self._served_host = served_host
+
         self.receive_buffer = memoryview(bytearray(RECEIVE_BUFFER_BYTES))  # shared by all connections
         self._splice_pipe: SplicePipe | None = None
         self._server: asyncio.Server | None = None
@@ -94,10 +95,12 @@ class ShimPortal:
         self._limits: ConnectionLimits[RelayedConnection] = ConnectionLimits(
             CONNECTION_LIMITS, lambda connection: not connection.relay.initiator_name, RelayedConnection.evict
         )
+
         self._unauthenticated_log = RateLimitedLog(_log, *PRE_LOGIN_LOG_BURSTS)
         self._session_log = RateLimitedLog(_log, *SESSION_LOG_BURSTS)
         self._conflict_log = RateLimitedLog(_log, *PRE_LOGIN_LOG_BURSTS)
         self._last_refusals: dict[_HostKey, Decision] = {}
+
         self._tasks: set[asyncio.Task[None]] = set()
         self._claim_locks: dict[_HostKey, _ClaimLock] = {}
         self._withdrawals: set[_ClaimKey] = set()
@@ -119,12 +122,14 @@ class ShimPortal:
         self._withdrawals.clear()
         for connection in list(self._connections):
             connection.close("shutting down")
+
         if self._tasks:
             _, late = await asyncio.wait(self._tasks, timeout=_STOP_TIMEOUT_SECONDS)
             for task in late:
                 task.cancel()
             if late:
                 await asyncio.wait(late)
+
         if self._splice_pipe is not None:
             self._splice_pipe.close()
 
@@ -195,11 +200,14 @@ class ShimPortal:
         """
         if len(self._controls) >= MAX_TARGETS:
             return
+
         control = self._new_control(target_name)
         try:
             await control.start(must_connect=True)
         except PairvolError:
             return
+
+        # A concurrent login may have opened a session with the same target during the await.
         if target_name in self._controls:
             await control.stop()
         else:
@@ -215,6 +223,7 @@ class ShimPortal:
         except PairvolError as error:
             _log.warning("login redirect from the array ignored: %s", error)
             return
+
         if len(self._redirects) >= MAX_REDIRECTS:
             self._redirects.pop(next(iter(self._redirects)))
         self._redirects[event.initiator_name] = address
@@ -234,17 +243,23 @@ class ShimPortal:
             )
             connection.close("a RESERVE could not be arbitrated")  # the array drops the nexus and its reservation
             return
+
         nexus = replace(event.nexus, target_port=control.target_port)
         key = (target_name, nexus, event.lun)
         async with self._lock_claim(key):
             self._withdrawals.discard(key)  # this arbitration replaces any pending WITHDRAW retry
             decision = await arbitrate(control, nexus, event.lun, deadline, lambda: relay.is_reserve_pending(event.itt))
+            # No await may come before the response, or the host could abort a RESERVE that has already won.
             connection.on_decision(event.itt, decision)
             if not decision.is_withdrawn:
+                # A new login aborts the unanswered commands, so that they cannot take effect after a later claim.
                 control.reset()
+
         self._log_decision(key, decision)
         if self._on_decision is not None and decision.is_arbitrated:
             self._on_decision(decision, nexus, event.lun)
+
+        # The array may still hold the reservation for the loser, and so block the other hosts.
         if not decision.is_withdrawn and len(self._withdrawals) < _MAX_PENDING_WITHDRAWALS:
             self._withdrawals.add(key)
             self._spawn(self._retry_withdraw(control, key, decision))
@@ -258,6 +273,7 @@ class ShimPortal:
             if len(self._last_refusals) >= _MAX_REMEMBERED_REFUSALS:
                 self._last_refusals.pop(next(iter(self._last_refusals)))
             self._last_refusals[key] = decision
+
         text = describe_decision(decision, nexus, lun)
         if is_repeated or decision.is_renewal or not decision.is_arbitrated:
             _log.debug("%s", text)
@@ -275,8 +291,9 @@ class ShimPortal:
         _, nexus, lun = key
         while key in self._withdrawals:
             async with self._lock_claim(key):
-                if key not in self._withdrawals:
+                if key not in self._withdrawals:  # cancelled during the wait for the lock
                     return
+
                 decision = await withdraw_claim(control, nexus, lun, lost)
                 if decision.is_withdrawn:
                     self._withdrawals.discard(key)
@@ -284,14 +301,18 @@ class ShimPortal:
                         "RESERVE of LUN %d by %s: local reservation released on retry", lun, nexus.initiator_port_name
                     )
                     return
+
+                # A new login aborts the unanswered WITHDRAW, so that it cannot undo a later claim.
                 control.reset()
             await asyncio.sleep(_WITHDRAW_RETRY_SECONDS)
 
     @asynccontextmanager
     async def _lock_claim(self, claimed: _ClaimKey) -> AsyncIterator[None]:
+        """Hold the lock of the claim's host and LUN. The lock exists only while a task holds it or waits for it."""
         target_name, nexus, lun = claimed
         key = target_name, nexus.initiator_name, lun
         claim = self._claim_locks.setdefault(key, _ClaimLock())
+
         claim.users += 1
         try:
             async with claim.lock:

@@ -143,8 +143,10 @@ class PersistentReserveIn(_Command):
         """Decode READ KEYS or READ RESERVATION data. Other service actions return their raw bytes under ``data``."""
         if service_action == PERSISTENT_RESERVE_IN.serviceaction.REPORT_CAPABILITIES:
             return {"data": bytes(data[: scsi_ba_to_int(data[:2])])}
+
         result: dict[str, Any] = {"pr_generation": scsi_ba_to_int(data[:4])}
         body = bytes(data[8 : 8 + scsi_ba_to_int(data[4:8])])
+
         if service_action == PERSISTENT_RESERVE_IN.serviceaction.READ_KEYS:
             result["reservation_keys"] = [scsi_ba_to_int(body[at : at + 8]) for at in range(0, len(body) - 7, 8)]
         elif service_action == PERSISTENT_RESERVE_IN.serviceaction.READ_RESERVATION:
@@ -184,6 +186,7 @@ class PersistentReserveOut(_Command):
     ) -> None:
         parameter_list = bytearray(reservation_key.to_bytes(8) + service_action_reservation_key.to_bytes(8) + bytes(8))
         parameter_list[20] = all_tg_pt << 2 | aptpl
+
         cdb = self.build_cdb(
             opcode=opcode.value,
             service_action=service_action,

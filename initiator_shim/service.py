@@ -51,7 +51,9 @@ async def serve_shim(config: ShimConfig) -> AsyncIterator[tuple[str, ...]]:
     portal = ShimPortal(
         config.array, config.deadline, controls, new_control, on_decision, config.advertise, served_host
     )
+
     async with AsyncExitStack() as cleanup:
+        # Cleanup runs in reverse: the portal stops first, because it needs these sessions to withdraw claims.
         cleanup.push_async_callback(_stop_all, controls)
         try:
             for target_name in await _list_targets(config):
@@ -62,8 +64,10 @@ async def serve_shim(config: ShimConfig) -> AsyncIterator[tuple[str, ...]]:
             await _check_volumes(config, controls.values())
         except SessionError as error:
             raise _explain_failure(config, error) from None
+
         if bus is not None:
             cleanup.push_async_callback(_cancel_and_wait, asyncio.create_task(bus.run()))
+
         units = ((target_name, lun) for target_name, control in controls.items() for lun in control.luns)
         yield tuple(f"iscsi://{address}/{target_name}/{lun}" for target_name, lun in units)
 
@@ -75,6 +79,7 @@ async def run(config: ShimConfig) -> None:
     loop = asyncio.get_running_loop()
     for signal_number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(signal_number, stop.set)
+
     async with serve_shim(config) as urls:
         print_checked(*urls, "ready")
         sd_notify("READY=1")
@@ -104,6 +109,7 @@ async def _check_volumes(config: ShimConfig, controls: Collection[ControlSession
             if config.token is not None:
                 await _check_token(config, config.token, control, lun)
             return
+
     if config.token is not None:
         raise UserError(
             f"host {config.token.host} has no quorum disk, so it needs no shim",
@@ -114,6 +120,7 @@ async def _check_volumes(config: ShimConfig, controls: Collection[ControlSession
             f"--array {config.array}: the array grants {config.initiator_name} no volume",
             fix=f"add the quorum disk to its access rule, or {_HOST_ADD_ADVICE}",
         )
+
     _log.warning(
         "array %s: no quorum disk is visible, so no RESERVE is arbitrated; set quorum = true on a paired"
         " volume, and add it to the shim's access rule",
@@ -175,9 +182,11 @@ def _explain_failure(config: ShimConfig, error: SessionError) -> UserError:
         if isinstance(error, LoginRefused):
             fix = f"on sites from pairvol init, {_HOST_ADD_ADVICE}"
         return UserError(f"--array {config.array}: {error}", fix=fix)
+
     is_other_target = isinstance(error, LoginRefused) and error.status == LoginStatus.NOT_FOUND
     if is_other_target and config.array != token.array:
         return _explain_other_array(config, token)
+
     renewal = f"pairvol host add {token.host} at an array prints the current token"
     if isinstance(error, LoginRefused):
         return UserError(f"the array at {config.array} refused the token: {error.reason}", fix=renewal)

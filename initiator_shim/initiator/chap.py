@@ -69,9 +69,11 @@ class InitiatorChap:
         raise _protocol_error("the target's CHAP keys are missing or out of sequence")
 
     def _respond(self, pairs: Mapping[str, str]) -> dict[str, str]:
+        """Return the response to the target's challenge and, for mutual CHAP, a challenge to the target."""
         own = self._credentials
         if pairs["CHAP_A"] not in _OFFERED_ALGORITHMS.split(","):
             raise _protocol_error("the target chose a CHAP algorithm that was not offered")
+
         algorithm = self._algorithm = ChapAlgorithm(int(pairs["CHAP_A"]))
         challenge = _parse_binary(pairs["CHAP_C"])
         response = chap_response(algorithm, _parse_identifier(pairs["CHAP_I"]), own.secret, challenge)
@@ -80,6 +82,7 @@ class InitiatorChap:
         if own.target_secret is None:
             self.is_done = True
             return answer
+
         assert self._random_bytes is not None, "mutual CHAP requires a random source"
         self._identifier = self._random_bytes(1)[0]
         self._challenge = self._random_bytes(challenge_length(algorithm))

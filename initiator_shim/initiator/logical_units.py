@@ -33,9 +33,12 @@ async def read_relative_target_port(executor: CommandExecutor, lun: int, timeout
     """
     cdb = bytes((OperationCode.INQUIRY, 1, _DEVICE_IDENTIFICATION)) + _VPD_BYTES.to_bytes(2) + bytes(1)
     outcome = await execute_with_ua_retry(executor, lun, cdb, b"", _VPD_BYTES, timeout)
+
     page = outcome.data_in
     if outcome.status != ScsiStatus.GOOD or len(page) < 4 or page[1] != _DEVICE_IDENTIFICATION:
         return None
+
+    # Each descriptor has a 4-byte header, whose last byte is the length of the designator.
     descriptors = page[4 : 4 + int.from_bytes(page[2:4])]
     while len(descriptors) >= 4:
         designator = descriptors[4 : 4 + descriptors[3]]

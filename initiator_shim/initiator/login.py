@@ -117,9 +117,11 @@ class InitiatorLogin:
         return self._build_request(pairs)
 
     def receive(self, response: LoginResponsePdu) -> LoginRequestPdu | None:
+        """Process a Login Response. Return the next request, or None if the login is complete."""
         self._exchanges += 1
         if self._exchanges > _MAX_EXCHANGES:
             raise _protocol_error(f"login not complete after {_MAX_EXCHANGES} exchanges")
+
         self._check_status(response)
         self.exp_stat_sn = (response.stat_sn + 1) % (1 << 32)
         self._text += bytes(response.data)
@@ -127,20 +129,26 @@ class InitiatorLogin:
             raise _protocol_error(f"login text exceeds {_MAX_TEXT_BYTES} bytes")
         if response.cont:  # §6.2: an empty request asks for the rest
             return self._build_request({}, transit=False)
+
         received = parse_text(self._text)
         self._text.clear()
         chap_keys = {key: received.pop(key) for key in CHAP_KEYS if key in received}
         answers = self._process_keys(received) | self._authenticate(chap_keys)
         if not response.transit:
+            # An offer of CHAP algorithms cannot end the stage, because the target's challenge must follow.
             return self._build_request(answers, transit="CHAP_A" not in answers)
+
+        # The target ends the current stage (CSG), and names the next one (NSG).
         self._check_authenticated()
         if response.csg != self._stage:
             raise _protocol_error(f"Login Response for stage {response.csg}, expected stage {self._stage}")
+
         if response.nsg == Stage.FULL_FEATURE_PHASE:
             self.result.tsih = response.tsih
             return None
         if response.nsg != Stage.LOGIN_OPERATIONAL_NEGOTIATION or self._stage != Stage.SECURITY_NEGOTIATION:
             raise _protocol_error(f"invalid transition from login stage {self._stage} to {response.nsg}")
+
         self._stage = Stage.LOGIN_OPERATIONAL_NEGOTIATION
         self._offered |= self._operational_offer()
         return self._build_request(answers | self._operational_offer())
@@ -173,6 +181,7 @@ class InitiatorLogin:
             raise TargetNotTrusted("the target skipped CHAP authentication")
 
     def _operational_offer(self) -> dict[str, str]:
+        """Return the operational keys to offer. A discovery session omits those that concern SCSI data."""
         own = self.parameters
         offer = {
             "HeaderDigest": own.header_digest,
@@ -184,6 +193,7 @@ class InitiatorLogin:
         }
         if own.target_name is None:
             return offer
+
         return offer | {
             "InitialR2T": YES if own.initial_r2t else NO,
             "ImmediateData": YES if own.immediate_data else NO,
@@ -238,6 +248,7 @@ class InitiatorLogin:
         return outcome
 
     def _apply(self, key: str, value: str) -> None:
+        """Record the final value of a login key in ``result``. AuthMethod=CHAP starts the CHAP exchange."""
         result = self.result
         result.values[key] = value
         match key:

@@ -58,8 +58,10 @@ class PduSender:
                     RejectReason.PROTOCOL_ERROR,
                 )
             self.exp_stat_sn = serial_add(stat_sn, 1)
-        impossible = serial_lt(max_cmd_sn, serial_add(exp_cmd_sn, -1))
-        if not impossible and serial_lt(self._max_cmd_sn, max_cmd_sn):
+
+        # The RFC requires ignoring a window of negative size, and one that would shrink.
+        is_valid_window = not serial_lt(max_cmd_sn, serial_add(exp_cmd_sn, -1))
+        if is_valid_window and serial_lt(self._max_cmd_sn, max_cmd_sn):
             self._max_cmd_sn = max_cmd_sn
 
     def take_buffers(self) -> list[Buffer]:
@@ -78,9 +80,11 @@ class PduSender:
         immediate = min(unsolicited, negotiated.target_max_recv_data_segment_length) if negotiated.immediate_data else 0
         if negotiated.initial_r2t:
             unsolicited = immediate
+
         task.cmd_sn = self._cmd_sn
         self.send(task.command_pdu(self._cmd_sn, self.exp_stat_sn, immediate, final=unsolicited == immediate))
         self._cmd_sn = serial_add(self._cmd_sn, 1)
+
         if unsolicited > immediate:
             self.send_data_out(task, RESERVED_TAG, NO_LUN, immediate, unsolicited)  # LUN is reserved (§11.7.4)
 

@@ -110,18 +110,21 @@ class InitiatorSession:
         self.negotiated = self._login.result
         self._reader = PduReader(PduStream(parameters.max_recv_data_segment_length), lambda: self._login is not None)
         self._sender = PduSender(self.negotiated, parameters.encode)
+
         self._events: list[Event] = []
         self._next_itt = 1
         self._queued: deque[InitiatorTask] = deque()
         self._tasks: dict[int, InitiatorTask] = {}
         self._requests: dict[int, _Request] = {}
         self._abandoned: set[int] = set()  # tasks that timed out and whose ABORT TASK is not answered yet
+
         self._keepalive = keepalive
         self._keepalive_deadline = math.inf  # when to ping an idle target, or to declare it lost
         self._is_ping_outstanding = False
         self._logout_deadline: float | None = None  # set when the target requests a logout
         self._logout_itt: int | None = None  # ITT of the Logout Request sent in response
         self._end_reason: str | None = None
+
         self._sender.send(self._login.first_request())
 
     @property
@@ -142,6 +145,7 @@ class InitiatorSession:
         if len(self._queued) >= MAX_QUEUED_COMMANDS:
             raise LocalProtocolError("too many commands are queued for the target")
         self._check_open()
+
         task = InitiatorTask(self._allocate_itt(), lun_to_bytes(lun), bytes(cdb), data_out, data_in_length, deadline)
         self._queued.append(task)
         self._send_queued()
@@ -183,10 +187,13 @@ class InitiatorSession:
         queued = next((task for task in self._queued if task.itt == itt), None)
         if queued is not None:
             self._queued.remove(queued)
+
         task = self._tasks.pop(itt, None)
         self._requests.pop(itt, None)
         if task is None or self.has_ended:
             return
+
+        # The target may send PDUs for the task until it has processed the abort, so the tag stays reserved.
         abort = self._open_request(now + _ABORT_TIMEOUT_SECONDS)
         abort.aborted_itt = itt
         self._abandoned.add(itt)
@@ -196,9 +203,11 @@ class InitiatorSession:
 
     def receive_data(self, data: Buffer, now: float) -> list[Event]:
         """Process received bytes and return the events. A protocol error produces an Ended event, not an exception."""
+        # Any data shows that the target is alive, so it counts as the reply to a keepalive ping.
         self._is_ping_outstanding = False
         if self._keepalive is not None:
             self._keepalive_deadline = now + self._keepalive
+
         try:
             for raw in self._reader.receive_data(data):
                 if self.has_ended:
@@ -208,6 +217,7 @@ class InitiatorSession:
             self._end(SessionLost(f"protocol error from the target: {error}"))
         except SessionError as error:
             self._end(error)
+
         return self._take_events()
 
     def data_to_send(self) -> list[Buffer]:
@@ -225,21 +235,29 @@ class InitiatorSession:
         return None if soonest == math.inf else soonest
 
     def handle_deadline(self, now: float) -> list[Event]:
+        """Time out the login, commands and requests that are overdue, ping an idle target, and return the events."""
         if self.has_ended:
             return self._take_events()
+
         if self._login is not None:
             if now >= self._login_deadline:
                 self._end(SessionLost("login timed out"))
             return self._take_events()
-        for itt in [task.itt for task in (*self._tasks.values(), *self._queued) if now >= task.deadline]:
+
+        overdue_tags = [task.itt for task in (*self._tasks.values(), *self._queued) if now >= task.deadline]
+        for itt in overdue_tags:
             self.abandon(itt, now)
             self._events.append(Failed(itt, CommandTimeout("the command timed out")))
-        for request in [request for request in self._requests.values() if now >= request.deadline]:
+
+        overdue_requests = [request for request in self._requests.values() if now >= request.deadline]
+        for request in overdue_requests:
             del self._requests[request.itt]
             if request.aborted_itt is not None:
+                # The command may still be running, and only the end of the session can stop it now.
                 self._end(SessionLost("ABORT TASK timed out"))
                 return self._take_events()
             self._events.append(Failed(request.itt, CommandTimeout("the request timed out")))
+
         if now >= self._keepalive_deadline:
             self._keep_alive(now)
         return self._take_events()
@@ -263,6 +281,10 @@ class InitiatorSession:
     # Received PDUs
 
     def _receive(self, pdu: Pdu, now: float) -> None:
+        """Update the sequence numbers from a PDU of the target, and pass the PDU to its handler.
+
+        Raises RemoteProtocolError or SessionError if the session must end.
+        """
         if self._login is not None:
             if not isinstance(pdu, LoginResponsePdu):
                 raise RemoteProtocolError(
@@ -270,6 +292,7 @@ class InitiatorSession:
                 )
             self._receive_login(self._login, pdu)
             return
+
         match pdu:
             case DataInPdu():
                 self._receive_data_in(pdu)
@@ -280,9 +303,9 @@ class InitiatorSession:
                 self._sender.update_sequence(None, pdu.exp_cmd_sn, pdu.max_cmd_sn)
                 self._receive_r2t(pdu)
             case NopInPdu():
-                self._sender.update_sequence(
-                    pdu.stat_sn if pdu.itt != RESERVED_TAG else None, pdu.exp_cmd_sn, pdu.max_cmd_sn
-                )
+                # Only the reply to a ping advances StatSN (RFC 7143 §11.19.2).
+                stat_sn = pdu.stat_sn if pdu.itt != RESERVED_TAG else None
+                self._sender.update_sequence(stat_sn, pdu.exp_cmd_sn, pdu.max_cmd_sn)
                 self._receive_nop_in(pdu)
             case LogoutResponsePdu() if pdu.itt == self._logout_itt:
                 raise SessionLost("logged out at the target's request")
@@ -300,6 +323,8 @@ class InitiatorSession:
                 self._receive_reject(pdu)
             case _:
                 raise RemoteProtocolError(f"a target may not send opcode {pdu.opcode:02X}h", _MALFORMED)
+
+        # The PDU may have opened the CmdSN window, or completed the last command.
         self._send_queued()
         self._logout_when_idle()
 
@@ -309,10 +334,12 @@ class InitiatorSession:
         if request is not None:
             self._sender.send(request)
             return
+
         self._login = None
         self._sender.begin_full_feature_phase(pdu.max_cmd_sn)
         self._reader.stream.header_digest = self.negotiated.header_digest
         self._reader.stream.data_digest = self.negotiated.data_digest
+
         self._events.append(LoggedIn(self.negotiated))
         self._send_queued()
 
@@ -322,6 +349,7 @@ class InitiatorSession:
         if task is None:
             self._check_abandoned(pdu.itt)
             return
+
         task.append_data_in(pdu)
         if pdu.status_present:
             del self._tasks[pdu.itt]
@@ -337,6 +365,7 @@ class InitiatorSession:
             error = CommandRejected(f"the target failed to execute the command (response {pdu.response:02X}h)")
             self._events.append(Failed(pdu.itt, error))
             return
+
         sense = sense_from_segment(pdu.data)
         outcome = task.outcome(pdu.status, sense, pdu.overflow, pdu.underflow, pdu.residual_count)
         self._events.append(Completed(pdu.itt, outcome))
@@ -361,6 +390,7 @@ class InitiatorSession:
         request = self._requests.get(pdu.itt)
         if request is None:
             return  # the request timed out or was cancelled
+
         request.text += pdu.data
         if len(request.text) > MAX_TEXT_BYTES:
             raise RemoteProtocolError(f"Text Response exceeds {MAX_TEXT_BYTES} bytes", _MALFORMED)
@@ -386,6 +416,7 @@ class InitiatorSession:
             self._sender.send_logout(request.itt)
 
     def _receive_reject(self, pdu: RejectPdu) -> None:
+        # The data of a Reject is the header of the rejected PDU.
         itt = int.from_bytes(bytes(pdu.data[16:20]))
         if self._tasks.pop(itt, None) is None and self._requests.pop(itt, None) is None:
             raise SessionLost(f"the target rejected a PDU (reason {pdu.reason:02X}h)")
@@ -440,6 +471,7 @@ class InitiatorSession:
         self._end_reason = str(error)
         for itt in [*self._tasks, *(task.itt for task in self._queued), *self._requests]:
             self._events.append(Failed(itt, error))
+
         self._tasks.clear()
         self._queued.clear()
         self._requests.clear()

@@ -38,9 +38,11 @@ class SgDevice:
         data = ctypes.create_string_buffer(data_in_length)
         sense = ctypes.create_string_buffer(_SENSE_BYTES)
         command = ctypes.create_string_buffer(cdb)
+
         lengths = (len(cdb), _SENSE_BYTES, 0, data_in_length)
         addresses = map(ctypes.addressof, (data, command, sense))
         request = _REQUEST.pack(ord("S"), _FROM_DEVICE, *lengths, *addresses, int(timeout * 1000), 0, 0, 0)
+
         header = fcntl.ioctl(self._descriptor, _SG_IO, request + bytes(_RESULT.size))
         status, sense_length, host_status, residual = _RESULT.unpack_from(header, _REQUEST.size)
         if host_status and not status:

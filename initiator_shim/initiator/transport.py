@@ -72,6 +72,7 @@ class IscsiSession:
         """
         if target_name is None:
             target_name = await _discover_single_target(host, port, initiator_name, timeout, chap)
+
         digest = "CRC32C" if digests else "None,CRC32C"
         parameters = LoginParameters(
             initiator_name, isid, target_name, header_digest=digest, data_digest=digest, chap=chap, encode=encode
@@ -102,10 +103,13 @@ class IscsiSession:
         return Address(*own[:2]), Address(*peer[:2])
 
     async def _log_in(self, host: str, port: int, deadline: float) -> None:
-        address = host if host.startswith("/") else f"{host}:{port}"
+        """Connect to a TCP portal or a Unix socket, and wait for the login. Any failure closes the session."""
+        is_unix_socket = host.startswith("/")
+        address = host if is_unix_socket else f"{host}:{port}"
+
         try:
             async with asyncio.timeout_at(deadline):
-                if host.startswith("/"):
+                if is_unix_socket:
                     with short_socket_path(host) as alias:
                         await self._loop.create_unix_connection(lambda: _SessionProtocol(self), alias)
                 else:
@@ -176,6 +180,7 @@ class IscsiSession:
         future: asyncio.Future[Any] = self._loop.create_future()
         self._pending[itt] = future
         self._flush()
+
         try:
             return await future
         except asyncio.CancelledError:
@@ -202,6 +207,10 @@ class IscsiSession:
         self._dispatch(self._machine.handle_deadline(self._loop.time()))
 
     def _dispatch(self, events: list[Event]) -> None:
+        """Complete the futures that wait for ``events``, and send the state machine's output.
+
+        A future is missing or already done if its caller was cancelled.
+        """
         for event in events:
             match event:
                 case LoggedIn(negotiated):
@@ -217,6 +226,7 @@ class IscsiSession:
                         future.set_exception(error)
                 case Ended(error):
                     self._end(error)
+
         self._flush()
 
     def _end(self, error: SessionError) -> None:
@@ -233,6 +243,7 @@ class IscsiSession:
         outgoing = self._machine.data_to_send()
         if outgoing and self._transport is not None and not self._transport.is_closing():
             self._transport.writelines(outgoing)
+
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -294,6 +305,8 @@ async def discover(
         pairs = await session.text({"SendTargets": "All"}, timeout)
     finally:
         await session.logout()
+
+    # Each TargetName is followed by the addresses of that target.
     targets: list[tuple[str, list[str]]] = []
     for key, value in pairs:
         if key == "TargetName":

@@ -109,9 +109,10 @@ class _Side(asyncio.BufferedProtocol):
         assert transport is not None
         if not outgoing or transport.is_closing():
             return
+
         data = outgoing[0] if len(outgoing) == 1 else b"".join(outgoing)
         sent = 0
-        if not transport.get_write_buffer_size():
+        if not transport.get_write_buffer_size():  # a direct write must not overtake buffered data
             with suppress(OSError):  # full or disconnected: transport.write below handles both
                 sent = os.write(self.descriptor, data)
         if sent < len(data):
@@ -167,20 +168,30 @@ class RelayedConnection:
     def on_side_connected(self, side: _Side) -> None:
         assert side.transport is not None
         if side is self.host_side:
-            address = self._advertise or Address(*side.transport.get_extra_info("sockname")[:2])
-            if peer := side.transport.get_extra_info("peername"):  # None if the host has already disconnected
-                self.host = peer[0]
-                self._host_address = str(Address(*peer[:2]))
-            declared_name = name_shim(self._served_host) if self._served_host else SHARED_SHIM
-            self.relay = Relay(str(address), declared_name=declared_name)
-            self._login_timer = self._loop.call_later(_LOGIN_TIMEOUT_SECONDS, self._on_login_timeout)
-            self._owner.admit(self)
-            return
+            self._on_host_connected(side.transport)
+        else:
+            self._on_array_connected(side.transport)
+
+    def _on_host_connected(self, transport: asyncio.Transport) -> None:
+        """Create the relay, and wait for the host's login."""
+        address = self._advertise or Address(*transport.get_extra_info("sockname")[:2])
+        if peer := transport.get_extra_info("peername"):  # None if the host has already disconnected
+            self.host = peer[0]
+            self._host_address = str(Address(*peer[:2]))
+
+        declared_name = name_shim(self._served_host) if self._served_host else SHARED_SHIM
+        self.relay = Relay(str(address), declared_name=declared_name)
+        self._login_timer = self._loop.call_later(_LOGIN_TIMEOUT_SECONDS, self._on_login_timeout)
+        self._owner.admit(self)
+
+    def _on_array_connected(self, transport: asyncio.Transport) -> None:
+        """Forward the queued Login Request, and resume reading from the host."""
         if self.relay.is_closed:  # the host disconnected during the connect
-            side.transport.abort()
+            transport.abort()
             return
+
         self._is_connecting = False
-        self.relay.set_array_address(str(Address(*side.transport.get_extra_info("peername")[:2])))
+        self.relay.set_array_address(str(Address(*transport.get_extra_info("peername")[:2])))
         self._flush()
         self.update_flow_control()
 
@@ -196,9 +207,11 @@ class RelayedConnection:
                 await self._loop.create_connection(lambda: self._array_side, address.host, address.port)
 
     def on_data(self, side: _Side, data: Buffer) -> None:
+        """Pass the bytes received from ``side`` through the relay, and forward its output."""
         relay = self.relay
         if relay.is_closed:
             return
+
         try:
             if side is self.host_side:
                 events = relay.receive_from_host(data)
@@ -207,6 +220,8 @@ class RelayedConnection:
         except RemoteProtocolError as error:
             self._on_protocol_error(side.name, error)
             return
+
+        # Ordinary I/O needs only one write. A login or a held RESERVE can also change the flow control.
         if events or self._login_timer is not None or relay.is_holding:
             self._process_events(events)
         elif side is self.host_side:
@@ -224,13 +239,15 @@ class RelayedConnection:
         relay = self.relay
         transport = other.transport
         passthrough = relay.passthrough_bytes(from_host=from_host)
+
         while passthrough >= _MIN_SPLICE_BYTES and transport is not None and not transport.is_closing():
-            if transport.get_write_buffer_size():
+            if transport.get_write_buffer_size():  # spliced bytes must not overtake buffered ones
                 break
             try:
                 pipe = self._owner.splice_pipe
             except OSError:  # out of file descriptors: fall back to read and write
                 break
+
             moved = pipe.splice(side.descriptor, other.descriptor, passthrough, transport.write)
             if not moved:
                 break
@@ -273,6 +290,7 @@ class RelayedConnection:
         if self.relay.is_logged_out:
             self._close("logged out")
             return
+
         if self.relay.login_status >> 8 == LoginStatus.TARGET_MOVED_TEMPORARILY >> 8:
             reason = "login redirected to another address"
         elif self.relay.login_status:
@@ -303,8 +321,10 @@ class RelayedConnection:
         """Close both connections and log the message. The array then drops the I_T nexus and its RESERVE."""
         if self.relay.is_closed:
             return
+
         if self._owner.may_log(self):
             _log.info("%s: %s", self._host_label, message)
+
         self.relay.connection_lost()
         if self._login_timer is not None:
             self._login_timer.cancel()
@@ -331,6 +351,7 @@ class RelayedConnection:
             self.host_side.write(self.relay.data_to_host())
             self.close(f"login refused with status {LoginStatus.OUT_OF_RESOURCES:04X}h: {refusal}")
             return False
+
         timer.cancel()
         self._login_timer = None
         if self._owner.may_log(self):

@@ -94,17 +94,20 @@ class PduScanner:
         appended to ``passed`` in order, as slices of ``data``. The scanner keeps no reference to ``data``. Raises
         RemoteProtocolError (reason: a RejectReason) if a data segment is too long or an intercepted header is damaged.
         """
+        # A header that was split between two reads is completed, and scanned on its own.
         if self._partial_header:
             wanted = BHS_LENGTH - len(self._partial_header)
             self._partial_header += data[position : position + wanted]
             position = min(position + wanted, len(data))
             if len(self._partial_header) < BHS_LENGTH:
                 return position, None
+
             head = memoryview(self._partial_header)
             self._partial_header = b""
             _, pdu = self._scan(head, 0, passed)
             if pdu is not None:
                 return position, pdu
+
         return self._scan(data, position, passed)
 
     @property
@@ -117,10 +120,14 @@ class PduScanner:
         self._bytes_to_skip -= count
 
     def _scan(self, data: memoryview, position: int, passed: list[Buffer]) -> tuple[int, RawPdu | None]:
-        """Run the scan loop. It is the hot path (0.4 µs per PDU), so attributes are cached in local variables."""
+        """Step from header to header until a PDU must be intercepted. Arguments and result are those of ``advance``.
+
+        This is the hot path (0.4 µs per PDU), so attributes are cached in local variables.
+        """
         if self._bytes_to_capture:
             return self._capture(data, position)
-        start = position
+
+        start = position  # of the bytes that are not in `passed` yet
         end = len(data)
         rules = self._rules
         tags = self._tags
@@ -129,32 +136,39 @@ class PduScanner:
         longest = self._max_data_segment_length
         header_length = self._header_length
         data_digest = self._data_digest
+
         position += self._bytes_to_skip
         last = end - BHS_LENGTH  # the last offset at which a complete header fits
         while position <= last:
-            first, lengths, itt, operation = peek(data, position)
-            rule = rules[first]
+            opcode_byte, lengths, itt, operation = peek(data, position)
+            rule = rules[opcode_byte]
             if rule and (rule == _ALWAYS or itt in tags or (rule == _COMMAND and operation in operations)):
                 if position > start:
                     passed.append(data[start:position])
                 self._bytes_to_skip = 0
                 self._begin_capture(lengths)
                 return self._capture(data, position)
+
             if lengths > longest:  # too long, or has an AHS (its length is the top byte)
+                # Pass on the preceding PDUs first, because _pdu_length raises if this one is too long.
                 if position > start:
                     passed.append(data[start:position])
                     start = position
                 position += self._pdu_length(lengths)
             elif lengths:
-                position += header_length + (lengths + 3 & ~3) + data_digest
+                position += header_length + (lengths + 3 & ~3) + data_digest  # data is padded to 4 bytes
             else:
                 position += header_length
+
+        # If the data ends inside a header, keep that part back. Otherwise the next read starts with the rest of the
+        # last PDU, if any.
         if position < end:
             self._bytes_to_skip = 0
             self._partial_header = bytes(data[position:])
             end = position
         else:
             self._bytes_to_skip = position - end
+
         if end > start:
             passed.append(data[start:end])
         return len(data), None

@@ -34,6 +34,9 @@ _PROTOCOL_ERROR = RejectReason.PROTOCOL_ERROR
 _GOOD = 0x00
 _RESERVATION_CONFLICT = 0x18
 _RESERVE_OPCODES = frozenset((OperationCode.RESERVE_6, OperationCode.RESERVE_10))
+# Flags in byte 1 of a header
+_FINAL_BIT = 0x80
+_STATUS_BIT = 0x01  # Data-In
 _LOGOUT_SUCCESS = 0  # RFC 7143 §11.15.1
 _ABORT_TASK = 1  # RFC 7143 §11.5.1
 _LU_SCOPE_TMFS = (2, 4, 5)  # ABORT TASK SET, CLEAR TASK SET, LOGICAL UNIT RESET
@@ -110,16 +113,19 @@ class Relay:
         """The status of the array's latest Login Response."""
         self._has_login_started = False
         self._login_response_bhs = b""  # the header of the final Login Response
+
         self._host_scanner = PduScanner(_LOGIN_SEGMENT_LENGTH)
         self._array_scanner = PduScanner(_LOGIN_SEGMENT_LENGTH)
         self._host_text = TextStream(self._login.rewrite_from_host)
         self._array_text = TextStream(self._login.rewrite_from_array)
         self._to_host: list[Buffer] = []
         self._to_array: list[Buffer] = []
+
         self._reserves: dict[int, _PendingReserve] = {}  # sent to the array, not answered yet
         self._held_reserve: _PendingReserve | None = None
         self._held_response: RawPdu | None = None
         self._backlog = bytearray()  # unparsed array data queued behind the held response
+
         self._logout_itt: int | None = None
         self.is_logged_out = False
         """True once the array has confirmed the host's logout, after which a disconnect is expected."""
@@ -216,14 +222,17 @@ class Relay:
         return events
 
     def _relay_to_array(self, raw: RawPdu, events: list[Event]) -> None:
+        """Forward an intercepted PDU of the host. Track RESERVE commands and their aborts, and rewrite text keys."""
         self._check_digest(raw)
+
         match raw.opcode:
             case Opcode.SCSI_COMMAND:
                 self._track_command(raw)
             case Opcode.LOGIN_REQUEST if self.in_login:
                 raw = self._relay_login_request(raw, events)
             case Opcode.TEXT_REQUEST:
-                if int.from_bytes(raw.bhs[20:24]) == RESERVED_TAG:
+                target_transfer_tag = int.from_bytes(raw.bhs[20:24])
+                if target_transfer_tag == RESERVED_TAG:
                     self._begin_negotiation()
                 raw = self._rewrite_text(raw, self._host_text, self._login.array_segment_limit)
             case Opcode.TASK_MANAGEMENT_REQUEST:
@@ -231,6 +240,7 @@ class Relay:
             case Opcode.LOGOUT_REQUEST:
                 self._logout_itt = raw.itt
                 self._abort_all()
+
         self._to_array += self._encode(raw)
 
     def _track_command(self, raw: RawPdu) -> None:
@@ -290,13 +300,15 @@ class Relay:
                 self._relay_to_host(raw, events)
 
     def _relay_to_host(self, raw: RawPdu, events: list[Event]) -> None:
+        """Forward an intercepted PDU of the array, unless it is the GOOD of a RESERVE, which awaits arbitration."""
         self._check_digest(raw)
+
         login_ends = False
         match raw.opcode:
             case Opcode.SCSI_RESPONSE if raw.itt in self._reserves:
                 if self._hold_if_good(raw, events):
                     return
-            case Opcode.DATA_IN if raw.bhs[1] & 1 and raw.itt in self._reserves:
+            case Opcode.DATA_IN if raw.bhs[1] & _STATUS_BIT and raw.itt in self._reserves:
                 # Status in a Data-In PDU would bypass arbitration, and RESERVE transfers no data.
                 raise RemoteProtocolError(
                     "Data-In with status in response to RESERVE; expected a SCSI Response", _PROTOCOL_ERROR
@@ -305,12 +317,15 @@ class Relay:
                 raw, login_ends = self._relay_login_response(raw, events)
             case Opcode.TEXT_RESPONSE:
                 raw = self._rewrite_text(raw, self._array_text, self._login.host_segment_limit)
-                if raw.bhs[1] & 0x80:
+                if raw.bhs[1] & _FINAL_BIT:
                     self._login.end_negotiation()
             case Opcode.LOGOUT_RESPONSE if raw.itt == self._logout_itt:
                 self.is_logged_out = raw.bhs[2] == _LOGOUT_SUCCESS
             case Opcode.REJECT:
-                self._reserves.pop(int.from_bytes(bytes(raw.data[16:20])), None)
+                rejected_itt = int.from_bytes(bytes(raw.data[16:20]))  # the data is the rejected header
+                self._reserves.pop(rejected_itt, None)
+
+        # Encode before the phase changes, because the last Login Response has no digests.
         self._to_host += self._encode(raw)
         if login_ends:
             self._login_response_bhs = raw.bhs
@@ -354,10 +369,13 @@ class Relay:
         events: list[Event] = []
         if self.is_closed:
             return events
+
         assert self._held_reserve is not None and self._held_reserve.itt == itt and self._held_response is not None
         response = self._held_response
         self._held_reserve = self._held_response = None
         self._to_host += self._encode(response if good else _to_reservation_conflict(response))
+
+        # The backlog may contain the response to another RESERVE, which is then held in turn.
         backlog = self._backlog
         self._backlog = bytearray()
         self._read_from_array(memoryview(backlog), events)
@@ -368,6 +386,7 @@ class Relay:
         relayed = self._rewrite_text(raw, self._array_text, _LOGIN_SEGMENT_LENGTH)
         if status >> 8 == LoginStatus.TARGET_MOVED_TEMPORARILY >> 8 and self._login.redirected_to:
             events.append(Redirected(self._login.initiator_name, self._login.redirected_to))
+
         transit = raw.bhs[1] & 0x80
         next_stage = raw.bhs[1] & 3
         return relayed, bool(transit) and next_stage == Stage.FULL_FEATURE_PHASE and status == LoginStatus.SUCCESS
@@ -377,6 +396,7 @@ class Relay:
         self.in_login = False
         self._login.end_negotiation()
         self._login.is_complete = True
+
         for scanner, rules in ((self._host_scanner, _HOST_INTERCEPTS), (self._array_scanner, _ARRAY_INTERCEPTS)):
             scanner.begin_full_feature_phase(
                 rules,
@@ -414,7 +434,7 @@ class Relay:
         """
         more_follows = bool(raw.bhs[1] & 0x40)
         if raw.opcode in (Opcode.TEXT_REQUEST, Opcode.TEXT_RESPONSE):
-            more_follows = more_follows or not raw.bhs[1] & 0x80
+            more_follows = more_follows or not raw.bhs[1] & _FINAL_BIT
         return replace(raw, data=text.rewrite_segment(raw.data, more_follows, limit))
 
     def _encode(self, raw: RawPdu) -> list[Buffer]:

@@ -40,6 +40,7 @@ class SplicePipe:
             )
         except OSError:
             return 0
+
         try:
             self._drain(target, moved, left_over)
         except BaseException:  # data left in the pipe must not reach another connection

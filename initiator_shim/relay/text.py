@@ -52,17 +52,23 @@ class TextStream:
 
         Raises RemoteProtocolError (reason: a RejectReason) if the rewritten text does not fit.
         """
+        # Only whole pairs can be rewritten, so an unfinished one waits for the next PDU.
         text = self._partial_pair + bytes(segment)
         self._partial_pair = b""
         if more_follows:
             whole, _, self._partial_pair = text.rpartition(b"\0")
             text = whole + b"\0" if whole else b""
+
         items = [item for item in text.split(b"\0") if item]
         if any(b"=" not in item for item in items):
             return text  # malformed: let the receiver reject it
-        rewritten = b"".join(_encode_pair(pair) for pair in self.rewrite([item.partition(b"=")[::2] for item in items]))
+
+        pairs = [item.partition(b"=")[::2] for item in items]
+        rewritten = b"".join(_encode_pair(pair) for pair in self.rewrite(pairs))
         if text and text[-1] != 0:
             rewritten = rewritten[:-1]  # preserve a missing final NUL, for the receiver to handle
+
+        # Rewriting can lengthen the text. The pairs that no longer fit move to the next PDU, if there is one.
         if len(rewritten) > limit and more_follows:
             cut = rewritten.rfind(b"\0", 0, limit) + 1
             self._partial_pair = rewritten[cut:] + self._partial_pair
@@ -133,6 +139,7 @@ class LoginTracker:
             if key == b"TargetAddress":
                 target.append(value)
                 continue
+
             forwarded += self._rewrite_addresses(target)
             target = []
             forwarded.append(self._track_and_clamp((key, value), host=False))
@@ -149,12 +156,13 @@ class LoginTracker:
             value = pair[1].decode()
         except UnicodeDecodeError:
             return pair  # let the receiver reject it
+
         changed = clamp_value(key, value)
         match key:
             case "MaxRecvDataSegmentLength":
                 self._track_segment_limit(changed, host)
             case _ if self.is_complete:
-                pass
+                pass  # the identity and the digests cannot change after the login
             case "InitiatorName" if host:
                 self.initiator_name = value
             case "TargetName" if host:
@@ -166,6 +174,7 @@ class LoginTracker:
             case "HeaderDigest" | "DataDigest":
                 # The later value is the response to the offer, and so the negotiated result (§6.2.1).
                 self._digests[key] = value
+
         return pair if changed == value else (pair[0], changed.encode())
 
     def _track_segment_limit(self, value: str, host: bool) -> None:

@@ -68,13 +68,14 @@ class Resource:
         if self._state.exists():  # a node that has lost must not register again before it has been stopped
             return self.monitor()
 
-        volumes = [linux.find_paths(each, self._quorum) for each in self._maps]
-        for each in self._maps:
-            linux.check_unused(each)
+        volumes = [linux.find_paths(multipath_map, self._quorum) for multipath_map in self._maps]
+        for multipath_map in self._maps:
+            linux.check_unused(multipath_map)  # writes queued before a fence must not regain access
 
-        key = int.from_bytes(os.urandom(8)) or 1
+        key = int.from_bytes(os.urandom(8)) or 1  # a reservation key of 0 would unregister
         ownership.win(self._quorum, volumes)
         self._start_defender(key)
+
         try:
             for multipath_map, volume in zip(self._maps, volumes, strict=True):
                 registered = ownership.acquire(self._quorum, volume, key)
@@ -84,19 +85,20 @@ class Resource:
             self.stop()
             raise
 
-        for each in self._maps:
-            linux.set_queueing(each, is_enabled=True)
+        for multipath_map in self._maps:
+            linux.set_queueing(multipath_map, is_enabled=True)
         return ExitStatus.SUCCESS
 
     def monitor(self) -> ExitStatus:
         """Check that this node is still the owner. If it is not, fail its queued I/O, so that it can unmount."""
         if not self._state.exists():
             return ExitStatus.NOT_RUNNING
+
         try:
             self._check_ownership()
         except NotOwner:
-            for each in self._maps:
-                linux.set_queueing(each, is_enabled=False)
+            for multipath_map in self._maps:
+                linux.set_queueing(multipath_map, is_enabled=False)
             raise
 
         try:
@@ -118,10 +120,11 @@ class Resource:
                 self._warn(f"cannot release the quorum disk: {error}; the next node will challenge it")
         self._state.unlink(missing_ok=True)
 
-        for each in self._maps:
+        for multipath_map in self._maps:
             with contextlib.suppress(DiskError):
-                linux.check_unused(each)  # a removed path may have a key that this node registered after it was fenced
-                for disk in linux.list_disks(each):
+                # A removed path may have a key that this node registered after it was fenced.
+                linux.check_unused(multipath_map)
+                for disk in linux.list_disks(multipath_map):
                     linux.add_to_map(disk)
         return ExitStatus.SUCCESS
 
@@ -225,9 +228,11 @@ def main() -> ExitStatus:
         "validate-all": resource.validate,
         "meta-data": _print_metadata,
     }
+
     action = actions.get(" ".join(sys.argv[1:]))
     if action is None:
         return _fail(ExitStatus.ERR_UNIMPLEMENTED, f"give one of the actions {', '.join(actions)}")
+
     try:
         return action()
     except (NotOwner, DiskError, OSError) as error:

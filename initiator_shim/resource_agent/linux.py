@@ -91,10 +91,12 @@ class LinuxDisk(NamedTuple):
             sbp=ctypes.addressof(sense),
             timeout=_COMMAND_TIMEOUT_MS,
         )
+
         for _ in range(_MAX_UNIT_ATTENTIONS):
             self._ioctl(_SG_IO, header)
             if header.status != ScsiStatus.CHECK_CONDITION or _parse_sense(sense.raw)[0] != SenseKey.UNIT_ATTENTION:
                 break
+
         if header.status == ScsiStatus.RESERVATION_CONFLICT:
             raise DiskReserved(f"RESERVATION CONFLICT at {self.path}")
         if header.status == ScsiStatus.CHECK_CONDITION:

@@ -209,8 +209,9 @@ def fence_others(quorum: DiskPath, volume: DataVolume, key: int) -> None:
     keys = set(struct.unpack_from(f">{length // 8}Q", listed, 8))
     if key not in keys:
         raise NotOwner(f"another node has fenced this one from {volume.name}")
+
     for other in keys - {key}:
-        quorum.execute(_RESERVE_6)
+        quorum.execute(_RESERVE_6)  # fails if the key is that of a later winner, which must not be preempted
         _reserve_out(volume.shim_path, _PREEMPT_AND_ABORT, key, other)
 
 
