@@ -68,6 +68,7 @@ class Challenges:
                 "cannot generate an unused CHAP challenge: the random source repeats itself; the login is rejected",
                 LoginStatus.TARGET_ERROR,
             )
+
         self._outstanding.add(challenge)
         self._recent[challenge] = None
         if len(self._recent) > MAX_RECENT_CHALLENGES:
@@ -110,12 +111,14 @@ class TargetChap:
         keys = set(pairs)
         if self._algorithm is None and keys == {"CHAP_A"}:
             return self._begin(pairs["CHAP_A"])
+
         if (
             self._algorithm is None
             or self.is_authenticated
             or keys not in (_RESPONSE_KEYS, _RESPONSE_KEYS | _MUTUAL_KEYS)
         ):
             raise _auth_failure("CHAP keys are missing, or out of sequence")
+
         self._verify(self._algorithm, pairs["CHAP_N"], _decode_value(pairs["CHAP_R"]))
         self.is_authenticated = True
         return self._answer_challenge(self._algorithm, pairs) if "CHAP_C" in keys else []
@@ -128,6 +131,7 @@ class TargetChap:
         algorithm = choose_algorithm(offered)
         if algorithm is None:
             raise _auth_failure("the initiator offers no supported CHAP algorithm")
+
         self._challenge = self._challenges.issue(self._challenge_bytes or challenge_length(algorithm))
         self._identifier = self._challenges.new_identifier()
         self._algorithm = algorithm
@@ -149,6 +153,7 @@ class TargetChap:
     def _answer_challenge(self, algorithm: ChapAlgorithm, pairs: Mapping[str, str]) -> list[tuple[str, str]]:
         if self._mutual is None:
             raise _auth_failure("the initiator requests mutual CHAP, but no mutual secret is configured")
+
         challenge = _decode_value(pairs["CHAP_C"])
         try:
             identifier = decode_identifier(pairs["CHAP_I"])
@@ -156,6 +161,7 @@ class TargetChap:
             raise _auth_failure(f"CHAP_I is {error}") from None
         if self._challenges.was_issued(challenge):
             raise _auth_failure("the initiator reflected a CHAP challenge that this target issued")
+
         response = chap_response(algorithm, identifier, self._mutual.secret, challenge)
         return [("CHAP_N", self._mutual.user), ("CHAP_R", encode_binary(response))]
 

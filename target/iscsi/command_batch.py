@@ -80,7 +80,8 @@ class CommandBatch:
     def complete_all(self, data_in: Sequence[Buffer] | None) -> None:
         self._outstanding.end_batch(self._tags, self._data_in_bytes)
         if self._connection.can_respond:
-            lun_field = self._received[self._parsed[0][0] + 8 : self._parsed[0][0] + 16].tobytes()
+            first_bhs = self._parsed[0][0]  # all commands of a batch have the same LUN
+            lun_field = self._received[first_bhs + 8 : first_bhs + 16].tobytes()
             self._outstanding.send_batch_responses(self._tags, lun_field, data_in)
         self._callbacks.on_batch_done(self._outstanding.has_backlog)
 

@@ -131,12 +131,14 @@ class Connection:
         self._target = target
         self._limits = limits or Limits()
         self._local_address = local_address
+
         self._stream = PduStream(LOGIN_DATA_SEGMENT_LENGTH)
         self._login = LoginNegotiation(target, self._limits, access, peer_host)
         self._window: CommandWindow[RawPdu] = CommandWindow(0, self._limits.queue_depth)
         self._outgoing = SendQueue(self._window)
         self._login_phase = LoginPhase(self._login, self._outgoing)
         self._events: list[Event] = []
+
         self._tasks: OutstandingCommands | None = None
         self._buffer_usage = buffer_usage
         self._can_zero_copy = can_zero_copy
@@ -150,6 +152,7 @@ class Connection:
         self._logout_itt = RESERVED_TAG
         self._has_session_ended = False  # by a logout whose response is still pending
         self._logout_deadline: float | None = None  # set when the target has requested a logout
+
         self._login_deadline: float | None = now + self._limits.login_timeout
         self._last_received = now
         self._pinged_at: float | None = None
@@ -197,7 +200,10 @@ class Connection:
         fast_path = self.fast_path
         if fast_path is None:
             return 0, ()
+
         fast_path.partial_pdu_bytes = 0
+        # The fast path starts at a PDU boundary, and must not overtake commands that wait for buffer space or behind a
+        # gap in CmdSN.
         if (
             tasks is None
             or tasks.has_backlog
@@ -206,6 +212,7 @@ class Connection:
             or not self._window.can_accept_next
         ):
             return 0, ()
+
         self._last_received = now
         return fast_path.process(received, now)
 
@@ -264,9 +271,12 @@ class Connection:
         for event in events:
             if type(event) is not OutstandingCommand:
                 return event, None
+
+            # If `begin` blocks on the disk, the event loop moves to another thread, which must find this command.
             self.current_command = event
             result = begin(event.task)
             self.current_command = None
+
             if isinstance(result, TaskOutcome):
                 self.complete(event, result)
             elif isinstance(result, Completion):
@@ -291,6 +301,7 @@ class Connection:
             self._login.close()
             if self._tasks is not None:
                 self._tasks.close()
+
             self._report_login_status()
             if self.request_filter is not None:
                 self.request_filter.close()
@@ -309,8 +320,7 @@ class Connection:
     def drop(self, reason: str, event: AsyncEvent) -> None:
         """End the connection, first sending an Async Message if in full feature phase (§11.9.1, events 2 and 3)."""
         if self.phase is Phase.FULL_FEATURE:
-            # Time2Wait = Time2Retain = 0, as negotiated: reconnect at once, no state is retained (ErrorRecoveryLevel
-            # 0).
+            # Time2Wait and Time2Retain are 0, as negotiated, because ErrorRecoveryLevel 0 retains no state.
             self._send_async(event, parameter1=self._login.cid if event is AsyncEvent.CONNECTION_DROPPED else 0)
         self.end(reason)
 
@@ -342,6 +352,7 @@ class Connection:
             return None
         if self.phase is not Phase.FULL_FEATURE:
             return self._login_deadline
+
         idle_deadline = self._last_received + (
             self._limits.probe_idle_time if self._is_probe_requested else self._limits.nop_interval
         )
@@ -354,6 +365,7 @@ class Connection:
         deadline = self.next_deadline()
         if deadline is None or now < deadline:
             return
+
         if self.phase is not Phase.FULL_FEATURE:
             step = "logout" if self.phase is Phase.LOGGING_OUT else "login"
             self.end(f"{step} not finished within {self._limits.login_timeout:g} s")
@@ -411,23 +423,29 @@ class Connection:
         """Send the final Login Response with the new session's TSIH and enter the full feature phase."""
         if self.phase is not Phase.ESTABLISHING:
             return
+
         self._login_phase.accept(tsih)
         self._report_login_status()
+
+        # The negotiated values apply only after that response, which has no digests (§13.1).
         parameters = self._login.parameters
         self._stream.max_data_segment_length = parameters.max_recv_data_segment_length
         self._stream.header_digest = self._outgoing.header_digest = parameters.header_digest
         self._stream.data_digest = self._outgoing.data_digest = parameters.data_digest
+
         discovery = self._login.is_discovery
         nexus = self._login.nexus
         visible = self._login.is_target_visible
         self._login.close()
         self._text = TextPhase(self._target, self._local_address, parameters, discovery, self._limits, visible)
-        if nexus is not None:
+
+        if nexus is not None:  # a discovery session has no nexus, and no SCSI commands
             self._tasks = OutstandingCommands(
                 nexus, parameters, self._outgoing, self._limits, self._buffer_usage, self._can_zero_copy
             )
             # Not a method of self, which would create a reference cycle.
             self._stream.find_buffer = self._tasks.find_data_out_buffer
+
         self.phase = Phase.FULL_FEATURE
 
     def open_fast_path(self, units: FastPathProvider, response_buffer: memoryview, callbacks: BatchCallbacks) -> None:
@@ -479,6 +497,7 @@ class Connection:
         self._report_response(itt, response)
         if self._tasks is not None:
             self._tasks.drop_aborted()
+
         if self.phase in (Phase.FULL_FEATURE, Phase.LOGGING_OUT):  # a pending Logout Response follows this one
             self._outgoing.send(
                 TaskManagementResponsePdu(response, itt, self._outgoing.take_stat_sn(), *self._cmd_sn_window)
@@ -498,13 +517,19 @@ class Connection:
         return self._window.exp_cmd_sn, self._window.max_cmd_sn
 
     def _receive_pdu(self, raw: RawPdu) -> None:
+        """Pass a received PDU on, as the connection's phase and the CmdSN order allow. Raises RemoteProtocolError.
+
+        After the login, immediate PDUs and those without a CmdSN are delivered at once, and the others in CmdSN order.
+        PDUs that follow a logout are ignored.
+        """
+        # The first branch is a shortcut for the next SCSI Command in order, and equivalent to the last branch.
         if (
             raw.bhs[0] == _SCSI_COMMAND
             and self.phase is _FULL_FEATURE
             and not raw.data_digest_failed
             and self._tasks is not None
-            and self._window.try_accept(int.from_bytes(raw.bhs[24:28]))
-        ):  # shortcut for the data path, equivalent to the branches below
+            and self._window.try_accept(int.from_bytes(raw.bhs[24:28]))  # CmdSN
+        ):
             try:
                 self._tasks.begin(raw)
             except RemoteProtocolError as error:
@@ -522,7 +547,8 @@ class Connection:
         elif raw.immediate or raw.opcode not in _CMD_SN_OPCODES:
             self._deliver(raw)
         else:
-            for ready in self._window.receive(int.from_bytes(raw.bhs[24:28]), raw):
+            cmd_sn = int.from_bytes(raw.bhs[24:28])
+            for ready in self._window.receive(cmd_sn, raw):
                 self._deliver(ready)
 
     def _receive_login(self, raw: RawPdu, refusal: RemoteProtocolError | None) -> None:
@@ -547,6 +573,7 @@ class Connection:
             return
         if self.phase is not Phase.FULL_FEATURE:
             return
+
         handler = _HANDLERS.get(raw.opcode)
         try:
             if handler is None:
@@ -597,6 +624,7 @@ class Connection:
                 self._events.append(PingAnswered())
             self._report_response(pdu.itt, ImplicitStatus.PROCESSED)
             return
+
         data = pdu.data[: self.parameters.initiator_max_recv_data_segment_length]
         stat_sn = self._outgoing.take_stat_sn()
         self._outgoing.send(NopInPdu(NO_LUN, pdu.itt, RESERVED_TAG, stat_sn, *self._cmd_sn_window, data=data))
@@ -615,6 +643,7 @@ class Connection:
         pdu = LogoutRequestPdu.decode(raw.bhs, b"", b"")
         if pdu.reason > LogoutReason.RECOVERY:
             raise RemoteProtocolError(f"invalid logout reason {pdu.reason}", RejectReason.INVALID_PDU_FIELD)
+
         if pdu.reason == LogoutReason.RECOVERY:
             self._send_logout_response(LogoutResponse.RECOVERY_NOT_SUPPORTED, pdu.itt)
         elif pdu.reason == LogoutReason.CLOSE_CONNECTION and pdu.cid != self._login.cid:

@@ -108,6 +108,7 @@ class FastPath:
         self._max_read_bytes = min(max_read_bytes, MIN_ZERO_COPY_BYTES - 1)  # longer reads are sent zero-copy
         self._response_buffer = response_buffer
         self._new_batch = new_batch
+
         self._response_end = 0
         self._credit = 0  # MaxCmdSN minus StatSN; each response advances both
         self._deferred: dict[tuple[FastPathUnit, int], list[ParsedCommand]] = {}  # by unit and kind
@@ -134,11 +135,15 @@ class FastPath:
         window = self._outgoing.window
         max_cmd_sn = window.max_cmd_sn
         runs, consumed = self._parse_eligible(received, max_cmd_sn)
+
         self._response_end = 0
-        self._credit = max_cmd_sn - outgoing.stat_sn
+        self._credit = max_cmd_sn - outgoing.stat_sn  # constant, because each response advances both
+
         for unit, kind, commands in runs:
             window.exp_cmd_sn = (window.exp_cmd_sn + len(commands)) & _SN_MASK
             unit.note_run(len(commands), _LENGTH(commands[0]))
+
+            # Try to complete the run at once. The commands that must wait for the disk or the peer are deferred.
             waiting = commands
             if kind == _READ and unit.can_read_now:
                 waiting = self._read_now(received, unit, commands)
@@ -147,6 +152,7 @@ class FastPath:
                 is_written = unit.volume.write_now(_list_writes(received, commands))
                 self._writing = None
                 if self.on_written is not None:
+                    # The write stalled, and detach() has handed the rest of this receive to the general path.
                     if is_written and unit.io_stats is not None:
                         unit.io_stats.add(len(commands), sum(map(_LENGTH, commands)), True, now)
                     self.on_written(is_written)
@@ -154,11 +160,13 @@ class FastPath:
                 if is_written:
                     self._respond_to_writes(commands)
                     waiting = []
+
             if unit.io_stats is not None and (count := len(commands) - len(waiting)):
                 length = sum(map(_LENGTH, commands)) - sum(map(_LENGTH, waiting))
                 unit.io_stats.add(count, length, kind != _READ, now)
             if waiting:
                 self._deferred.setdefault((unit, kind), []).extend(waiting)
+
         return consumed, self._finish(received)
 
     @property
@@ -178,34 +186,47 @@ class FastPath:
         return self._finish(received), stalled, position + BHS_LENGTH + length
 
     def _read_now(self, received: memoryview, unit: FastPathUnit, commands: list[ParsedCommand]) -> list[ParsedCommand]:
-        """Read into the response buffer, with one operation for adjacent commands. Return those that must wait."""
+        """Read into the response buffer, with one operation for adjacent commands. Return those that must wait.
+
+        Each Data-In header is built first, and the volume then reads into the gaps between the headers.
+        """
         buffer = self._response_buffer
         end = self._response_end
         stat_sn = self._outgoing.stat_sn
         credit = self._credit
         exp_cmd_sn = self._outgoing.window.exp_cmd_sn
-        lun = bytes(received[commands[0][0] + 8 : commands[0][0] + 16])
-        places: list[memoryview] = []
-        waiting: list[ParsedCommand] = []
-        first = 0
-        first_end = end
+        first_bhs = commands[0][0]
+        lun = bytes(received[first_bhs + 8 : first_bhs + 16])
         count = len(commands)
         readv_now = unit.volume.readv_now
-        for following, (_, itt, offset, length) in enumerate(commands, 1):
+
+        waiting: list[ParsedCommand] = []
+        # The current group of adjacent commands: its first index, its start in the buffer, and its data segments.
+        group_index = 0
+        group_start = end
+        segments: list[memoryview] = []
+        for next_index, (_, itt, offset, length) in enumerate(commands, 1):
             _pack_data_in(
                 buffer, end, GOOD_DATA_IN, length, lun, itt, RESERVED_TAG,
                 stat_sn & _SN_MASK, exp_cmd_sn, (stat_sn + credit + 1) & _SN_MASK,
             )  # fmt: skip
-            places.append(buffer[end + BHS_LENGTH : (end := end + BHS_LENGTH + length)])
+            data_start = end + BHS_LENGTH
+            end = data_start + length
+            segments.append(buffer[data_start:end])
             stat_sn += 1
-            if following == count or commands[following][2] != offset + length:
-                if not readv_now(commands[first][2], places):
-                    waiting += commands[first:following]
-                    end = first_end
-                    stat_sn = stat_sn - len(places)
-                first = following
-                first_end = end
-                places = []
+
+            is_group_complete = next_index == count or commands[next_index][2] != offset + length
+            if is_group_complete:
+                group_offset = commands[group_index][2]
+                if not readv_now(group_offset, segments):
+                    # Take back the group's responses, so that StatSN has no gap.
+                    waiting += commands[group_index:next_index]
+                    end = group_start
+                    stat_sn = stat_sn - len(segments)
+                group_index = next_index
+                group_start = end
+                segments = []
+
         self._response_end = end
         self._outgoing.stat_sn = stat_sn & _SN_MASK
         return waiting
@@ -216,10 +237,12 @@ class FastPath:
         stat_sn = self._outgoing.stat_sn
         credit = self._credit
         exp_cmd_sn = self._outgoing.window.exp_cmd_sn
+
         for _, itt, _, _ in commands:
             _pack_response(buffer, end, GOOD_RESPONSE, itt, stat_sn, exp_cmd_sn, (stat_sn + credit + 1) & _SN_MASK)
             end = end + BHS_LENGTH
             stat_sn = (stat_sn + 1) & _SN_MASK
+
         self._response_end = end
         self._outgoing.stat_sn = stat_sn
 
@@ -229,15 +252,20 @@ class FastPath:
         self._deferred = {}
         if deferred:
             received = memoryview(received.tobytes())  # the buffer is reused; all batches share this copy
+
         for (unit, kind), commands in deferred.items():
             if kind & WRITE:
                 self._submit_writes(received, unit, commands, fua=kind == _FUA_WRITE)
                 continue
+
             batch = self._new_batch(received, commands, sum(map(_LENGTH, commands)))
-            if not (
-                unit.submit_reads(batch, list(map(_EXTENT, commands))) if kind == _READ else unit.submit_flush(batch)
-            ):
+            if kind == _READ:
+                is_accepted = unit.submit_reads(batch, list(map(_EXTENT, commands)))
+            else:
+                is_accepted = unit.submit_flush(batch)
+            if not is_accepted:
                 batch.requeue()
+
         return (self._response_buffer[: self._response_end],) if self._response_end else ()
 
     def _submit_writes(
@@ -258,14 +286,19 @@ class FastPath:
         credit = (max_cmd_sn - exp_cmd_sn) & _SN_MASK
         position = count = last_kind = self.partial_pdu_bytes = 0
         end = len(received)
-        space = len(self._response_buffer)
+        space = len(self._response_buffer)  # left for responses
         used_tags = outstanding.copy_tags()
+
         last_lun = b""
         unit = None
         units: dict[bytes, FastPathUnit | None] = {}
-        runs: list[_Run] = []
+        runs: list[_Run] = []  # each has consecutive commands of one kind, for one logical unit
         commands: list[ParsedCommand] = []
+
+        # Each `break` leaves a command and all later ones to the general path, which also reports any error.
+        # The loop has no helper functions, because it runs for every command.
         while end - position >= BHS_LENGTH:
+            # `lengths` has TotalAHSLength and DataSegmentLength, and `options` is byte 1 of the CDB.
             if kind := _KINDS_16.get(received[position + _CDB_OFFSET]):
                 opcode, flags, lengths, lun, itt, expected, cmd_sn, _, _, options, lba, blocks, group, control = (
                     _unpack_command_16(received, position)
@@ -276,18 +309,25 @@ class FastPath:
                 )
             else:
                 break
+
+            # All commands for one logical unit share one admission check.
             if lun != last_lun:
                 if lun not in units:
                     units[lun] = self._units.fast_path_unit(outstanding.nexus, decode_lun(lun))
                 last_lun = lun
                 unit = units[lun]
-                last_kind = 0
+                last_kind = 0  # starts a new run
+
+            # The command must be plain, next in the CmdSN window, and within the unit's limits. A kind is also the
+            # flags byte of a SIMPLE command of that kind.
             if unit is None or opcode != _COMMAND or flags != kind or group or control or itt in used_tags:
                 break
             if cmd_sn != (exp_cmd_sn + count) & _SN_MASK or count > credit or lba + (blocks or 1) > unit.block_count:
                 break
             if expected > unit.max_transfer_bytes:
                 break
+
+            # The PDU's lengths must agree with the CDB, and a write must carry all its data. The only option is FUA.
             length = blocks * unit.block_length
             if kind == _READ:
                 space -= BHS_LENGTH + length
@@ -307,6 +347,7 @@ class FastPath:
                 if position + BHS_LENGTH + lengths > end:
                     self.partial_pdu_bytes = BHS_LENGTH + lengths
                     break
+
             if kind != last_kind:
                 last_kind = kind
                 commands = []
@@ -315,8 +356,9 @@ class FastPath:
             used_tags.add(itt)
             position = position + BHS_LENGTH + lengths
             count = count + 1
-        else:
+        else:  # all were eligible, and at most part of a header is left
             self.partial_pdu_bytes = BHS_LENGTH if position < end else 0
+
         self.command_count = count
         return runs, position
 
@@ -326,6 +368,7 @@ def _list_writes(received: memoryview, commands: list[ParsedCommand]) -> Writes:
     writes: list[tuple[int, Buffer]] = []
     merged: list[Buffer] = []  # the data to append to the last write
     next_offset = -1
+
     for position, _, offset, length in commands:
         data = received[position + BHS_LENGTH : position + BHS_LENGTH + length]
         if offset == next_offset and length <= _MAX_MERGED_WRITE_BYTES:
@@ -336,6 +379,7 @@ def _list_writes(received: memoryview, commands: list[ParsedCommand]) -> Writes:
                 merged = []
             writes.append((offset, data))
         next_offset = offset + length
+
     if merged:
         writes[-1] = writes[-1][0], b"".join([writes[-1][1], *merged])
     return writes

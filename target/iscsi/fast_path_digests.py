@@ -65,42 +65,56 @@ class DigestFastPath:
         return self._add_digests(responses), batch, self._wire_offsets[end]
 
     def _strip_digests(self, received: memoryview) -> memoryview:
-        """Return a copy, without digests, of the leading SCSI Command PDUs that are complete and undamaged."""
+        """Return a copy, without digests, of the leading SCSI Command PDUs that are complete and undamaged.
+
+        Also record each PDU boundary in ``_wire_offsets``, and the length of an incomplete last PDU in
+        ``partial_pdu_bytes``. A damaged PDU is left to the general path, which reports it.
+        """
         parts: list[memoryview] = []
         position = stripped_bytes = self.partial_pdu_bytes = 0
         end = len(received)
         header_length = BHS_LENGTH + self._header_digest_bytes
         self._wire_offsets = wire_offsets = {0: 0}
+
         while position < end:
-            data = position + header_length
-            if data > end:
+            data_start = position + header_length
+            if data_start > end:
                 self.partial_pdu_bytes = header_length
                 break
+
             header = received[position : position + BHS_LENGTH]
             if (
                 self._header_digest_bytes
                 and checksum.crc32c(header) != _unpack_digest(received, position + BHS_LENGTH)[0]
             ):
                 break  # no field of a damaged header can be trusted
+
             (length,) = _unpack_lengths(header)  # exceeds any data segment length if there is an AHS
-            pdu_end = data + length + (self._data_digest_bytes if length else 0)
-            if received[position] != _COMMAND or length > _MAX_COPY_BYTES or length & 3:
+            pdu_end = data_start + length + (self._data_digest_bytes if length else 0)
+            has_padding = length & 3
+            if received[position] != _COMMAND or length > _MAX_COPY_BYTES or has_padding:
                 break
             if pdu_end > end:
                 self.partial_pdu_bytes = pdu_end - position
                 break
+
             parts.append(header)
             if length:
-                segment = received[data : data + length]
-                if self._data_digest_bytes and checksum.crc32c(segment) != _unpack_digest(received, data + length)[0]:
+                data_end = data_start + length
+                segment = received[data_start:data_end]
+                if self._data_digest_bytes and checksum.crc32c(segment) != _unpack_digest(received, data_end)[0]:
                     break
                 parts.append(segment)
+
             position = pdu_end
             stripped_bytes = stripped_bytes + BHS_LENGTH + length
             wire_offsets[stripped_bytes] = position
+
+        # The slice drops the header of a last PDU whose data was damaged.
         return memoryview(b"".join(parts))[:stripped_bytes]
 
     def _add_digests(self, responses: Sequence[Buffer]) -> Sequence[Buffer]:
+        """Split buffers of encoded PDUs into headers and data segments, each followed by its negotiated digest."""
         buffers: list[Buffer] = []
         for pdus in responses:
             position = 0
@@ -108,13 +122,14 @@ class DigestFastPath:
             while position < len(pdus):
                 (length,) = _unpack_lengths(pdus, position)
                 header = pdus[position : position + BHS_LENGTH]
-                data = position + BHS_LENGTH
+                data_start = position + BHS_LENGTH
                 buffers.append(header)
                 if self._header_digest_bytes:
                     buffers.append(checksum.crc32c(header).to_bytes(DIGEST_LENGTH, "little"))
-                position = data + length
+
+                position = data_start + length
                 if length:
-                    segment = pdus[data:position]
+                    segment = pdus[data_start:position]
                     buffers.append(segment)
                     if self._data_digest_bytes:
                         buffers.append(checksum.crc32c(segment).to_bytes(DIGEST_LENGTH, "little"))

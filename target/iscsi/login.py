@@ -122,12 +122,14 @@ class LoginNegotiation:
         self.is_complete = False
         self.parameters = SessionParameters()
         self.rule = ALLOW_ALL
+
         self._access = access or AccessControl()
         self._peer_host = peer_host
         self._shim = ""  # the initiator name of the shim that relays this login, if it has declared one
         self._chap: TargetChap | None = None  # set once AuthMethod=CHAP is negotiated
         self._target = target
         self._limits = limits
+
         self._stage: Stage | None = None
         self._text = b""
         self._seen: dict[str, str] = {}
@@ -142,14 +144,17 @@ class LoginNegotiation:
         """Process a Login Request and return the response. The caller adds sequence numbers and any new TSIH."""
         self._check_limits(request)
         self._check_header(request)
+
         stage = Stage(request.csg)
         self._text += bytes(request.data)
-        if request.cont:
+        if request.cont:  # an empty response asks for the rest of the text (§6.2)
             return LoginResponsePdu(csg=stage, isid=self.isid, tsih=self.tsih, itt=request.itt)
         pairs = parse_text(self._text)
         self._text = b""
+
         answers = self._build_declarations(stage, pairs)
         self._check_stage(stage)
+        # The CHAP keys come last and together, because they depend on AuthMethod and on each other.
         chap_keys = {key: pairs.pop(key) for key in CHAP_KEYS if key in pairs}
         for key, value in pairs.items():
             answer = self._negotiate_key(key, value)
@@ -157,6 +162,8 @@ class LoginNegotiation:
                 answers.append((key, answer))
         if chap_keys:
             answers += self._authenticate(chap_keys)
+
+        # The login must not end until the configured keys are negotiated, even if the initiator omits them.
         transit = request.transit and self._can_transit()
         next_stage = request.nsg
         if transit and self._configured and next_stage == Stage.FULL_FEATURE_PHASE:
@@ -168,10 +175,12 @@ class LoginNegotiation:
         if transit:
             self._stage = Stage(next_stage)
             self.is_complete = self._stage is Stage.FULL_FEATURE_PHASE
+
         if self._target.redirect:
             self._redirect(stage)
         if self.is_complete:
             self._clamp_first_burst()
+
         return LoginResponsePdu(
             transit=transit,
             csg=stage,
@@ -198,14 +207,13 @@ class LoginNegotiation:
         self._target = replace(self._target, redirect=address)
 
     def _redirect(self, stage: Stage) -> None:
-        """Raise LoginRedirected to send the initiator to another portal, unless CHAP must finish first.
+        """Raise LoginRedirection to send the initiator to another portal, unless CHAP must finish first.
 
         An initiator need only accept a redirection after authentication (§11.13.5). Without CHAP, the first response
         redirects. Discovery sessions are never redirected.
         """
-        if not self.is_discovery and (
-            self.rule.chap is None or self.is_complete or stage is not Stage.SECURITY_NEGOTIATION
-        ):
+        is_authenticating = self.rule.chap is not None and not self.is_complete and stage is Stage.SECURITY_NEGOTIATION
+        if not self.is_discovery and not is_authenticating:
             raise LoginRedirection(self._target.redirect)
 
     def close(self) -> None:
@@ -249,10 +257,13 @@ class LoginNegotiation:
             )
 
     def _check_header(self, request: LoginRequestPdu) -> None:
+        """Raise RemoteProtocolError unless a Login Request has a valid version, identity and stages (§11.12)."""
         if request.version_min > 0:
             raise RemoteProtocolError(
                 f"initiator requires iSCSI version {request.version_min} or higher", LoginStatus.UNSUPPORTED_VERSION
             )
+
+        # The first request sets the identity and the current stage (CSG). Later ones must match.
         if self._stage is None:
             self.isid = request.isid
             self.tsih = request.tsih
@@ -261,6 +272,7 @@ class LoginNegotiation:
                 self._stage = Stage(request.csg)
         elif (self.isid, self.tsih, self.cid) != (request.isid, request.tsih, request.cid):
             raise RemoteProtocolError("ISID, TSIH or CID changes during login", LoginStatus.INITIATOR_ERROR)
+
         if request.csg != self._stage:
             raise RemoteProtocolError(f"unexpected login stage {request.csg}", LoginStatus.INITIATOR_ERROR)
         if request.transit:
@@ -287,6 +299,7 @@ class LoginNegotiation:
                 declarations.append(("TargetPortalGroupTag", str(self._target.tpgt)))
                 if self._target.alias:
                     declarations.append(("TargetAlias", self._target.alias))
+
         if stage is Stage.LOGIN_OPERATIONAL_NEGOTIATION and not self._has_declared_length:
             self._has_declared_length = True
             length = int(self._configured.get("MaxRecvDataSegmentLength", MAX_RECV_DATA_SEGMENT_LENGTH))
@@ -305,18 +318,23 @@ class LoginNegotiation:
         if not is_valid_name_length(name) or not name.isprintable():
             raise RemoteProtocolError("InitiatorName is not an iSCSI name", LoginStatus.INITIATOR_ERROR)
         self.initiator_name = name
+
         session_type = pairs.get("SessionType", "Normal")
         if session_type not in ("Normal", "Discovery"):
             raise RemoteProtocolError("unknown SessionType", LoginStatus.SESSION_TYPE_NOT_SUPPORTED)
         self.is_discovery = session_type == "Discovery"
+
         target_name = pairs.get("TargetName")
         if target_name is None and not self.is_discovery:
             raise RemoteProtocolError("Login Request has no TargetName", LoginStatus.MISSING_PARAMETER)
         if target_name is not None and not self._target.has_name(target_name):
             raise RemoteProtocolError(f"unknown target name {target_name!r}", LoginStatus.NOT_FOUND)
+
         rule = self._find_rule()
         if rule is None:
             raise RemoteProtocolError("no access rule for this initiator", LoginStatus.AUTHORIZATION_FAILURE)
+
+        # A shim adds its name to each login that it relays.
         self._shim = pairs.pop(SHIM_LOGIN_KEY, "")
         if self._shim not in ("", SHARED_SHIM, rule.shim) and not self.is_discovery:
             raise RemoteProtocolError(
@@ -360,18 +378,20 @@ class LoginNegotiation:
         if self.is_discovery and self.rule.chap is None and offered.split(",")[0] != NONE:
             # Discovery needs no authentication, but the initiator prefers it. Use the account of its normal sessions.
             self.rule = self._access.find_rule(self.initiator_name, self._peer_host) or self.rule
+
         account = self.rule.chap
         answer = negotiate("AuthMethod", offered, TARGET_VALUES["AuthMethod"] if account is None else "CHAP")
         if answer == REJECT:
             reason = "initiator insists on authentication" if account is None else "initiator does not offer CHAP"
             raise RemoteProtocolError(reason, LoginStatus.AUTHENTICATION_FAILURE)
+
         if account is not None:
             self._chap = TargetChap(account, self.rule.mutual, self._access.challenges, self._target.challenge_bytes)
         return answer
 
     def _negotiate_key(self, key: str, value: str) -> str | None:
         """Return the reply to one key, or None if it needs none. Store the result in ``parameters``."""
-        if key in _NAMING_KEYS and self._seen.get(key) == value:
+        if key in _NAMING_KEYS and self._seen.get(key) == value:  # libiscsi sends the names twice
             return None
         if key in self._seen or len(self._seen) >= self._limits.login_keys:
             raise RemoteProtocolError(
@@ -379,9 +399,11 @@ class LoginNegotiation:
                 LoginStatus.INITIATOR_ERROR,
             )
         self._seen[key] = value
+
+        # These kinds of key are not negotiated against a value of the target.
         if key not in KEYS:
             return NOT_UNDERSTOOD
-        if key in self._offers:
+        if key in self._offers:  # the answer to an offer of the target
             self._accept_answer(key, value)
             return None
         if key not in _LOGIN_KEYS or value in RESERVED_VALUES:
@@ -393,6 +415,7 @@ class LoginNegotiation:
             return REJECT
         if key == "AuthMethod":
             return self._negotiate_auth_method(value)
+
         own = self._get_own_value(key)
         answer = negotiate(key, value, own)
         if answer != REJECT:
@@ -419,13 +442,15 @@ class LoginNegotiation:
                 f"initiator did not answer the target's offer of {', '.join(self._offers)}",
                 LoginStatus.MISSING_PARAMETER,
             )
+
         own = {key: self._get_own_value(key) for key in self._configured if key not in _DECLARATIVE_KEYS}
         if not own.keys().isdisjoint(_BURST_KEYS):  # FirstBurstLength must not exceed MaxBurstLength (§13.14)
             first = own.get("FirstBurstLength", self.parameters.first_burst_length)
             maximum = own.get("MaxBurstLength", self.parameters.max_burst_length)
-            if "MaxBurstLength" in self._seen:
+            if "MaxBurstLength" in self._seen:  # already negotiated
                 maximum = self.parameters.max_burst_length
             own["FirstBurstLength"] = str(min(int(first), int(maximum)))
+
         self._offers = {
             key: value for key, value in own.items() if key not in self._seen and value != KEYS[key].default
         }
@@ -471,11 +496,13 @@ class LoginPhase:
         if raw.opcode != Opcode.LOGIN_REQUEST:
             error = RemoteProtocolError("PDU other than Login during login", LoginStatus.INVALID_DURING_LOGIN)
             return self._fail(LoginResponsePdu(itt=raw.itt), error)
+
         request = LoginRequestPdu.decode(raw.bhs, raw.ahs, raw.data)
         if self._is_first_request:
             self._is_first_request = False
             # Login is an immediate command, so the first SCSI command has the same CmdSN (§11.12.8).
             self._outgoing.window.exp_cmd_sn = request.cmd_sn
+
         login = self._negotiation
         refused = LoginResponsePdu(csg=request.csg, isid=request.isid, tsih=request.tsih, itt=request.itt)
         if refusal is not None:
@@ -484,6 +511,7 @@ class LoginPhase:
             response = login.receive(request)
         except RemoteProtocolError as error:
             return self._fail(refused, error)
+
         if not login.is_complete:
             self._send(response)
             return None
@@ -503,6 +531,7 @@ class LoginPhase:
         return self._fail(self._last_response, RemoteProtocolError(reason, status))
 
     def _send(self, response: LoginResponsePdu, tsih: int | None = None) -> None:
+        """Queue a Login Response with the current sequence numbers, and with ``tsih`` if that is given."""
         window = self._outgoing.window
         self._outgoing.send(
             LoginResponsePdu(  # ``dataclasses.replace`` would cost more than the rest of this method

@@ -85,15 +85,18 @@ class OutstandingCommand:
     )
 
     def __init__(self, raw: RawPdu, nexus: ITNexus) -> None:
+        """Decode a SCSI Command PDU, and create its task."""
         byte0, flags, _, _, _, self.lun_field, self.itt, expected_length, _, _, cdb = SCSI_COMMAND_BHS.unpack(raw.bhs)
         if raw.ahs:
             cdb = _assemble_cdb(cdb, raw.ahs)
+
         self.flags: int = flags
         self.expected_length: int = expected_length
         self.immediate = bool(byte0 & IMMEDIATE)
         # Data-In bytes reserved while the command runs. If the W bit is also set, the length refers to Data-Out
         # (§11.3.4); no supported command is bidirectional.
         self.reserved_bytes: int = expected_length if flags & _BIDIRECTIONAL == READ else 0
+
         self.task = ScsiTask(
             nexus,
             decode_lun(self.lun_field),
@@ -103,6 +106,7 @@ class OutstandingCommand:
             self.reserved_bytes,
             _ATTRIBUTES[flags & ATTRIBUTE],
         )
+
         self.transfer: WriteTransfer | None = None
         self.is_running = False
         self.has_ended = False
@@ -162,14 +166,17 @@ class OutstandingCommands:
         self._parameters = parameters
         self._outgoing = outgoing
         self._limits = limits
+
         self._commands: dict[int, OutstandingCommand] = {}
         self._batched_tags: set[int] = set()  # the ITTs of commands that are still in a CommandBatch
         self._immediate_count = 0
         self._ready: deque[OutstandingCommand] = deque()
         self._soliciting: dict[int, OutstandingCommand] = {}  # commands that may still need an R2T, oldest first
+
         self._data_in_reserved = 0
         self._data_out_reserved = 0
         self._last_ttt = 0
+
         # With zero-copy send, the file may change until the initiator has received the data. That is allowed because
         # concurrent reads and writes are unordered, unless the initiator uses a task attribute other than SIMPLE.
         self._can_zero_copy = (
@@ -178,6 +185,7 @@ class OutstandingCommands:
             and parameters.initiator_max_recv_data_segment_length >= MIN_ZERO_COPY_BYTES
         )
         self._last_zero_copy_stat_sn: int | None = None
+
         # A write up to this size that arrives entirely as immediate data needs no WriteTransfer.
         self.max_immediate_bytes = min(
             parameters.first_burst_length,
@@ -210,10 +218,13 @@ class OutstandingCommands:
         itt = command.itt
         flags = command.flags
         length = len(raw.data)
+
         if itt in self:
             raise RemoteProtocolError(f"ITT {itt:08X}h is in use", RejectReason.TASK_IN_PROGRESS)
         if itt == RESERVED_TAG or (length and not flags & WRITE):
             raise RemoteProtocolError("SCSI Command with a reserved ITT or stray data", RejectReason.INVALID_PDU_FIELD)
+
+        # An immediate command takes no slot of the CmdSN window, so it needs a limit of its own.
         if command.immediate:
             if self._immediate_count >= self._limits.immediate_commands:
                 raise RemoteProtocolError("too many immediate commands", RejectReason.IMMEDIATE_COMMAND_REJECT)
@@ -221,13 +232,18 @@ class OutstandingCommands:
         else:
             self._outgoing.window.active += 1
         self._commands[itt] = command
+
+        # Zero-copy data is read only as it is transmitted, which is safe only while all commands are unordered.
         if self._can_zero_copy:
             if command.task.attribute is not _SIMPLE:
-                if self._disable_zero_copy(raw):
+                must_retry = self._disable_zero_copy(raw)
+                if must_retry:
                     self.complete(command, TaskOutcome(ScsiStatus.BUSY))
                     return
             elif command.reserved_bytes >= MIN_ZERO_COPY_BYTES:
                 command.task.can_zero_copy = True
+
+        # A command can run as soon as it has all its data. Any other write must first collect Data-Out PDUs.
         if not flags & WRITE or (
             flags & FINAL and length == command.expected_length and length <= self.max_immediate_bytes
         ):
@@ -252,15 +268,15 @@ class OutstandingCommands:
         Each of ``pdus`` begins with a command and its data. The caller must complete or requeue each command.
         """
         self._batched_tags.difference_update(tags)
-        commands = [
-            OutstandingCommand(
-                RawPdu(bytes(pdu[:BHS_LENGTH]), data=pdu[BHS_LENGTH:][: int.from_bytes(pdu[5:8])]), self.nexus
-            )
-            for pdu in pdus
-        ]
-        for command in commands:
+
+        commands: list[OutstandingCommand] = []
+        for pdu in pdus:
+            data_length = int.from_bytes(pdu[5:8])
+            raw = RawPdu(bytes(pdu[:BHS_LENGTH]), data=pdu[BHS_LENGTH:][:data_length])
+            command = OutstandingCommand(raw, self.nexus)
             command.is_running = True
             self._commands[command.itt] = command
+            commands.append(command)
         return commands
 
     def requeue(self, commands: Sequence[OutstandingCommand]) -> None:
@@ -284,18 +300,18 @@ class OutstandingCommands:
         exp_cmd_sn = outgoing.window.exp_cmd_sn
         max_cmd_sn = outgoing.window.max_cmd_sn
         stat_sn = outgoing.stat_sn
+
         for index, tag in enumerate(tags):
             if data_in is None:
                 pdus.append(GOOD_RESPONSE_BHS.pack(GOOD_RESPONSE, tag, stat_sn, exp_cmd_sn, max_cmd_sn))
             else:
                 data = data_in[index]
-                pdus += (
-                    GOOD_DATA_IN_BHS.pack(
-                        GOOD_DATA_IN, len(data), lun_field, tag, RESERVED_TAG, stat_sn, exp_cmd_sn, max_cmd_sn
-                    ),
-                    data,
+                header = GOOD_DATA_IN_BHS.pack(
+                    GOOD_DATA_IN, len(data), lun_field, tag, RESERVED_TAG, stat_sn, exp_cmd_sn, max_cmd_sn
                 )
+                pdus += (header, data)  # the Data-In also carries the status (§11.7.3)
             stat_sn = (stat_sn + 1) & 0xFFFFFFFF
+
         outgoing.stat_sn = stat_sn
         outgoing.send_many(pdus, has_data=data_in is not None)
 
@@ -318,6 +334,7 @@ class OutstandingCommands:
         return last is not None and not serial_lt(last, int.from_bytes(raw.bhs[28:32]))
 
     def _begin_transfer(self, command: OutstandingCommand) -> None:
+        """Start collecting the data of a write, beginning with its immediate data."""
         immediate = command.task.data_out
         command.task.data_out = b""
         transfer = command.transfer = WriteTransfer(
@@ -327,9 +344,12 @@ class OutstandingCommands:
             bool(command.flags & FINAL),
             self._limits.data_out_bytes_per_command,
         )
+
         if transfer.is_done:
             self._on_transfer_done(command, transfer)
             return
+
+        # The initiator may send the first burst without an R2T, so a write that fits in it does not wait for space.
         if transfer.expected_length <= self._parameters.first_burst_length:
             self._reserve_buffer(transfer)
         self._soliciting[command.itt] = command
@@ -363,9 +383,11 @@ class OutstandingCommands:
         command = self._commands.get(pdu.itt)
         if command is None or command.has_ended:
             return
+
         transfer = command.transfer
         if transfer is None or command.is_running:
             raise RemoteProtocolError("Data-Out for a command that expects no more data", RejectReason.PROTOCOL_ERROR)
+
         transfer.receive(pdu, damaged)
         if transfer.is_done:
             self._soliciting.pop(pdu.itt, None)
@@ -379,6 +401,9 @@ class OutstandingCommands:
         for itt, command in self._soliciting.items():
             transfer = command.transfer
             assert transfer is not None
+
+            # Reserve the whole buffer before the first R2T, so that a transfer that has begun can finish. A connection
+            # may always have one, because it gets no wake-up when another connection frees space.
             if not transfer.is_buffer_reserved and transfer.needs_r2t:
                 length = transfer.expected_length
                 if self._data_out_reserved and (
@@ -387,6 +412,7 @@ class OutstandingCommands:
                 ):
                     return
                 self._reserve_buffer(transfer)
+
             while transfer.needs_r2t:
                 window = self._outgoing.window
                 self._last_ttt = (self._last_ttt + 1) % RESERVED_TAG
@@ -418,22 +444,25 @@ class OutstandingCommands:
         ready = self._ready
         limits = self._limits
         usage = self._buffer_usage
-        batch = 0
-        while ready and batch < _MAX_BATCH_BYTES and not self.is_writing_paused:
+        batch_bytes = 0
+
+        while ready and batch_bytes < _MAX_BATCH_BYTES and not self.is_writing_paused:
             command = ready[0]
             length = command.reserved_bytes
             if length:
+                # A connection may always run one read, because it gets no wake-up when another one frees space.
                 in_use = self._data_in_reserved + self._outgoing.queued_bytes
                 if in_use and (
                     in_use + length > limits.data_in_bytes or usage.used_bytes + length > limits.total_data_bytes
                 ):
                     break
+
             ready.popleft()
-            if command.has_ended:
+            if command.has_ended:  # aborted while it was queued
                 continue
             if length:
                 self._reserve_data_in(length)
-                batch += length
+                batch_bytes += length
             command.is_running = True
             started.append(command)
         return started
@@ -442,41 +471,47 @@ class OutstandingCommands:
         """Send the command's Data-In and status, unless it has already ended, and free its resources."""
         if not self._end(command):
             return
+
         outgoing = self._outgoing
         status = outcome.status
         data: Sendable = outcome.data_in if outcome.file_range is None else outcome.file_range
         window = outgoing.window
         flags = command.flags
+
+        # The residual compares the initiator's expected length with the bytes that the CDB transfers (§11.4.5). For a
+        # failed read, only the data that is actually returned counts.
         expected = command.expected_length
         available = len(data)
         transfer = outcome.transfer_length_bytes
         if transfer < available or (status is not _GOOD and not flags & WRITE):
             transfer = available
-        residual_flag, count = (0, 0) if transfer == expected else compute_residual(expected, transfer)
+        residual_flag, residual_count = (0, 0) if transfer == expected else compute_residual(expected, transfer)
+
         data_pdus = 0
         sense = outcome.sense
-        if available and command.reserved_bytes:
-            collapsed = status is _GOOD and not sense
+        if available and command.reserved_bytes:  # there is Data-In, and the initiator expects some
+            is_status_in_data = status is _GOOD and not sense  # saves the SCSI Response (§11.7.3)
             if available > expected:
                 data = slice_sendable(data, 0, expected)
-            data_pdus = self._send_data_in(command, data, collapsed, residual_flag, count)
+            data_pdus = self._send_data_in(command, data, is_status_in_data, residual_flag, residual_count)
             if outcome.file_range is not None:
                 # The last Data-In carries the status.
                 self._last_zero_copy_stat_sn = (outgoing.stat_sn - 1) & 0xFFFFFFFF
-            if collapsed:
+            if is_status_in_data:
                 return
         elif (available or not flags & WRITE) and transfer and expected and status is _GOOD:
             # The R and W bits contradict the CDB (§11.3.1), so the residual reports that no data was transferred.
             # libiscsi's test suite expects GOOD for such a read. A write must fail, or it would look successful.
-            residual_flag, count = compute_residual(expected, 0)
+            residual_flag, residual_count = compute_residual(expected, 0)
             if not available:
                 status = ScsiStatus.CHECK_CONDITION
                 sense = _WRONG_DIRECTION_SENSE
+
         segment = sense_segment(sense) if sense else b""
         outgoing.send_raw(
             scsi_response_bhs(
                 FINAL | residual_flag, status, len(segment), command.itt, outgoing.take_stat_sn(),
-                window.exp_cmd_sn, window.max_cmd_sn, data_pdus, count,
+                window.exp_cmd_sn, window.max_cmd_sn, data_pdus, residual_count,
             ),
             segment,
         )  # fmt: skip
@@ -496,11 +531,14 @@ class OutstandingCommands:
         max_cmd_sn = outgoing.window.max_cmd_sn
         segment_length = self._parameters.initiator_max_recv_data_segment_length
         burst_length = self._parameters.max_burst_length
+
         length = len(data)
         offset = data_sn = 0
         while offset < length:
             burst_end = min((offset // burst_length + 1) * burst_length, length)
             end = min(offset + segment_length, burst_end)
+
+            # The F bit ends each burst. StatSN and the residual are valid only together with the status.
             flags = FINAL if end == burst_end else 0
             stat_sn = 0
             count = 0
@@ -508,6 +546,7 @@ class OutstandingCommands:
                 flags = flags | STATUS_PRESENT | residual_flag
                 stat_sn = outgoing.take_stat_sn()
                 count = residual_count
+
             bhs = data_in_bhs(
                 flags, end - offset, lun, itt, stat_sn, exp_cmd_sn, max_cmd_sn, data_sn, offset, count
             )  # fmt: skip
@@ -519,23 +558,26 @@ class OutstandingCommands:
     def _end(self, command: OutstandingCommand) -> bool:
         """Free the command's tag, window slot and buffers. Return False if it had already ended or been aborted."""
         itt = command.itt
-        if self._commands.get(itt) is not command:
+        if self._commands.get(itt) is not command:  # after an abort, the tag may belong to a new command
             return False
+
         del self._commands[itt]
         command.has_ended = True
         if command.immediate:
             self._immediate_count -= 1
         else:
             self._outgoing.window.active -= 1
+
         if command.is_running and command.reserved_bytes:
             self._reserve_data_in(-command.reserved_bytes)
+
         transfer = command.transfer
         if transfer is not None:
             self._soliciting.pop(itt, None)
             if transfer.is_buffer_reserved:
                 self._data_out_reserved -= transfer.expected_length
                 self._buffer_usage.used_bytes -= transfer.expected_length
-                self._send_r2ts()
+                self._send_r2ts()  # other writes may be waiting for this space
         return True
 
     def drop(self, command: OutstandingCommand) -> None:

@@ -86,16 +86,19 @@ class IscsiPortal:
         self.hooks = hooks or PortalHooks()
         is_traced = trace or self.hooks.history is not None
         self._trace = _open_trace(trace) if is_traced else None
+
         self.down_groups: set[int] = set()
         """The tags of the portal groups that reset every new connection, to simulate an outage."""
         self.target = target
         self.scsi_target = scsi_target
         self.limits = limits or Limits()
         self.access = access or AccessControl()
+
         self.receive_buffers = ReceiveBuffers()
         self.response_buffer = memoryview(bytearray(RESPONSE_BUFFER_BYTES))
         """The buffer for fast-path responses. All connections share it because responses are sent immediately."""
         self.buffer_usage = BufferUsage()
+
         self.groups: dict[int, PortalGroup] = {}
         self.peer_portals: Mapping[str, int] = {}
         """The group tags of this target's portals at another array, by address. SendTargets reports them last."""
@@ -103,6 +106,7 @@ class IscsiPortal:
         self._servers: list[asyncio.Server] = []
         self._listeners: dict[ListeningSocket, int] = {}  # the portal group tag of each
         self._unix_socket: Path | None = None
+
         self._connections: set[PortalConnection] = set()
         self.logged_in: set[PortalConnection] = set()
         """The connections that have logged in, including discovery sessions."""
@@ -111,6 +115,7 @@ class IscsiPortal:
         self._connection_limits: ConnectionLimits[PortalConnection] = ConnectionLimits(
             _to_connection_limits(self.limits), lambda connection: connection.is_unidentified, _evict
         )
+
         self._tasks = RunningTasks()
         self._last_sender: PortalConnection | None = None  # the connection that most recently received data
         self._consecutive_receives = 0
@@ -200,6 +205,7 @@ class IscsiPortal:
         except OSError as error:
             log.warning("%s: cannot listen: %s; pairvol cci must connect to a portal", path, error.strerror or error)
             return
+
         self._unix_socket = path
         self._servers.append(await loop.create_server(lambda: AdminConnection(self, tag), sock=listener, backlog=1024))
 
@@ -208,12 +214,14 @@ class IscsiPortal:
         group = self.groups.setdefault(tag, PortalGroup(tag))
         if group.redirect == address:
             return
+
         group.redirect = address
         log.info(
             "portal group %d: %s",
             tag,
             f"logins are redirected to {address}" if address else "logins are no longer redirected",
         )
+
         if address:
             for connection in list(self._connections):
                 if connection.portal_group_tag == tag and connection.local_user is None:
@@ -245,17 +253,21 @@ class IscsiPortal:
         self._stop_listening()
         if self._unix_socket is not None:
             remove_socket(self._unix_socket)
+
+        # Each step is more forceful: a logout request, a close that still sends the queued PDUs, and an abort.
         logout_seconds, command_seconds, abort_seconds = GRACEFUL_STOP_SECONDS if gracefully else IMMEDIATE_STOP_SECONDS
         if gracefully:
             for connection in list(self._connections):
                 connection.request_logout(round(logout_seconds))
             await self._wait_closed(logout_seconds)
+
         for connection in list(self._connections):
             connection.drop("")
         await self._wait_closed(command_seconds)
         for connection in list(self._connections):
             connection.abort()
         await self._wait_closed(abort_seconds)
+
         self._servers.clear()
         if self._trace is not None:
             self._trace.close()
@@ -356,9 +368,11 @@ class IscsiPortal:
         shim_session = self.find_session(shim)
         if shim_session is None or not is_shim_name(shim.initiator_name):
             return False
+
         host_session = self.find_session(host)
         if host_session is not None and host_session.host != shim_session.host:
             return False
+
         rule = self.access.find_rule(host.initiator_name, shim_session.host)
         if rule is None or rule.shim != shim_session.mask.shim:
             return False
@@ -369,10 +383,10 @@ class IscsiPortal:
 
     def reset_connections(self, tags: Collection[int], reason: str) -> list[PortalConnection]:
         """Reset and return the TCP connections of these portal groups. ``reason`` is for the log."""
-        found = [each for each in self._connections if each.portal_group_tag in tags and each.local_user is None]
-        for connection in found:
+        connections = [each for each in self._connections if each.portal_group_tag in tags and each.local_user is None]
+        for connection in connections:
             connection.reset(reason)
-        return found
+        return connections
 
     def drop_all(self, reason: str) -> None:
         """End every connection, with ``reason`` for the log."""

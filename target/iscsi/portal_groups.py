@@ -28,17 +28,18 @@ def target_addresses(groups: Iterable[PortalGroup], local_tag: int, local_addres
     ``local_address`` is the local end of the requesting connection; its host replaces wildcard hosts. A redirected
     group is reported with its redirect address, which saves the initiator a redirection.
     """
-    found: dict[str, int] = {}
+    tags: dict[str, int] = {}
     for group in sorted(groups, key=lambda group: (group.tag != local_tag, group.tag)):
         addresses = [local_address] if group.tag == local_tag else []
-        addresses += [
-            resolved
-            for address in group.addresses
-            if (resolved := _resolve_wildcard(address, local_address)) is not None
-        ]
-        for address in [group.redirect] if group.redirect else group.advertised or addresses:
-            found.setdefault(address, group.tag)
-    return tuple(found.items())
+        for address in group.addresses:
+            resolved = _resolve_wildcard(address, local_address)
+            if resolved is not None:
+                addresses.append(resolved)
+
+        reported = [group.redirect] if group.redirect else group.advertised or addresses
+        for address in reported:
+            tags.setdefault(address, group.tag)
+    return tuple(tags.items())
 
 
 @lru_cache(maxsize=1024)  # the result is the same for every connection to the same portal

@@ -69,10 +69,12 @@ class CommandWindow(Generic[T]):
 
         A duplicate CmdSN or one outside the window is silently ignored, as the RFC requires.
         """
+        # After a Reject, the initiator may either reuse that CmdSN or skip it.
         if self.exp_cmd_sn == self._rejected_cmd_sn:
             self._rejected_cmd_sn = None
             if cmd_sn == serial_add(self.exp_cmd_sn, 1):  # the initiator does not plug the gap
                 self.exp_cmd_sn = cmd_sn
+
         if self.try_accept(cmd_sn):
             return [item]
         if not self.is_in_window(cmd_sn) or cmd_sn in self._out_of_order:

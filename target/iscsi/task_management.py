@@ -47,12 +47,15 @@ class TaskManagementRequests:
                 "too many pending task management requests", RejectReason.IMMEDIATE_COMMAND_REJECT
             )
         self._itts.add(pdu.itt)
+
         if pdu.function not in _FUNCTIONS:
             return TaskFunctionResponse.NOT_SUPPORTED
         function = TaskFunction(pdu.function)
         lun = lun_from_bytes(pdu.lun)
         if function is TaskFunction.TASK_REASSIGN:
             return TaskFunctionResponse.REASSIGN_NOT_SUPPORTED
+
+        # The device server does not know the commands that are still queued, so those are aborted here.
         if function is TaskFunction.ABORT_TASK and self._abort_queued_task(pdu, lun, tasks, deliver):
             return TaskFunctionResponse.COMPLETE
         if function in _LUN_WIDE_FUNCTIONS or function in TARGET_RESETS:

@@ -57,6 +57,8 @@ class TextPhase:
         """
         if request.itt == RESERVED_TAG:  # reserved here for "no negotiation in progress"
             raise RemoteProtocolError("Text Request with a reserved ITT", RejectReason.INVALID_PDU_FIELD)
+
+        # A request without a Target Transfer Tag starts a negotiation. Any other must echo both current tags.
         if request.ttt == RESERVED_TAG or request.itt != self._itt:
             if request.ttt != RESERVED_TAG:
                 raise RemoteProtocolError(
@@ -65,8 +67,11 @@ class TextPhase:
             self._begin(request.itt)
         elif request.ttt != self._last_ttt:
             raise RemoteProtocolError("Text Request with a wrong TTT", RejectReason.PROTOCOL_ERROR)
+
         if request.cont and request.final:
             raise self._abort_negotiation("Text Request with both the C and F bits set (§11.10.2)")
+
+        # The request either fetches more of a long response, or adds text, which is complete once the C bit is clear.
         if self._is_responding:
             if request.data:
                 raise self._abort_negotiation("Text Request with new text before the response was fully fetched (§6.2)")
@@ -77,6 +82,7 @@ class TextPhase:
                 raise self._abort_negotiation("text negotiation exceeds the size or request limit")
             if request.cont:
                 return False, False, self._next_ttt(), b""
+
             self._response = format_text(self._negotiate_keys())
             self._is_responding = True
         return self._next_segment(request.final)
@@ -105,16 +111,23 @@ class TextPhase:
         return self._last_ttt
 
     def _next_segment(self, final: bool) -> tuple[bool, bool, int, bytes]:
+        """Return the F bit, C bit, Target Transfer Tag and data of the next Text Response.
+
+        ``final`` is the request's F bit.
+        """
         limit = self._parameters.initiator_max_recv_data_segment_length
         piece = self._response[:limit]
         self._response = self._response[limit:]
         if self._response:
             return False, True, self._next_ttt(), piece
+
         if not final:  # the initiator keeps the negotiation open (§6.4)
             self._text = b""
             self._request_count = 0
             self._is_responding = False
             return False, False, self._next_ttt(), piece
+
+        # Both sides have set the F bit, so the results take effect.
         if self._declared_length is not None:
             self._parameters.initiator_max_recv_data_segment_length = self._declared_length
         self.reset()
@@ -128,6 +141,7 @@ class TextPhase:
         if not self._seen.isdisjoint(pairs) or len(self._seen) + len(pairs) > MAX_PAIRS:
             raise self._abort_negotiation("duplicate key or too many keys in one text negotiation (§6.4)")
         self._seen.update(pairs)
+
         answers: list[tuple[str, str]] = []
         for key, value in pairs.items():
             answers += self._negotiate_key(key, value)
@@ -153,12 +167,13 @@ class TextPhase:
 
         ``value`` is "All" (discovery sessions only), a target name, or empty for the target of this normal session.
         """
-        if (value == "All") != self._is_discovery and value in ("All", ""):
+        if value == ("" if self._is_discovery else "All"):  # valid only in the other type of session
             return [("SendTargets", REJECT)]
         if value not in ("All", "") and value.lower() != self._target.iqn.lower():
             return []
         if not self._is_target_visible():
             return []
+
         portals = self._target.portals or ((self._local_address, self._target.tpgt),)
         return [
             ("TargetName", self._target.iqn),

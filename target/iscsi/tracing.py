@@ -107,6 +107,7 @@ class TracedConnection(PortalConnection):
             else:
                 self._capture(data, by_server=True)
                 buffers = [data]
+
         if self._observer is not None and not self._transport.is_closing():
             # The checks ignore read data, so a file range stays unread.
             sent = b"".join(bytes(len(each)) if isinstance(each, FileRange) else each for each in buffers)
@@ -170,6 +171,7 @@ class TracedConnection(PortalConnection):
         else:
             history.end(record, outcome.status, outcome.sense)
         record.faults = task.faults or ()
+
         if self._trace.logs_commands:
             blocks = "" if record.lba is None else f" LBA {record.lba}, {record.blocks} blocks"
             command = f"LUN {task.lun} {record.full_name}{blocks} [{record.cdb.hex(' ')}]"

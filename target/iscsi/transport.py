@@ -93,6 +93,8 @@ class SessionPing:
         """
         loop = asyncio.get_running_loop()
         asked_at = loop.time()
+
+        # Concurrent callers share the ping that is in flight.
         if self._ended is None:
             if last_received() < self._sent_at:
                 return False  # silent since the previous ping; waiting again would only block the replication link
@@ -100,7 +102,8 @@ class SessionPing:
             self._sent_at = asked_at
             loop.call_later(PING_TIMEOUT_SECONDS, self._on_timeout, self._ended)
             send()
-        if self._ended is not None:
+
+        if self._ended is not None:  # None if send() has ended the connection
             await self._ended.wait()
         return last_received() >= asked_at
 
@@ -188,9 +191,11 @@ class ConnectionBuffer:
             partial = self._short_partial
             self._short_partial = b""
             return self._buffers.shared[: len(partial) + count]
+
         self._filled_bytes += count
         if self._filled_bytes < self._pdu_bytes:
             return None
+
         private = self._long_partial
         self._long_partial = None
         self._buffers.release(private)
@@ -205,11 +210,14 @@ class ConnectionBuffer:
             self._short_partial = bytes(beginning)
             self._receive_bytes = _RECEIVE_BYTES
             return
+
         private = self._buffers.take() if pdu_bytes > BUFFER_BYTES // 2 else memoryview(bytearray(pdu_bytes))
         self._long_partial = private
         self._filled_bytes = len(beginning)
         self._pdu_bytes = pdu_bytes
         self._long_partial[: self._filled_bytes] = beginning
+
+        # If more PDUs of this length follow, the next receive ends at a PDU boundary.
         self._receive_bytes = max(_RECEIVE_BYTES // pdu_bytes, 1) * pdu_bytes
 
 
@@ -253,11 +261,13 @@ class PortalConnection(asyncio.BufferedProtocol):
         self._begin = portal.scsi_target.begin
         self._loop = loop = asyncio.get_running_loop()
         self._handoff_loop = loop if isinstance(loop, HandoffLoop) else None
+
         self._connection: Connection | None = None  # None before connection_made, and if not admitted
         self._buffer = ConnectionBuffer(portal.receive_buffers)
         self._received = memoryview(b"")
         self._segment_buffer: memoryview | None = None  # receives the rest of a long data segment instead of _buffer
         self.ping = SessionPing()
+
         self.host = self.peer = ""
         """The initiator's address, without and with the TCP port."""
         self.local_address = ""  # the portal's end of the connection
@@ -265,6 +275,7 @@ class PortalConnection(asyncio.BufferedProtocol):
         self.login_time = 0.0
         """The time of login, in seconds since the Unix epoch."""
         self._login_number = 0  # orders the logins of one I_T nexus, of which the latest wins
+
         self._timer: asyncio.TimerHandle | None = None
         self._linger_timer: asyncio.TimerHandle | None = None
         self._is_pumping = False
@@ -275,15 +286,18 @@ class PortalConnection(asyncio.BufferedProtocol):
         self._end_session_lock = asyncio.Lock()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Admit a new socket, create its iSCSI state machine, and start the login timeout."""
         self._transport = cast(asyncio.Transport, transport)
         identified = self._identify(transport)
         if identified is None or not self._portal.admit(self):
             self._transport.abort()  # the socket is already closed, or the portal is stopping
             return
+
         self.local_address, target, access = identified
-        self._transport.set_write_buffer_limits(0)
+        self._transport.set_write_buffer_limits(0)  # pause_writing() then reports any unsent byte
         self._socket: TransportSocket = transport.get_extra_info("socket")
         self._descriptor = self._socket.fileno()
+
         self._connection = Connection(
             target,
             local_address=self.local_address,
@@ -294,6 +308,7 @@ class PortalConnection(asyncio.BufferedProtocol):
             buffer_usage=self._portal.buffer_usage,
             can_zero_copy=True,
         )
+
         hooks = self._portal.hooks
         self._connection.request_filter = hooks.create_request_filter(self._connection, self, self._loop.time)
         self._set_timer()
@@ -335,42 +350,54 @@ class PortalConnection(asyncio.BufferedProtocol):
             self._busy_poll(self._connection)
 
     def _receive(self, connection: Connection, nbytes: int) -> bool:
-        """Process ``nbytes`` received into the buffer from :meth:`get_buffer`. Return True if more data is likely."""
+        """Process ``nbytes`` received into the buffer from :meth:`get_buffer`. Return True if more data is likely.
+
+        The bytes either continue a long data segment in place, or go to the fast path. The general path gets those that
+        the fast path leaves, except an incomplete command that the fast path can take later.
+        """
         now = self._loop.time()
         if self._segment_buffer is not None:
             events = connection.receive_in_place(nbytes, now)
         else:
             received = self._buffer.commit(nbytes)
-            if received is None:
+            if received is None:  # a long PDU is still incomplete
                 connection.record_activity(now)
                 return True
-            done = self._run_fast_path(connection, received, now)
+
+            consumed = self._run_fast_path(connection, received, now)
+            has_rest = consumed < len(received)
             fast_path = connection.fast_path
-            if done < len(received) and (fast_path is None or not fast_path.partial_pdu_bytes):
+            if has_rest and (fast_path is None or not fast_path.partial_pdu_bytes):
                 # One copy per receive; every data segment is then a view of that copy.
-                events = connection.receive_data(received[done:], now)
+                events = connection.receive_data(received[consumed:], now)
             else:
-                if fast_path is not None and done < len(received):
-                    self._buffer.save_partial(received[done:], fast_path.partial_pdu_bytes)
+                if fast_path is not None and has_rest:
+                    self._buffer.save_partial(received[consumed:], fast_path.partial_pdu_bytes)
                 if connection.has_backlog:  # the volume has refused some of the commands
                     self._pump(connection.next_events())
-                if fast_path is None or done < len(received) or done > fast_path.command_count * _LARGE_COMMAND_BYTES:
+
+                # An incomplete PDU or a large command is usually followed by more data.
+                if fast_path is None or has_rest or consumed > fast_path.command_count * _LARGE_COMMAND_BYTES:
                     return True
                 # While small commands wait for a disk or the peer, letting more accumulate makes the next batch larger.
                 return fast_path.command_count > 1 and connection.is_idle
+
         while not events and (segment := connection.segment_buffer()) is not None:
             nbytes = self._receive_into(segment)  # most of a long segment has usually arrived already
             if not nbytes:
                 break
             events = connection.receive_in_place(nbytes, now)
+
         self._pump(events)
-        return len(events) != 1
+        return len(events) != 1  # after a single command, another read would usually find no data
 
     def _run_fast_path(self, connection: Connection, received: memoryview, now: float) -> int:
         """Run the fast path on ``received``, send its responses, and return the number of bytes consumed."""
+        # If a write stalls on the disk, the event loop moves to another thread and calls on_handoff there.
         if self._handoff_loop is not None:
             self._handoff_loop.on_handoff = self._detach_fast_path
             self._received = received
+
         try:
             done, responses = connection.run_fast_path(received, now)
             if responses:  # queued PDUs go first because they have lower StatSNs
@@ -395,14 +422,15 @@ class PortalConnection(asyncio.BufferedProtocol):
         fast_path = connection.fast_path if connection is not None else None
         if connection is None or fast_path is None or not fast_path.is_running:
             return
+
         portal.receive_buffers.replace_all()  # the stalled write still uses one of them
         try:
             responses, batch, end = fast_path.detach(received)
-            fast_path.on_written = partial(
-                self._on_stalled_writes_done, batch, portal.scsi_target.register_stalled(batch.tasks)
-            )
+            unregister = portal.scsi_target.register_stalled(batch.tasks)
+            fast_path.on_written = partial(self._on_stalled_writes_done, batch, unregister)
+
             self._write([*connection.data_to_send(), *responses])
-            self._open_fast_path(connection)
+            self._open_fast_path(connection)  # a new one, because the stalled call is still inside the old one
             self._pump(connection.receive_data(received[end:], self._loop.time()))
         except Exception as error:  # a bug ends only this session
             self._on_internal_error(error)
@@ -423,6 +451,7 @@ class PortalConnection(asyncio.BufferedProtocol):
         """
         if self._portal.is_contended(self._loop.time()):
             return
+
         for _ in range(_MAX_RECEIVES_PER_CALLBACK - 1):
             if not self._can_receive():
                 return
@@ -440,16 +469,19 @@ class PortalConnection(asyncio.BufferedProtocol):
         for _ in range(_MAX_RECEIVES_PER_CALLBACK):
             if not self._can_receive():
                 return
-            begun = monotonic()
+
+            # Poll only while no command is outstanding, and the event loop has no callback to run.
+            poll_start = monotonic()
             while connection.is_idle and self._handoff_loop is not None and not self._handoff_loop.ready_count:
                 if nbytes := self._receive_into(self.get_buffer(-1)):
                     break
-                if monotonic() - begun > BUSY_POLL_SECONDS:
+                if monotonic() - poll_start > BUSY_POLL_SECONDS:
                     self._portal.reset_sole_sender()  # the initiator is idle or has disconnected
                     return
                 os.sched_yield()
             else:
                 return
+
             if self._receive(connection, nbytes):
                 self._receive_more(connection)
                 return
@@ -504,25 +536,33 @@ class PortalConnection(asyncio.BufferedProtocol):
         assert connection is not None
         self._is_pumping = True
         outer_on_handoff = None if self._handoff_loop is None else self._handoff_loop.on_handoff
+
         try:
             while True:
+                # If a command stalls on the disk, the event loop moves to another thread. on_handoff continues there
+                # with the same iterator, so that each event is handled once.
                 self._pending_events = todo = iter(events)
                 if self._handoff_loop is not None:
                     self._handoff_loop.on_handoff = self._pump_after_handoff
+
+                # run_commands stops at each event that is not a command, and at each command that needs a coroutine.
                 while True:
-                    event, begun = connection.run_commands(todo, self._begin, self._on_command_done)
+                    event, coroutine = connection.run_commands(todo, self._begin, self._on_command_done)
                     if event is None:
                         break
-                    if begun is not None and type(event) is OutstandingCommand:
-                        self._step_command(connection, event, begun)
+                    if coroutine is not None and type(event) is OutstandingCommand:
+                        self._step_command(connection, event, coroutine)
                     else:
                         _HANDLERS[type(event)](self, event)
+
+                # Sending frees buffer space, which may let further commands start.
                 buffers = connection.data_to_send()
                 if buffers:
                     self._write(buffers)
                 events = connection.next_events()
                 if not events and not buffers:
                     break
+
             if connection.phase is Phase.ENDED:
                 self._close_transport()
         except Exception as error:  # a bug must end only this session, not the array
@@ -548,12 +588,15 @@ class PortalConnection(asyncio.BufferedProtocol):
         transport = self._transport
         if transport.is_closing():
             return
+
+        # A direct write must not overtake the bytes in the transport's buffer.
         try:
             rest = read_ranges(buffers) if self._has_unsent else send_now(self._socket, self._descriptor, buffers)
         except FileRangeUnreadable as error:  # part of a PDU may already have been sent
             log.error("%s: connection dropped in the middle of a read: %s", self._name, error)
             self.abort()
             return
+
         if not rest:
             return
         transport.write(b"".join(rest))  # not writelines, which skips flow control in Python 3.12.0 to 3.12.8
@@ -678,6 +721,7 @@ class PortalConnection(asyncio.BufferedProtocol):
         connection = self._connection
         if connection is None:
             return
+
         mask = connection.mask
         if not connection.recheck_access(luns):
             self.drop("the new access rules revoke access that this session had")
@@ -760,12 +804,17 @@ class PortalConnection(asyncio.BufferedProtocol):
         sessions = self._portal.sessions
         assert connection is not None
         key = SessionKey(normalise_name(event.initiator_name), event.isid, self.portal_group_tag)
+
+        # A TSIH asks to add a connection to an existing session, and MaxConnections is 1.
         if event.tsih:
             if sessions.has_tsih(key, event.tsih):
                 connection.reject_login(LoginStatus.TOO_MANY_CONNECTIONS, "one connection per session")
             else:
                 connection.reject_login(LoginStatus.SESSION_DOES_NOT_EXIST, f"no session with TSIH {event.tsih}")
             return
+
+        # Of several logins for one nexus, the latest wins. Look again after each wait, because another may have created
+        # its session meanwhile.
         self._login_number = next(_login_numbers)
         while event.nexus is not None and (other := sessions.get(key)) is not None:
             if other._login_number > self._login_number:  # that login has overtaken this one while it was waiting
@@ -774,11 +823,13 @@ class PortalConnection(asyncio.BufferedProtocol):
             other.end("session reinstated by a new login")
             other.abort()
             await other.closed.wait()
-        if connection.phase is not Phase.ESTABLISHING:
+
+        if connection.phase is not Phase.ESTABLISHING:  # this connection has ended meanwhile
             return
         if refusal := self._portal.log_in(self, event.nexus, connection.chap_user):
             connection.reject_login(LoginStatus.OUT_OF_RESOURCES, refusal)
             return
+
         if event.nexus is None:
             connection.accept_login(sessions.new_tsih())
             if self._should_log_session():
@@ -793,6 +844,7 @@ class PortalConnection(asyncio.BufferedProtocol):
             if self._should_log_session():
                 self._log_login(connection, event.nexus)
             log.debug("%s: %s", self._name, connection.parameters)
+
         self._set_timer()
 
     def _should_log_session(self) -> bool:

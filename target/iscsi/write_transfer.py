@@ -52,6 +52,7 @@ class WriteTransfer:
     def __init__(
         self, expected_length: int, parameters: SessionParameters, immediate: Buffer, final: bool, max_length: int
     ) -> None:
+        """Begin with the command's ``immediate`` data. ``final`` is its F bit: no unsolicited Data-Out follows."""
         self.expected_length = expected_length
         self.failure: tuple[int, int] | None = TRANSFER_TOO_LONG if expected_length > max_length else None
         self.is_buffer_reserved = False
@@ -61,14 +62,17 @@ class WriteTransfer:
         self._bursts: deque[_Burst] = deque()
         self._r2t_sn = 0
         self._unsolicited: _Burst | None = None
+
         first_burst = min(parameters.first_burst_length, parameters.max_burst_length, expected_length)
         if len(immediate) > first_burst:
             self._fail(INCORRECT_AMOUNT_OF_DATA)
         if immediate and not parameters.immediate_data:
             self._fail(UNEXPECTED_UNSOLICITED_DATA)
+
         if not final:
             if parameters.initial_r2t:
                 self._fail(UNEXPECTED_UNSOLICITED_DATA)
+            # Even a failed transfer must wait for the end of this burst (§7.8).
             self._unsolicited = _Burst(RESERVED_TAG, len(immediate), first_burst)
         self._next_r2t_offset = len(immediate) if final else first_burst
 
@@ -92,6 +96,7 @@ class WriteTransfer:
         if burst is None:
             # DataSequenceInOrder=Yes: the initiator must serve R2Ts in the order they were sent (§13.19).
             raise RemoteProtocolError("Data-Out with an unexpected Target Transfer Tag", RejectReason.PROTOCOL_ERROR)
+
         if damaged or pdu.data_sn != burst.data_sn:
             # A gap in DataSN means that data was lost to a digest error (§7.9).
             self._fail(PROTOCOL_SERVICE_CRC_ERROR)
@@ -100,12 +105,16 @@ class WriteTransfer:
         elif self.failure is None:
             self._store(pdu.buffer_offset, pdu.data)
             burst.position += len(pdu.data)
+
         burst.data_sn += 1
         if pdu.final:
             self._close(burst)
 
     def _find_open_burst(self, ttt: int) -> _Burst | None:
-        burst = self._unsolicited if ttt == RESERVED_TAG else self._bursts[0] if self._bursts else None
+        if ttt == RESERVED_TAG:
+            burst = self._unsolicited
+        else:
+            burst = self._bursts[0] if self._bursts else None
         return burst if burst is not None and burst.ttt == ttt else None
 
     def find_buffer(self, ttt: int, data_sn: int, offset: int, length: int) -> memoryview | None:
