@@ -78,6 +78,8 @@ class Admission:
         ``attention`` is the unit attention that the command would report; if it is raised, the caller must clear it.
         Each rare condition is guarded by one cheap test, to keep the data path fast.
         """
+        # The order of the checks is the status precedence of SAM-5 5.3.3. The peer has checked the reservations for a
+        # command that it forwards.
         if (
             lu.reservation.is_reserved
             and nexus is not PEER_NEXUS
@@ -86,6 +88,7 @@ class Admission:
             return ScsiStatus.RESERVATION_CONFLICT
         if attention is not None and not (attention is AscAscq.MODE_PARAMETERS_CHANGED and cdb[0] in _MODE_SENSE):
             raise CheckCondition(SenseKey.UNIT_ATTENTION, attention)
+
         if self._port_groups.may_reject:
             self._port_groups.for_lun(lu.lun).check_command(nexus.target_port, row, cdb)
         coordinator: UnitCoordinator | None = lu.gateway
@@ -94,12 +97,15 @@ class Admission:
             # The hold of a starting array comes first, because the replica usually becomes current during it.
             if lu.offline is None and (row.operation_code, row.service_action) not in _ANY_REPLICA:
                 lu.pair.check_current(row.medium)
+
+        # Look for reserved and unsupported bits. A hit may still be the LUN field of a SCSI-2 initiator.
         if cdb:
             first, second = _CDB_WORDS.unpack_from(cdb)
             if first & row.forbidden_words[0] or second & row.forbidden_words[1]:
                 pointers = row.find_invalid_bit(cdb, 0 if nexus in lu.omits_lun_in_cdb else lu.lun)
                 if pointers is not None:
                     raise invalid_field(*pointers)
+
         if not lu.is_accessible:
             _check_accessible(lu, row)
         if row.writes:
@@ -107,6 +113,8 @@ class Admission:
                 raise CheckCondition(SenseKey.DATA_PROTECT, lu.write_protect_code)
             if self._masks and nexus in self._masks and self._masks[nexus].read_only:
                 raise CheckCondition(SenseKey.DATA_PROTECT, AscAscq.WRITE_PROTECTED)
+
+        # Last, because a write that gets this far may make its host the owner of a quorum volume.
         if coordinator is not None and row.touches_medium and nexus is not PEER_NEXUS:
             return coordinator.access_status(nexus, writes=row.writes)
         return _GOOD

@@ -78,6 +78,8 @@ def execute_without_unit(
     """
     cdb = task.cdb.ljust(16, b"\0")
     not_supported = CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.LOGICAL_UNIT_NOT_SUPPORTED)
+
+    # Each reply is cut to the command's allocation length.
     if cdb[0] == OperationCode.INQUIRY and not cdb[1] & 0x1F and not cdb[2]:  # bits 7:5: SCSI-2 LUN
         data = pages.standard_inquiry("PAIRVOL", "", "", present=False)[: cdb[3] << 8 | cdb[4]]
     elif cdb[0] == OperationCode.REPORT_LUNS and cdb[2] <= 0x02 and int.from_bytes(cdb[6:10], "big") >= 16:
@@ -117,6 +119,7 @@ class DeviceServer:
         """The LUNs that only one initiator sees, whatever the masks allow, with the name of that initiator."""
         self.host_load = HostLoad(lambda: any(len(lu.tasks) for lu in logical_units.values()))
         self.transports: list[ScsiTransport] = []
+
         self.port_groups = port_groups or TargetPortGroups()
         self.peer_port_groups = TargetPortGroups(())
         """The target port groups that the peer array has reported."""
@@ -125,10 +128,12 @@ class DeviceServer:
         """The group tags of the peer's portals, by address, if it has the same target name."""
         self.target_iqn = target_iqn
         self.sites = sites or SiteNames()
+
         self._masks: dict[ITNexus, LunMask] = {}  # a nexus without an entry has full access
         self._admission = Admission(self.port_groups, self._masks)
         self._nexuses: set[ITNexus] = set()
         self.activity = ArrayActivity()
+
         self.attachments = Attachments()
         self.flush_attachments: Callable[[], Awaitable[None]] | None = None
         """Waits until the latest changes of ``attachments`` are durable. None if the array stores no state."""
@@ -205,6 +210,7 @@ class DeviceServer:
         if by is not None and by in self._masks and self._masks[by].is_restrictive:
             # ALUA states apply to all LUs, including those that this nexus may not see or write.
             raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.ACCESS_DENIED_NO_ACCESS_RIGHTS)
+
         status = StatusCode.ALTERED_IMPLICITLY if by is None else StatusCode.ALTERED_BY_COMMAND
         cause = "implicit transition" if by is None else f"SET TARGET PORT GROUPS from {by}"
         has_changed = False
@@ -216,6 +222,7 @@ class DeviceServer:
                 has_changed = True
         if not has_changed:
             return
+
         if by is not None:
             for lu in self.logical_units.values():
                 lu.announced_groups.pop(by, None)  # the requester knows the new states
@@ -241,6 +248,8 @@ class DeviceServer:
         """
         if lu.gateway is not None:
             lu.gateway.check_membership()
+
+        # A host must not get a conflict, which is final, from a reservation that is about to end.
         nexus = task.nexus
         holder = lu.reservation.scsi2_holder
         if lu.coordinator is not None and lu.coordinator.is_releasing_reserve():
@@ -249,6 +258,7 @@ class DeviceServer:
             if holder is lu.reservation.holder and not self.is_logged_in(holder):
                 return TaskOutcome(ScsiStatus.BUSY)  # the reservation ends when the holder's commands have drained
             self.probe_nexus(holder)
+
         lu.conflict_log.log_conflict(task.lun, nexus)
         return TaskOutcome(ScsiStatus.RESERVATION_CONFLICT)
 
@@ -274,26 +284,32 @@ class DeviceServer:
         lu = self.visible_units(task.nexus).get(task.lun)
         if lu is None or task.is_aborted:
             return self._begin_without_unit(task)
+
         tasks = lu.tasks
-        if tasks.is_full and id(task) not in tasks.stalled:
+        if tasks.is_full and id(task) not in tasks.stalled:  # a retried command has its place already
             return TaskOutcome(ScsiStatus.TASK_SET_FULL)
         if tasks.ordered or tasks.holds or task.attribute is not _SIMPLE:
             return self._begin_ordered(lu, task)
+
         try:
             outcome = self._admit_and_dispatch(lu, task)
         except CheckCondition as error:
             if lu.offline is not None and lu.offline.wait is not None and error.asc_ascq == lu.offline.code:
+                # The LU is offline only briefly, so the command waits instead of failing.
                 tasks.add(task)
                 return self._finish(lu, task, self._execute_after(lu.offline.wait, lu, task))
             outcome = build_check_condition(error, lu)
         except VolumeError as error:
             outcome = build_check_condition(map_volume_error(error, task, lu), lu)
+
         if isinstance(outcome, TaskOutcome):
-            if tasks.stalled:
+            if tasks.stalled:  # this command is in the task set if it has stalled on the disk, or is a retry
                 tasks.remove_stalled(task)
             if lu.io_stats is not None:
                 lu.io_stats.end(task)
             return outcome
+
+        # The command continues by callback or as a coroutine, so aborts must be able to find it.
         tasks.add(task)
         if isinstance(outcome, Completion):
             outcome.transform = partial(end_task, lu, task)
@@ -314,6 +330,7 @@ class DeviceServer:
         This runs the admission check of WRITE or READ once for the whole batch instead of once per command.
         """
         lu = self.visible_units(nexus).get(lun)
+        # The fast path cannot order or hold commands, report a unit attention, wait for a lock or inject a fault.
         if (
             lu is None
             or lu.vectored_volume is None
@@ -326,10 +343,12 @@ class DeviceServer:
             or (self.faults.active and self.faults.covers_lun(lun))
         ):
             return None
+
         # Unless the pair allows all access, a write may make its host the owner.
         is_writable = (lu.pair is None or lu.pair.allows_all_access) and self._admission.admits(lu, nexus, _WRITE_ROW)
         if not (is_writable or self._admission.admits(lu, nexus, _READ_ROW)):
             return None
+
         admits_writes = partial(self._admits_write, lu, nexus)
         return FastPathUnit(
             lu, lu.vectored_volume, admits_writes, self.activity, self.host_load, is_writable=is_writable
@@ -392,6 +411,7 @@ class DeviceServer:
         return outcome if isinstance(outcome, TaskOutcome) else await outcome
 
     def _dispatch(self, context: CommandContext) -> Awaitable[TaskOutcome] | TaskOutcome:
+        """Count an admitted command, and pass it to an injected fault, to the peer or to its handler."""
         row = context.row
         pair = context.lu.pair
         self.host_load.commands += row.touches_medium
@@ -402,10 +422,12 @@ class DeviceServer:
             self.activity.note_command(context.lu.activity, length)
             if io_stats is not None:
                 io_stats.begin(task, 1, length, writes=row.writes)
-        if self.faults.active and context.task.faults is None:
+
+        if self.faults.active and context.task.faults is None:  # a command is matched against faults only once
             execute = partial(self._admit_and_dispatch, context.lu, context.task)
             if (injected := self.faults.inject(context, execute)) is not None:
                 return injected
+
         flushes = row.handler is synchronize_cache
         if pair is not None and row.touches_medium and pair.must_forward(writes=row.writes, flushes=flushes):
             return self._forward(context, pair)
@@ -437,10 +459,13 @@ class DeviceServer:
         row = find_row(task.cdb)
         if row is None or not row.touches_medium:
             raise unsupported_command(ROWS_BY_OPCODE[task.cdb[0]] is not None)
+
         status = self._admission.check(lu, task.nexus, row, b"", None)
         context = CommandContext(self, lu, task, task.cdb, row)
         outcome = (handler or row.handler)(context) if status is _GOOD else TaskOutcome(status)
         outcome = outcome if isinstance(outcome, TaskOutcome) else await outcome
+
+        # An aborted command may have written a part. COMPARE AND WRITE writes all or nothing, and reports which.
         is_partial = task.is_aborted and row.operation_code != OperationCode.COMPARE_AND_WRITE
         return TaskOutcome(OUTCOME_UNKNOWN) if is_partial else outcome
 
@@ -450,6 +475,9 @@ class DeviceServer:
         """Start a host's command if it passes the admission check. Raises CheckCondition or VolumeError.
 
         ``is_confirmed`` is True if the LU's pair has just confirmed that this path works.
+
+        Hosts try no other path after DATA PROTECT or RESERVATION CONFLICT. A paired LU therefore reports them only
+        after that confirmation, and a second admission check.
         """
         try:
             admitted = self._admit(lu, task)
@@ -457,6 +485,7 @@ class DeviceServer:
             if error.sense_key != SenseKey.DATA_PROTECT or lu.pair is None or is_confirmed:
                 raise
             return self._confirm_and_readmit(lu, task, lu.pair)
+
         if not isinstance(admitted, TaskOutcome):
             return self._dispatch(admitted)
         if admitted.status is not ScsiStatus.RESERVATION_CONFLICT:
@@ -477,15 +506,26 @@ class DeviceServer:
         row = find_row(cdb)
         if lu.features.restricts_commands and row is not None and not isinstance(task, CopyManagerTask):
             row = restrict_row(row, lu)
+
+        # A stale host may have another disk cached at this LUN, so the LU appears absent to it.
         if lu.stale_nexuses and nexus in lu.stale_nexuses and cdb[0] not in _ALLOWED_WITH_STALE_LUN:
             return execute_without_unit(task, self.visible_units(nexus), self.build_report)
+
         if cdb[0] == _TEST_UNIT_READY:
-            (lu.omits_lun_in_cdb.discard if cdb[1] & SCSI_2_LUN else lu.omits_lun_in_cdb.add)(nexus)
+            # In this command, bits 7:5 of byte 1 can only be a SCSI-2 LUN, so it shows whether the host sends one.
+            if cdb[1] & SCSI_2_LUN:
+                lu.omits_lun_in_cdb.discard(nexus)
+            else:
+                lu.omits_lun_in_cdb.add(nexus)
             if nexus in lu.announced_groups:  # some changes have no event, such as the expiry of a gateway's lease
                 announce_change(self, lu, nexus)
+
+        # Only peek, because a unit attention stays pending if another status takes precedence. That of a reset precedes
+        # all others (SAM-5 5.3.3).
         attention = None
         if lu.unit_attentions.pending and (row is None or row.reports_unit_attention):
             attention = None if isinstance(task, CopyManagerTask) else lu.unit_attentions.peek(nexus)
+
         try:
             if attention is not None and attention in RESET_CONDITIONS:
                 raise CheckCondition(SenseKey.UNIT_ATTENTION, attention)
@@ -497,6 +537,7 @@ class DeviceServer:
                 lu.unit_attentions.take(nexus)
                 self.attachments.record_use(nexus, lu)  # the first use of an LU always gets a unit attention
             raise
+
         return CommandContext(self, lu, task, cdb, row) if status is _GOOD else TaskOutcome(status)
 
     async def _confirm_and_readmit(self, lu: LogicalUnit, task: ScsiTask, pair: PairCoordinator) -> TaskOutcome:
@@ -519,12 +560,14 @@ class DeviceServer:
         """
         if task.attribute is TaskAttribute.ACA:
             raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.INVALID_MESSAGE_ERROR)
+
         blockers = lu.tasks.find_blockers(task)
         if blockers and not self.faults.is_exempt(task.nexus.initiator_name):  # a fault may be holding a blocker
             enabled = Event()
             lu.tasks.call_when_ended(blockers, enabled.set)
             with lu.tasks.keeping_dormant(task):
                 await enabled.wait()
+
         if task.is_aborted:
             raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)  # never sent to the initiator
 
@@ -538,15 +581,18 @@ class DeviceServer:
                 return TaskFunctionResponse.AUTHORIZATION_FAILED
             units = list(self.visible_units(nexus).values())
             return await self._reset_with_peers(units, AscAscq.SCSI_BUS_RESET_OCCURRED)
+
         if function is TaskFunction.TASK_REASSIGN:
             return TaskFunctionResponse.REASSIGN_NOT_SUPPORTED
         if function is TaskFunction.CLEAR_ACA:
             return TaskFunctionResponse.NOT_SUPPORTED
+
         unit = self.visible_units(nexus).get(lun)
         if unit is None or nexus in unit.stale_nexuses:
             return TaskFunctionResponse.LUN_DOES_NOT_EXIST
         if function is TaskFunction.LOGICAL_UNIT_RESET:
             return await self._reset_with_peers([unit], AscAscq.BUS_DEVICE_RESET_FUNCTION_OCCURRED)
+
         if function is TaskFunction.ABORT_TASK:
             task = unit.tasks.find(nexus, referenced_tag)
             if task is None:
@@ -555,7 +601,8 @@ class DeviceServer:
         elif function is TaskFunction.ABORT_TASK_SET:
             await _abort_and_wait(unit, unit.tasks.find_by_nexus(nexus))
         elif function is TaskFunction.CLEAR_TASK_SET:
-            for other in await _clear_task_set(unit) - {nexus}:
+            cleared_nexuses = await _clear_task_set(unit)
+            for other in cleared_nexuses - {nexus}:
                 # With TAS 0, aborted tasks get no status, so other nexuses get a unit attention (SAM-5 5.6).
                 unit.unit_attentions.establish(AscAscq.COMMANDS_CLEARED_BY_ANOTHER_INITIATOR, only=other)
         return TaskFunctionResponse.COMPLETE
@@ -577,6 +624,7 @@ class DeviceServer:
             await self.reset(lu, condition)
             if lu.coordinator is not None:  # start before the next LU, so that a later RESERVE is not cleared
                 replications.append(create_task(lu.coordinator.replicate_unit_change(UnitChange(reset=condition))))
+
         try:
             await gather(*replications)
         except CheckCondition:
@@ -610,15 +658,17 @@ class DeviceServer:
         self._masks.pop(nexus, None)
         if mask is not None:
             self._masks[nexus] = mask
-        now = self.visible_units(nexus)
-        for lun in before.difference(now):
+        after = self.visible_units(nexus)
+
+        for lun in before.difference(after):
             lu = self.logical_units[lun]
             self._detach_nexus(lu, nexus)
             lu.tasks.call_when_ended(lu.tasks.find_by_nexus(nexus), partial(lu.release_nexus, nexus))
-        for lun, lu in now.items():
+
+        for lun, lu in after.items():
             if lun not in before:
                 self._attach_nexus(lu, nexus)
-            elif now.keys() != before:
+            elif after.keys() != before:
                 lu.unit_attentions.establish(AscAscq.REPORTED_LUNS_DATA_HAS_CHANGED, only=nexus)
             announce_change(self, lu, nexus)  # the mask also has the site of the host
 
@@ -660,6 +710,7 @@ class DeviceServer:
                 self._update_staleness(lu, nexus)
 
     def _update_staleness(self, lu: LogicalUnit, nexus: ITNexus) -> None:
+        """Reject or admit the nexus at the LU, according to whether its host may have another disk cached there."""
         host = nexus.initiator_name
         is_stale = self.attachments.is_stale(host, lu)
         if is_stale and nexus not in lu.stale_nexuses:
@@ -694,13 +745,15 @@ class DeviceServer:
                 await _abort_and_wait(lu, tasks)
             lu.release_nexus(nexus)
             self._detach_nexus(lu, nexus)
-        await gather(
-            *(
-                lu.coordinator.wait_reserve_released()
-                for lu in units
-                if lu.coordinator and lu.coordinator.is_releasing_reserve()
-            )
-        )
+
+        # A replicated RESERVE must also be released at the other array before the session counts as ended.
+        releases = [
+            lu.coordinator.wait_reserve_released()
+            for lu in units
+            if lu.coordinator and lu.coordinator.is_releasing_reserve()
+        ]
+        await gather(*releases)
+
         self._masks.pop(nexus, None)
         self.attachments.on_nexus_lost(nexus, self.logical_units, logged_out=logged_out)
         for lu in units:
@@ -715,6 +768,7 @@ class DeviceServer:
         on.
         """
         self.port_groups.rejoin(lun)  # the states of one LU must not pass to the next
+
         new = self.logical_units.get(lun)
         for nexus in self._nexuses:
             if lun not in self._get_allowed_luns(nexus):

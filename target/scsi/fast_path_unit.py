@@ -57,6 +57,7 @@ class FastPathUnit:
         self._admits_writes = admits_writes
         self._activity = activity
         self._peer_heartbeat = None if lu.pair is None else lu.pair.peer_heartbeat  # dates commands that are retried
+
         self.volume = volume
         self.block_length = lu.block_length
         self.block_count = lu.block_count
@@ -96,9 +97,8 @@ class FastPathUnit:
     def submit_flush(self, batch: TaskBatch) -> bool:
         """Start one flush for the SYNCHRONIZE CACHE commands of ``batch``."""
         lu = self._lu
-        if lu.batch_volume is None or not lu.batch_volume.submit_flush(
-            partial(self._on_batch_done, batch, is_flush=True)
-        ):
+        done = partial(self._on_batch_done, batch, is_flush=True)
+        if lu.batch_volume is None or not lu.batch_volume.submit_flush(done):
             return False
         lu.tasks.add_batch(batch)
         return True
@@ -111,27 +111,33 @@ class FastPathUnit:
         is_write: bool = False,
         is_flush: bool = False,
     ) -> None:
-        """Complete a batch, which must be in the task set."""
+        """Complete a batch, which must be in the task set.
+
+        ``result`` is the data of each read, None for successful writes and flushes, or the error of the whole batch.
+        """
         lu = self._lu
         if isinstance(result, _MEDIUM_ERRORS) and batch.command_count > 1 and is_write and not self._admits_writes():
             # The writes may have been applied, but a RESERVATION CONFLICT for their retry would deny that.
             result = CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)
+
+        # Retry the commands one by one if the batch never started, or if only that shows which of them has failed.
         if isinstance(result, Exception) and _must_retry(result, batch.command_count, is_flush=is_flush):
             if lu.io_stats is not None:
                 lu.io_stats.discard(batch)  # each retry is counted
             tasks = lu.tasks.split_batch(batch)
             for task in tasks:
-                task.peer_heartbeat = self._peer_heartbeat
+                task.peer_heartbeat = self._peer_heartbeat  # their age still counts from their arrival
             lu.tasks.mark_for_retry(tasks)
             batch.retry_individually()
             return
+
         if lu.io_stats is not None:
             lu.io_stats.end(batch)
         if isinstance(result, Exception):
             batch.complete_each([end_task(lu, task, result) for task in lu.tasks.split_batch(batch)])
         elif lu.tasks.remove_batch(batch):
             batch.complete_all(result)
-        else:
+        else:  # the batch was split meanwhile, for example by an abort
             for task in batch.tasks:
                 lu.tasks.remove(task)
             batch.complete_each(

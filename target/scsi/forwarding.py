@@ -43,8 +43,10 @@ async def forward_command(
     WRITE fails with ABORTED COMMAND once ``has_access`` returns False. Raises CheckCondition or VolumeError.
     """
     task = context.task
+    # The peer derives the command's age from this heartbeat, so take it before any wait.
     if task.peer_heartbeat is None:
         task.peer_heartbeat = pair.peer_heartbeat
+
     command = _OutgoingCommand(context, pair, transports, admit_again, has_access)
     held = await command.lock_range()
     try:
@@ -73,11 +75,13 @@ class _OutgoingCommand:
         self._transports = transports
         self._admit_again = admit_again
         self._has_access = has_access
+
         self._write = _parse_write(context)
         self.is_yielding = False
         if self._write is not None:
             _, fua = self._write
             self.is_yielding = context.lu.must_yield(len(context.task.data_out), fua=fua)
+
         self._has_written = False  # True once the peer may have executed a piece
         self._sent_bytes = 0
         # The epoch and the peer's heartbeat under which the oldest piece in flight was sent.
@@ -92,10 +96,12 @@ class _OutgoingCommand:
         ranges = self._context.lu.range_lock
         if not (self.is_yielding or (ranges.exclusive and self._context.row.writes)):
             return None
+
         blocks = self._find_blocks()
         if blocks is None:  # such as a long UNMAP, which waits for its turn but must not block the whole LU meanwhile
             ranges.release(await ranges.acquire_exclusive(0, self._context.lu.block_count))
             return None
+
         first, end = blocks
         if self.is_yielding or ranges.has_exclusive(first, end):
             return await ranges.acquire_exclusive(first, end)
@@ -114,6 +120,10 @@ class _OutgoingCommand:
         return extent.offset_bytes // lu.block_length, (extent.offset_bytes + extent.length_bytes) // lu.block_length
 
     async def run(self, transfer: LinkTransfer) -> TaskOutcome | None:
+        """Send the command to the peer, a long WRITE in several rounds of pieces, and return its outcome.
+
+        Returns None for a read that must be routed again. Raises CheckCondition or VolumeError.
+        """
         task = self._task
         retries = 0
         while not task.is_aborted:
@@ -122,18 +132,22 @@ class _OutgoingCommand:
             if isinstance(pieces, TaskOutcome):
                 transfer.cancel()  # the admitted piece was not sent
                 return pieces
+
             outcome = await (pieces[0] if len(pieces) == 1 else self._combine(pieces))
             if outcome is None:
                 return None
+
+            # BUSY means that a piece was not executed. Repeat the round only with a newer epoch or heartbeat.
             if outcome.status is ScsiStatus.BUSY and retries < _MAX_RETRIES and await self._was_overtaken():
                 self._sent_bytes = start
                 retries = retries + 1
                 continue
+
             if self._has_written and outcome.was_refused:
                 raise InTransition("the peer has only part of the write")  # BUSY would mean nothing was written
             if self._write is None or outcome.status is not ScsiStatus.GOOD:
                 return TaskOutcome(outcome.status, outcome.data_in, outcome.sense, outcome.transfer_length_bytes)
-            if self._sent_bytes == len(task.data_out):
+            if self._sent_bytes == len(task.data_out):  # the last round of a WRITE
                 return TaskOutcome(transfer_length_bytes=self._sent_bytes)
             self._has_written = True
         return TaskOutcome(ScsiStatus.BUSY)  # an aborted command gets no response
@@ -145,6 +159,7 @@ class _OutgoingCommand:
         data = memoryview(self._task.data_out)
         pieces: list[Awaitable[ForwardedOutcome | None]] = []
         while len(pieces) < _MAX_PIECES_IN_FLIGHT:
+            # Only a plain WRITE can be divided. After the wait, a ping of the host keeps the command from expiring.
             start = self._sent_bytes
             is_write = self._write is not None
             length = min(len(data) - start, block.MAX_VOLUME_WRITE_BYTES) if is_write else len(data)
@@ -152,6 +167,9 @@ class _OutgoingCommand:
             await _renew_date(task, pair, self._transports)
             if task.is_aborted:
                 return pieces or TaskOutcome(ScsiStatus.BUSY)
+
+            # The host may have lost access during the wait. A refusal promises that nothing was written, so it is
+            # possible only before the first piece.
             if pieces and not self._has_access():
                 return pieces  # the command may end only after them
             if not pieces:
@@ -161,13 +179,15 @@ class _OutgoingCommand:
                     raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)
                 self._epoch = pair.epoch
                 self._date = task.peer_heartbeat
+
             if self._write is None:
                 command = ForwardedCommand(self._context.cdb, task.data_out, task.data_in_length)
                 return [pair.forward(command, writes=self._context.row.writes, beat=task.peer_heartbeat)]
+
             offset, fua = self._write
             self._sent_bytes = start + length
             piece = pair.forward_write(offset + start, data[start : start + length], fua=fua, beat=task.peer_heartbeat)
-            if self._sent_bytes == len(data) or self.is_yielding:
+            if self._sent_bytes == len(data) or self.is_yielding:  # a yielding WRITE has one piece in flight
                 return [*pieces, piece]
             pieces.append(create_task(piece))
         return pieces

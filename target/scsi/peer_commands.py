@@ -53,11 +53,13 @@ class PeerCommands:
         lu = self._lu
         if parameters.is_started is not None:
             lu.is_started = parameters.is_started
+
         pages: dict[int, bytearray] = {
             layout.page: _merge_changeable_bits(layout, parameters.pages[layout.page])
             for layout in MODE_PAGES
             if len(parameters.pages.get(layout.page, b"")) == len(layout.default)
         }
+
         if any(lu.mode_pages[code] != page for code, page in pages.items()):
             lu.mode_pages.update(pages)
             lu.apply_mode_pages()
@@ -77,7 +79,10 @@ class PeerCommands:
         *,
         fua: bool,
     ) -> bool:
-        """Start a batch of forwarded writes on the fast path. It is one task, so that aborts and resets wait for it."""
+        """Start a batch of forwarded writes on the fast path. It is one task, so that aborts and resets wait for it.
+
+        Returns False if the batch must take the general path. Otherwise ``done`` gets its outcome.
+        """
         lu = self._lu
         self._server.activity.note_command(lu.activity, len(writes[0][1]))
         unit = self._server.fast_path_unit(PEER_NEXUS, lu.lun)
@@ -96,6 +101,8 @@ class PeerCommands:
 
         if not start(on_written, fua=fua or lu.is_write_through):
             return False
+
+        # on_written needs these, but never runs before `start` has returned.
         unit.host_load.commands += len(writes)
         task = ScsiTask(PEER_NEXUS, lu.lun, 0, _BATCH_CDB)
         held = lu.lock_span(writes)
@@ -110,12 +117,12 @@ class PeerCommands:
 
         async def write_all(context: CommandContext) -> TaskOutcome:
             is_durable = fua or lu.is_write_through
-            each = [
+            pending = [
                 _write_locked(context, offset, data, partial(write, index, is_durable))
                 for index, (offset, data) in enumerate(writes)
             ]
             try:
-                await (each[0] if len(each) == 1 else gather_all(each))
+                await (pending[0] if len(pending) == 1 else gather_all(pending))
             except Exception as error:
                 raise _as_command_error(error) from None
             return TaskOutcome()
@@ -155,13 +162,15 @@ async def _write_locked(
     epoch = context.lu.pair_epoch
     first = offset_bytes // lu.block_length
     end = (offset_bytes + len(data)) // lu.block_length
+
     if ranges.has_exclusive(first, end):
         # Exclusive locks are granted in order of arrival, so this write cannot be applied after its own retry.
         held = await ranges.acquire_exclusive(first, end)
     else:
         held = ranges.acquire_shared_nowait(first, end)
+
     try:
-        if lu.pair is not None and not lu.pair.is_write_still_valid(epoch):
+        if lu.pair is not None and not lu.pair.is_write_still_valid(epoch):  # the pair has changed during the wait
             raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)
         if not context.task.is_aborted:
             await write()

@@ -49,12 +49,13 @@ async def write_atomic(context: CommandContext) -> TaskOutcome:
     check_supported(context.row, lu)
     volume = lu.volume
     assert isinstance(volume, AtomicVolume)  # check_supported() has checked this
+
     lba = int.from_bytes(cdb[2:10], "big")
     count = cdb[12] << 8 | cdb[13]
     check_range(lu, lba, count)
     length = count * lu.block_length
     max_bytes = min(lu.max_transfer_bytes, MAXIMUM_ATOMIC_WRITE_BYTES)
-    if count > lu.limits.maximum_atomic_transfer_length > 0 or length > max_bytes:
+    if count > lu.limits.maximum_atomic_transfer_length > 0 or length > max_bytes:  # 0 means no limit
         raise invalid_field(12)
     _check_aligned(lu, lba, count)
     if not count:
@@ -62,7 +63,8 @@ async def write_atomic(context: CommandContext) -> TaskOutcome:
     if len(task.data_out) != length:
         # Unlike WRITE, reject a residual, because partial data cannot be written atomically.
         raise invalid_field(12)
-    epoch = lu.pair_epoch
+
+    epoch = lu.pair_epoch  # before the waits, during which the pair may change
     await _enable_read_locking(lu, task)
     held = await lu.range_lock.acquire_exclusive(lba, lba + count)
     try:
@@ -119,6 +121,7 @@ async def _enable_read_locking(lu: LogicalUnit, task: ScsiTask) -> None:
             if other.cdb[0] not in _NON_READING_OPCODES and not lu.tasks.is_dormant(other):
                 older.append(other)
         lu.tasks.call_when_ended(older, ranges.read_locking.set)
+
     await ranges.read_locking.wait()
 
 
@@ -130,7 +133,9 @@ async def orwrite(context: CommandContext) -> TaskOutcome:
     length = count * lu.block_length
     data = get_data_out(context, length)
     if len(data) % lu.block_length:
-        data = bytes(data).ljust(-(-len(data) // lu.block_length) * lu.block_length, b"\0")  # OR with 0: no change
+        padded_blocks = -(-len(data) // lu.block_length)  # rounded up
+        data = bytes(data).ljust(padded_blocks * lu.block_length, b"\0")  # OR with 0: no change
+
     if data:
         epoch = lu.pair_epoch
         held = await lu.range_lock.acquire_exclusive(lba, lba + len(data) // lu.block_length)

@@ -91,6 +91,7 @@ async def write_blocks(
     Returns a GOOD outcome with ``transfer_length_bytes``, so that WRITE needs no additional coroutine.
     """
     fua = fua or lu.is_write_through
+    # A replicated write takes the ordered queue if the peer awaits its frames, or if it may have to wait for the link.
     if data and lu.pair is not None and (is_awaited(lu, task) or _must_queue(lu, lu.pair, lba, len(data), fua=fua)):
         await _write_queued(lu, lu.pair, task, lba, memoryview(data), fua=fua)
     elif data:
@@ -98,12 +99,15 @@ async def write_blocks(
         block_length = lu.block_length
         ranges = lu.range_lock
         end = lba + length // block_length
+
+        # The pair can change only during a wait, so an uncontended write needs no epoch check.
         epoch: int | None = None
         if ranges.exclusive:
             epoch = lu.pair_epoch
             held = await ranges.acquire_shared(lba, end)
         else:
             held = ranges.acquire_shared_nowait(lba, end)
+
         try:
             if epoch is not None:
                 check_same_epoch(lu, epoch)
@@ -140,10 +144,11 @@ async def _write_queued(
         is_yielding = lu.must_yield(len(data), fua=fua)
         with pair.link_transfer(from_peer=task.nexus is PEER_NEXUS, is_yielding=is_yielding) as transfer:
             while start < len(data) and not task.is_aborted:
-                left = min(len(data) - start, MAX_VOLUME_WRITE_BYTES)
-                length = await wait_for_link(task, transfer, left, is_divisible=True)
-                if not pair.is_write_still_valid(epoch):
+                wanted = min(len(data) - start, MAX_VOLUME_WRITE_BYTES)
+                length = await wait_for_link(task, transfer, wanted, is_divisible=True)
+                if not pair.is_write_still_valid(epoch):  # the pair has changed during a wait; the host retries
                     raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)
+
                 if not task.is_aborted:
                     offset = lba * lu.block_length + start
                     piece = data[start : start + length]
@@ -168,17 +173,21 @@ async def write_bytes(
     """Write ``data`` at ``lba`` and return a GOOD outcome. A partial last block is written by read-modify-write."""
     block_length = lu.block_length
     epoch = lu.pair_epoch
-    last = len(data) // block_length
-    outcome = await write_blocks(lu, task, lba, memoryview(data)[: last * block_length], transfer_length_bytes, fua=fua)
-    rest = memoryview(data)[last * block_length :]
+    whole_blocks = len(data) // block_length
+    whole_bytes = whole_blocks * block_length
+    outcome = await write_blocks(lu, task, lba, memoryview(data)[:whole_bytes], transfer_length_bytes, fua=fua)
+
+    rest = memoryview(data)[whole_bytes:]
     if rest:
-        held = await lu.range_lock.acquire_exclusive(lba + last, lba + last + 1)
+        # The lock is exclusive, because a write between the read and the write of this block would be lost.
+        last_lba = lba + whole_blocks
+        held = await lu.range_lock.acquire_exclusive(last_lba, last_lba + 1)
         try:
-            block = bytearray(await lu.volume.read((lba + last) * block_length, block_length))
+            block = bytearray(await lu.volume.read(last_lba * block_length, block_length))
             block[: len(rest)] = rest
             check_same_epoch(lu, epoch)
             if not task.is_aborted:
-                await lu.volume.write((lba + last) * block_length, block, fua=fua or lu.is_write_through)
+                await lu.volume.write(last_lba * block_length, block, fua=fua or lu.is_write_through)
         finally:
             lu.range_lock.release(held)
     return outcome
@@ -196,9 +205,12 @@ def read(context: CommandContext) -> Awaitable[TaskOutcome] | TaskOutcome:
     flags, lba, count = parse_transfer(context)
     if not count:
         return TaskOutcome()
+
     lu = context.lu
     if flags & FUA or lu.range_lock.read_locking is not None:
-        return _read(lu, flags, lba, count)
+        return _read(lu, flags, lba, count)  # only the coroutine can wait for a flush or a range lock
+
+    # Take the cheapest way that the volume accepts: zero-copy, a read without waiting, a callback, or a coroutine.
     direct = lu.direct_volume
     offset = lba * lu.block_length
     length = count * lu.block_length
@@ -252,8 +264,12 @@ def write(context: CommandContext) -> Awaitable[TaskOutcome] | TaskOutcome:
     offset = lba * lu.block_length
     length = count * lu.block_length
     fua = flags & FUA != 0 or lu.is_write_through
-    if len(data) != length:
+
+    if len(data) != length:  # a residual, so the data may end inside a block
         return write_bytes(lu, context.task, lba, get_data_out(context, length), length, fua=fua)
+
+    # Take the cheapest way that the volume accepts: a write without waiting, a callback, or a coroutine. Only the
+    # coroutine can wait for a range lock or split the data.
     if 0 < length <= MAX_VOLUME_WRITE_BYTES and not (lu.range_lock.exclusive or context.task.is_aborted):
         outcome = TaskOutcome(_GOOD, b"", b"", length)
         writes = [(offset, data)]
@@ -261,6 +277,7 @@ def write(context: CommandContext) -> Awaitable[TaskOutcome] | TaskOutcome:
             return outcome  # no range lock was needed, because no other command ran meanwhile
         if lu.range_lock.exclusive:  # the write has stalled and failed, and those commands are waiting for this one
             return _BUSY_OUTCOME
+
         completion: Completion[TaskOutcome] = Completion()
         if lu.submit_writes(writes, partial(_on_write_done, completion, outcome), fua=fua):
             return completion
@@ -295,15 +312,18 @@ async def verify(context: CommandContext) -> TaskOutcome:
     task = context.task
     flags, lba, count = decode_block_cdb(context.cdb)
     byte_check = flags >> 1 & 0x03
-    if byte_check == 2:
+    if byte_check == 2:  # reserved
         raise invalid_field(1, 2)
     check_range(lu, lba, count)
+
     if byte_check == 1:
-        parse_transfer(context)
+        parse_transfer(context)  # MAXIMUM TRANSFER LENGTH applies only if the blocks are transferred
         data = get_compare_data(context, count * lu.block_length)
         if data:
             await _compare(lu, lba, data)
         return TaskOutcome(transfer_length_bytes=len(data))
+
+    # The range can be the whole LU, so it is read in chunks, with a check for an abort before each.
     pattern = bytes(get_compare_data(context, lu.block_length)) if byte_check == 3 and count else b""
     step = CHUNK_BYTES // lu.block_length
     for first in range(lba, lba + count, step):
@@ -372,20 +392,23 @@ async def compare_and_write(context: CommandContext) -> TaskOutcome:
     if count > lu.limits.maximum_compare_and_write_length:
         raise invalid_field(13)
     check_range(lu, lba, count)
+
     length = count * lu.block_length
     if len(task.data_out) != 2 * length:
         # Unlike WRITE, reject a residual, because the boundary between compare data and write data would be unknown.
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.INVALID_FIELD_IN_CDB, field_pointer=13)
     if not count:
         return TaskOutcome()
+
     data = memoryview(task.data_out)
     epoch = lu.pair_epoch
     held = await lu.range_lock.acquire_exclusive(lba, lba + count)
     try:
         _check_equal(await lu.volume.read(lba * lu.block_length, length), data[:length])
-        check_same_epoch(lu, epoch)
+        check_same_epoch(lu, epoch)  # after a failover, the compared data may be out of date
         if task.is_aborted:
             return TaskOutcome(ScsiStatus.BUSY)  # only the peer gets this status, for a command that it has forwarded
+
         fua = bool(cdb[1] & FUA) or lu.is_write_through
         await write_once(lu, task, lba * lu.block_length, data[length : 2 * length], fua=fua)
     finally:

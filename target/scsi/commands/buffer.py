@@ -23,11 +23,13 @@ _ECHO_SUPPORTED_EBOS = 0x01
 
 
 async def read_buffer(context: CommandContext) -> TaskOutcome:
+    """Execute READ BUFFER: return the data buffer, the sender's echo buffer, or the size of one (SPC-4 6.18)."""
     cdb = context.cdb
     buffers = context.lu.diagnostic_buffers
     nexus = context.task.nexus
     mode = cdb[1] & 0x1F
     allocation_length = int.from_bytes(cdb[6:9], "big")
+
     match mode:
         case BufferMode.DATA:
             offset = _parse_offset(context)
@@ -50,10 +52,12 @@ async def read_buffer(context: CommandContext) -> TaskOutcome:
 
 
 async def write_buffer(context: CommandContext) -> TaskOutcome:
+    """Execute WRITE BUFFER for the data buffer or the sender's echo buffer (SPC-4 6.49)."""
     cdb = context.cdb
     buffers = context.lu.diagnostic_buffers
     mode = cdb[1] & 0x1F
     length = int.from_bytes(cdb[6:9], "big")
+
     match mode:
         case BufferMode.DATA:
             offset = _parse_offset(context)

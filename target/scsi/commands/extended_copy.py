@@ -73,12 +73,15 @@ async def extended_copy(context: CommandContext) -> TaskOutcome:
     if length > HEADER_LENGTH + MAXIMUM_DESCRIPTOR_LIST_LENGTH:
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.PARAMETER_LIST_LENGTH_ERROR)
     request = parse_copy_request(bytes(context.parameter_list(length)))
+
+    # The record of the copy lets the host fetch its progress and its error with RECEIVE COPY RESULTS.
     copies = context.lu.copies
     if copies.is_full:
         return TaskOutcome(ScsiStatus.BUSY)
     copy = copies.begin(context.task.nexus, request)
     if copy is None:
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.OPERATION_IN_PROGRESS)
+
     try:
         for number in range(len(request.segments)):
             if context.task.is_aborted:
@@ -98,11 +101,17 @@ async def extended_copy(context: CommandContext) -> TaskOutcome:
 
 
 async def _copy_segment(context: CommandContext, copy: CopyOperation, request: CopyRequest, number: int) -> None:
+    """Validate segment ``number`` of an EXTENDED COPY, and copy it chunk by chunk. Raises ``CopyAborted``.
+
+    The literal numbers are offsets in the segment descriptor, for the field pointer of an error.
+    """
     segment = request.segments[number]
     error = SegmentError(number)
     source = _resolve_cscd(context, request, segment.source, error, 4)
     destination = _resolve_cscd(context, request, segment.destination, error, 6)
-    length = segment.blocks * (destination if segment.counts_destination else source).block_length
+
+    counted_unit = destination if segment.counts_destination else source
+    length = segment.blocks * counted_unit.block_length
     if length % source.block_length or length % destination.block_length:
         # Padding and concatenation are unsupported, so partial blocks are rejected regardless of PAD and CAT.
         raise CopyAborted(AscAscq.UNEXPECTED_INEXACT_SEGMENT, error)
@@ -110,6 +119,7 @@ async def _copy_segment(context: CommandContext, copy: CopyOperation, request: C
         if lba + length // unit.block_length > unit.block_count:
             # The copy manager detects this before any I/O, so it is not a THIRD PARTY DEVICE FAILURE (0D/01).
             raise CopyAborted(AscAscq.NO_ADDITIONAL_SENSE, error, field_pointer=pointer)
+
     segment_copy = _SegmentCopy(number, source, destination, segment, length)
     while segment_copy.done_bytes < length:
         offset, size = segment_copy.next_chunk()
@@ -132,6 +142,7 @@ def _resolve_cscd(
         return context.lu
     if index >= len(request.cscds):
         raise CopyAborted(AscAscq.UNREACHABLE_COPY_TARGET, error, field_pointer=byte)
+
     cscd = request.cscds[index]
     unit = None if cscd.null else _find_unit(context, cscd)
     if unit is None:
@@ -171,13 +182,16 @@ async def _send(
     The command is HEAD OF QUEUE, because it would deadlock behind an ORDERED command that waits for this copy.
     """
     nexus = context.task.nexus
-    length = 0 if data_out is not None else CHUNK_BYTES
+    is_write = data_out is not None
+    length = 0 if is_write else CHUNK_BYTES
+
     units = context.server.visible_units(nexus)
     if units.get(unit.lun) is not unit or units.get(context.lu.lun) is not context.lu:
         # An LU was removed or hidden during the copy. Its LUN may now belong to a different LU.
-        error = SegmentError(segment_copy.number, data_out is not None)
-        pointer = 6 if data_out is not None else 4
+        error = SegmentError(segment_copy.number, is_write)
+        pointer = 6 if is_write else 4  # the destination or the source in the segment descriptor
         raise CopyAborted(AscAscq.COPY_TARGET_DEVICE_NOT_REACHABLE, error, field_pointer=pointer)
+
     task = CopyManagerTask(nexus, unit.lun, _NO_TAG, cdb, data_out or b"", length, TaskAttribute.HEAD_OF_QUEUE)
     outcome = await context.server.execute(task)
     status = outcome.status
@@ -185,9 +199,10 @@ async def _send(
     if task.is_aborted:  # by a reset of that LU or by a PREEMPT AND ABORT
         status = ScsiStatus.TASK_ABORTED
         sense = b""
+
     if status is not ScsiStatus.GOOD:
         remaining = (segment_copy.length_bytes - segment_copy.done_bytes) // segment_copy.destination.block_length
-        error = SegmentError(segment_copy.number, data_out is not None, status, sense)
+        error = SegmentError(segment_copy.number, is_write, status, sense)
         raise CopyAborted(AscAscq.THIRD_PARTY_DEVICE_FAILURE, error, information=remaining)
     return outcome
 

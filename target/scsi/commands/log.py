@@ -26,18 +26,21 @@ async def log_sense(context: CommandContext) -> TaskOutcome:
     page_control = PageControl(cdb[2] >> 6)
     page_code = cdb[2] & 0x3F
     subpage = cdb[3]
-    pointer = cdb[5] << 8 | cdb[6]
+    pointer = cdb[5] << 8 | cdb[6]  # the first parameter code to return
     allocation_length = cdb[7] << 8 | cdb[8]
     if page_code == LogPage.SUPPORTED_PAGES:
         return context.data_in(_build_supported_pages(subpage, pointer), allocation_length)
+
     if page_code not in list(LogPage):
         raise invalid_field(2, 5)
     if subpage:
         raise invalid_field(3)
     if page_control in (PageControl.THRESHOLD, PageControl.DEFAULT_THRESHOLD):
         raise invalid_field(2, 7)  # no parameter has a threshold
+
     parameters = _build_parameters(context.lu, LogPage(page_code), page_control)
-    if parameters[-1][0] < pointer:
+    last_code, _ = parameters[-1]
+    if last_code < pointer:
         raise invalid_field(5)
     body = b"".join(encoded for code, encoded in parameters if code >= pointer)
     return context.data_in(log_pages.log_page(page_code, body), allocation_length)
@@ -80,6 +83,7 @@ async def log_select(context: CommandContext) -> TaskOutcome:
     subpage = cdb[3]
     if cdb[7] or cdb[8]:
         raise invalid_field(7)  # counters cannot be set from a parameter list
+
     # SPC-4 table 180: PCR, or a PC field of 11b (default values), resets the parameters of the selected page.
     reset = bool(cdb[1] & _PCR) or page_control == PageControl.DEFAULT_CUMULATIVE
     if page_code or subpage:
@@ -87,6 +91,7 @@ async def log_select(context: CommandContext) -> TaskOutcome:
             raise invalid_field(2, 5)
         if subpage:
             raise invalid_field(3)
+
     if reset:
         lu.error_counters.reset(LogPage(page_code) if page_code else None)
         lu.unit_attentions.establish(AscAscq.LOG_PARAMETERS_CHANGED, but=context.task.nexus)

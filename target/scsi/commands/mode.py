@@ -25,24 +25,31 @@ _CURRENT, _CHANGEABLE, _DEFAULT, _SAVED = range(4)
 
 
 async def mode_sense(context: CommandContext) -> TaskOutcome:
+    """Execute MODE SENSE(6/10): return a header, a block descriptor and the selected pages (SPC-4 6.11, 6.12)."""
     lu = context.lu
     cdb = context.cdb
-    six = cdb[0] == OperationCode.MODE_SENSE_6
-    allocation_length = cdb[4] if six else cdb[7] << 8 | cdb[8]
+    is_6_byte = cdb[0] == OperationCode.MODE_SENSE_6
+    allocation_length = cdb[4] if is_6_byte else cdb[7] << 8 | cdb[8]
     page_control = cdb[2] >> 6
     page_code = cdb[2] & 0x3F
     subpage = cdb[3]
     if page_control == _SAVED:
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.SAVING_PARAMETERS_NOT_SUPPORTED)
+
     layouts = _select_layouts(lu, page_code, subpage)
     if not lu.has_write_cache and page_control == _CURRENT and any(each.page == ModePage.CACHING for each in layouts):
+        # A host that has read WCE = 0 may never flush, even if the cache is enabled later.
         context.server.attachments.record_disabled_cache(context.task.nexus, lu)
-    long_lba = not six and bool(cdb[1] & _LLBAA)
+
+    long_lba = not is_6_byte and bool(cdb[1] & _LLBAA)
     descriptor = b"" if cdb[1] & _DBD else _block_descriptor(lu, long_lba)
     body = descriptor + b"".join(_get_page(lu, layout, page_control) for layout in layouts)
+
+    # The header has MODE DATA LENGTH (without its own bytes), the medium type, the device-specific parameter, LONGLBA
+    # in the long form, and the descriptor's length.
     protected = lu.is_write_protected or context.server.is_read_only(context.task.nexus)
     device_specific = lu.features.device_specific | (WRITE_PROTECT if protected else 0)
-    if six:
+    if is_6_byte:
         header = bytes((min(len(body) + 3, 0xFF), 0, device_specific, len(descriptor)))
     else:
         header = (
@@ -90,15 +97,17 @@ async def mode_select(context: CommandContext) -> TaskOutcome:
     """
     lu = context.lu
     cdb = context.cdb
-    six = cdb[0] == OperationCode.MODE_SELECT_6
-    length = cdb[4] if six else cdb[7] << 8 | cdb[8]
+    is_6_byte = cdb[0] == OperationCode.MODE_SELECT_6
+    length = cdb[4] if is_6_byte else cdb[7] << 8 | cdb[8]
     if not cdb[1] & 0x10:  # PF 0 selects vendor-specific pages, which are unsupported
         raise invalid_field(1)
     if length == 0:
         return TaskOutcome()
+
     parameters = bytes(context.parameter_list(length))
-    offset = _skip_block_descriptor(lu, parameters, six)
+    offset = _skip_block_descriptor(lu, parameters, is_6_byte)
     changed = _parse_pages(lu, parameters, offset)
+
     if changed:
         lu.mode_pages.update(changed)
         lu.apply_mode_pages()
@@ -109,27 +118,30 @@ async def mode_select(context: CommandContext) -> TaskOutcome:
     return TaskOutcome(transfer_length_bytes=length)
 
 
-def _skip_block_descriptor(lu: LogicalUnit, parameters: bytes, six: bool) -> int:
+def _skip_block_descriptor(lu: LogicalUnit, parameters: bytes, is_6_byte: bool) -> int:
     """Validate the header and block descriptor, and return the offset of the first mode page.
 
     The descriptor cannot change the LU. Its fields must hold the current values or 0; the count may also be all ones.
     """
-    header_length = 4 if six else 8
+    header_length = 4 if is_6_byte else 8
     if len(parameters) < header_length:
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.PARAMETER_LIST_LENGTH_ERROR)
-    descriptor_length = parameters[3] if six else parameters[6] << 8 | parameters[7]
-    long_lba = not six and bool(parameters[4] & 0x01)
+
+    descriptor_length = parameters[3] if is_6_byte else parameters[6] << 8 | parameters[7]
+    long_lba = not is_6_byte and bool(parameters[4] & 0x01)
     expected = 16 if long_lba else 8
     if descriptor_length == 0:
         return header_length
     if descriptor_length != expected:
-        raise invalid_parameter(3 if six else 6)
+        raise invalid_parameter(3 if is_6_byte else 6)
+
     descriptor = parameters[header_length : header_length + expected]
     if len(descriptor) < expected:
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.PARAMETER_LIST_LENGTH_ERROR)
-    count = int.from_bytes(descriptor[: expected // 2 if long_lba else 4], "big")
+    count = int.from_bytes(descriptor[:8] if long_lba else descriptor[:4], "big")
     block_length = int.from_bytes(descriptor[-4:] if long_lba else descriptor[5:8], "big")
     all_ones = 0xFFFFFFFFFFFFFFFF if long_lba else 0xFFFFFFFF
+
     if count not in (0, lu.block_count, all_ones):
         raise invalid_parameter(header_length)
     if block_length not in (0, lu.block_length):
@@ -144,16 +156,19 @@ def _parse_pages(lu: LogicalUnit, parameters: bytes, offset: int) -> dict[int, b
         layout = _find_layout(lu, parameters, offset)
         page = bytearray(parameters[offset : offset + len(layout.default)])
         header = layout.header_length
-        same = header if page[1:header] == layout.default[1:header] else 0
-        if len(page) < header or (len(page) < len(layout.default) and same):
+        has_right_page_length = page[1:header] == layout.default[1:header]
+        is_truncated = len(page) < header or (len(page) < len(layout.default) and has_right_page_length)
+        if is_truncated:
             raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.PARAMETER_LIST_LENGTH_ERROR)
-        if not same:  # PAGE LENGTH
-            raise invalid_parameter(offset + header // 2)
+        if not has_right_page_length:
+            raise invalid_parameter(offset + header // 2)  # PAGE LENGTH is the second half of the header
+
         page[0] &= 0x7F  # PS is reserved in MODE SELECT, but initiators echo it from MODE SENSE
         current = lu.mode_pages[layout.page]
         for index in range(header, len(page)):
             if (page[index] ^ current[index]) & ~layout.changeable[index]:
                 raise invalid_parameter(offset + index)
+
         if page != current:
             changed[layout.page] = page
         offset += len(page)
@@ -168,6 +183,7 @@ def _find_layout(lu: LogicalUnit, parameters: bytes, offset: int) -> ModePageLay
         if offset + 1 == len(parameters):
             raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.PARAMETER_LIST_LENGTH_ERROR)
         subpage = parameters[offset + 1]
+
     has_subpage_format = bool(parameters[offset] & SUBPAGE_FORMAT)
     for layout in lu.features.mode_layouts:
         if (layout.page_code, layout.subpage) == (page_code, subpage) and has_subpage_format is bool(subpage):

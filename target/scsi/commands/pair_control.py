@@ -98,18 +98,25 @@ async def pair_control_out(context: CommandContext) -> TaskOutcome:
 
 
 async def _execute(context: CommandContext, command: PairControlOut) -> TaskOutcome:
+    """Authorize and execute a PAIR CONTROL OUT: a local action, a WITHDRAW, or a change of the pair's state.
+
+    A refusal of the pair is raised as ``CheckCondition``.
+    """
     lu = context.lu
     command = _authorize(context, command)
     if lu.offline is not None and lu.pair is None:
         raise _map_refusal(Refusal.OFFLINE)
     if command.service_action in _LOCAL_ACTIONS:
         return await _execute_local_action(context, command)
+
+    # A claim is the I_T nexus of the host that asks to own the quorum volume.
     claim = None
     if command.parameter_list_length:
         claim = decode_claim(context.parameter_list(command.parameter_list_length))
     if command.service_action is PairOut.WITHDRAW:
         await _withdraw(lu, claim)
         return TaskOutcome(transfer_length_bytes=command.parameter_list_length)
+
     try:
         pair = require_pair(lu)
         if PairOption.GROUP in command.options or command.service_action is PairOut.TAKEOVER:
@@ -121,6 +128,7 @@ async def _execute(context: CommandContext, command: PairControlOut) -> TaskOutc
             return reservation_conflict(context)
     except PairRefused as refused:
         raise _map_refusal(refused.refusal) from None
+
     # The requester of the change needs no unit attention (SPC-4 5.15.2.7).
     lu.unit_attentions.clear(context.task.nexus, AscAscq.ASYMMETRIC_ACCESS_STATE_CHANGED)
     return TaskOutcome(transfer_length_bytes=command.parameter_list_length)
@@ -145,20 +153,24 @@ async def request_change(lu: LogicalUnit, command: PairControlOut, claim: ITNexu
             raise PairRefused(Refusal.NOT_QUORUM)
         request = replace(request, claim=None)  # an active/active volume goes to the next RESERVE
         claim = None
+
+    # A host that wins must find the LU reserved, so the reservation precedes the pair's decision.
     hold = _ClaimReservation.UNCHANGED if claim is None else await _reserve_for_claim(lu, claim)
     if hold is _ClaimReservation.CONFLICT:
         return False
+
     with _refusing_if_isolated(lu):
         try:
             await pair.request(request)
         except PairRefused:
-            taken = request.verb is PairVerb.TAKEOVER and hold is _ClaimReservation.ACQUIRED
-            if claim is not None and taken and lu.reservation.holder is claim:
+            is_reserved_by_takeover = request.verb is PairVerb.TAKEOVER and hold is _ClaimReservation.ACQUIRED
+            if claim is not None and is_reserved_by_takeover and lu.reservation.holder is claim:
                 # Release the reservation of a failed TAKEOVER, because no other command would. The identity test spares
                 # a later RESERVE, whose holder is a different object. The reservation of a RESYNC claim represents its
                 # host's RESERVE and is released by WITHDRAW.
                 lu.reservation.drop(claim)
             raise
+
     if claim is not None and lu.io_stats is not None:
         lu.io_stats.claims_won += 1
     return True
@@ -202,6 +214,7 @@ def _authorize_split_by_owner(context: CommandContext, command: PairControlOut) 
         raise _map_refusal(Refusal.NOT_ADMIN)
     if not pair.is_acting_owner(nexus):
         raise _map_refusal(Refusal.NOT_ADMIN)
+
     status = pair.status()
     if command.expected_epoch not in (0, status.epoch):
         raise _map_refusal(Refusal.EPOCH_CHANGED)
@@ -220,11 +233,13 @@ def _is_shim_arbitration(context: CommandContext, command: PairControlOut) -> bo
     lu = context.lu
     if command.service_action not in _ARBITRATION_ACTIONS or command.options or not command.parameter_list_length:
         return False
+
     host = decode_claim(context.parameter_list(command.parameter_list_length))
     if not server.is_shim_of(nexus, host):
         return False
     if command.service_action is PairOut.WITHDRAW:
         return True  # a shim also withdraws if it cannot read the kind of the volume, or if its host has disconnected
+
     is_quorum = lu.pair is not None and lu.pair.is_quorum
     # Only the claim of a logged-in host reserves the LU, and so fails if that host is fenced.
     is_logged_in = host in lu.unit_attentions.nexuses and not server.bypasses_shim(host)
@@ -245,10 +260,12 @@ def _check_group_visible(context: CommandContext, pair: PairCoordinator) -> None
 
 async def _execute_local_action(context: CommandContext, command: PairControlOut) -> TaskOutcome:
     """Execute VERIFY, SET COPY RATE, SET FAULTS or ACTIVATE, which need no agreement with the peer."""
+    # These actions use no options, fence level or epoch. invalid_field takes the offset in the CDB.
     if command.options or command.fence is not None:
         raise invalid_field(2 if command.options else 3)
     if command.expected_epoch:
         raise invalid_field(4)
+
     pair = context.lu.pair
     length = command.parameter_list_length
     if command.service_action is PairOut.SET_FAULTS:
@@ -268,7 +285,7 @@ async def _execute_local_action(context: CommandContext, command: PairControlOut
             pair.verify()
         except PairRefused as refused:
             raise _map_refusal(refused.refusal) from None
-    else:
+    else:  # SET COPY RATE
         rate = decode_copy_rate(context.parameter_list(length) if length else b"")
         if pair is None:
             raise _map_refusal(Refusal.NOT_CONFIGURED)
@@ -328,13 +345,17 @@ async def _reserve_for_claim(lu: LogicalUnit, claim: ITNexus) -> _ClaimReservati
 
 
 def _build_request(command: PairControlOut, claim: ITNexus | None, serial: str) -> PairRequest:
+    """Translate a PAIR CONTROL OUT into a request of the array ``serial``. Raises INVALID FIELD IN CDB."""
     if claim is not None and command.service_action not in _ACTIONS_WITH_CLAIM:
         raise invalid_field(10)
+
+    # A resync that names its source (--good) is a recovery.
     verb = _VERBS[command.service_action]
     if command.good_side is not Side.NONE:
         if verb not in _RECOVERY_VERBS:
             raise invalid_field(2)
         verb = _RECOVERY_VERBS[verb]
+
     return PairRequest(
         verb,
         serial,
@@ -357,6 +378,7 @@ def _map_refusal(refusal: Refusal) -> CheckCondition:
 
 
 def _unpaired_status(lu: LogicalUnit) -> PairStatus:
+    """Return the REPORT PAIR STATUS data of an LU for which no pair is configured."""
     return PairStatus(
         role=PairRole.SMPL,
         state=PairState.SMPL,

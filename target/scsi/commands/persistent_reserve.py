@@ -88,20 +88,22 @@ def _build_full_status(context: CommandContext) -> list[FullStatus]:
     """Build one descriptor per nexus, merging ALL_TG_PT registrations that match on all ports (SPC-4 6.15.5)."""
     state = context.lu.reservation.persistent
     target_ports = _list_target_ports(context)
-    found: dict[tuple[str, bytes, int | None], FullStatus] = {}
+    descriptors: dict[tuple[str, bytes, int | None], FullStatus] = {}
     for nexus, registration in state.registrations.items():
         on_all_ports = registration.all_target_ports and _is_same_on_all_ports(state, nexus, registration, target_ports)
-        holder = state.is_holder(nexus)
+        is_holder = state.is_holder(nexus)
+
+        # Without the port, the registrations on all ports share one key, and so one descriptor.
         key = nexus.initiator_name, nexus.isid, None if on_all_ports else nexus.target_port
-        found[key] = FullStatus(
+        descriptors[key] = FullStatus(
             registration.key,
             TransportId(nexus.initiator_name, nexus.isid),
             0 if on_all_ports else _identify_port(context, nexus.target_port),
-            holder,
-            state.reservation_type if holder and state.reservation_type is not None else 0,
+            is_holder,
+            state.reservation_type if is_holder and state.reservation_type is not None else 0,
             on_all_ports,
         )
-    return list(found.values())
+    return list(descriptors.values())
 
 
 def _is_same_on_all_ports(
@@ -126,6 +128,7 @@ async def persistent_reserve_out(context: CommandContext) -> TaskOutcome:
     request = _parse_request(context)
     if lu.coordinator is not None:
         return await replicate_reservation(context, lu.coordinator, request)
+
     unit = LocalReservations(context.server, lu)
     decide, aptpl_byte = request.parse_action(unit.find_isids)
     async with unit.lock:
@@ -133,15 +136,18 @@ async def persistent_reserve_out(context: CommandContext) -> TaskOutcome:
             return TaskOutcome()  # never sent to the initiator; the state is unchanged
         if unit.is_reserved:
             return reservation_conflict(context)  # even for the holder (SPC-2 5.5.1)
+
         change = decide(lu.reservation.persistent)
         if change is None:
             return reservation_conflict(context)
         if change.state.aptpl and not lu.aptpl.is_supported:
             raise invalid_parameter(aptpl_byte)
+
         await _apply_change(context, request.service_action, change)
         unit.establish_attentions(change.attentions)
         aborts = request.service_action is PrOutAction.PREEMPT_AND_ABORT
         aborts_ended = unit.abort(change.preempted, task.nexus, task.tag) if aborts else None
+
     if aborts_ended is not None:
         await aborts_ended.wait()
     return TaskOutcome(transfer_length_bytes=len(request.parameter_list))
@@ -153,9 +159,12 @@ def _parse_request(context: CommandContext) -> PrOutRequest:
     length = int.from_bytes(cdb[5:9], "big")
     if length > MAXIMUM_LIST_LENGTH:
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.PARAMETER_LIST_LENGTH_ERROR)
+
     action = PrOutAction(cdb[1] & 0x1F)
     parameters = bytearray(context.parameter_list(length))
     target_ports = _list_target_ports(context)
+
+    # Translate the port that the host names, because the reservation state offsets the peer's ports.
     if action is PrOutAction.REGISTER_AND_MOVE and len(parameters) >= _MOVE_PORT_FIELD.stop:
         identifier = int.from_bytes(parameters[_MOVE_PORT_FIELD])
         port = next((each for each in target_ports if _identify_port(context, each) == identifier), identifier)

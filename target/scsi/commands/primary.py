@@ -54,6 +54,7 @@ async def request_sense(context: CommandContext) -> TaskOutcome:
     lu = context.lu
     cdb = context.cdb
     context.server.attachments.record_use(context.task.nexus, lu)
+
     condition = lu.unit_attentions.take(context.task.nexus)
     if condition is not None:
         sense = SenseData(SenseKey.UNIT_ATTENTION, condition)
@@ -64,6 +65,7 @@ async def request_sense(context: CommandContext) -> TaskOutcome:
             sense = SenseData(SenseKey.NO_SENSE, AscAscq.NO_ADDITIONAL_SENSE)
         except CheckCondition as not_ready:
             sense = to_sense_data(not_ready)
+
     return context.data_in(encode_sense(sense, descriptor_format=bool(cdb[1] & 0x01)), cdb[4])
 
 
@@ -73,8 +75,11 @@ async def inquiry(context: CommandContext) -> TaskOutcome:
     cdb = context.cdb
     nexus = context.task.nexus
     allocation_length = cdb[3] << 8 | cdb[4]
-    if not cdb[1] & 0x01:
-        if cdb[2]:
+
+    is_vpd = cdb[1] & 0x01
+    page_code = cdb[2]
+    if not is_vpd:
+        if page_code:
             raise invalid_field(2)
         context.server.attachments.record_use(nexus, lu)
         identity = lu.identity
@@ -87,14 +92,16 @@ async def inquiry(context: CommandContext) -> TaskOutcome:
             ports=ports if lu.pair is None else ports + 1,  # for MULTIP; the peer has at least one port
         )
         return context.data_in(identity.present_inquiry(data), allocation_length)
-    body = lu.identity.present_vpd(cdb[2], _vpd_body(context, cdb[2]))
+
+    body = lu.identity.present_vpd(page_code, _vpd_body(context, page_code))  # a device profile may replace it
     if body is None:
         raise invalid_field(2)
-    context.server.attachments.record_use(nexus, lu, reads_wwid=cdb[2] in _IDENTITY_PAGES)
-    return context.data_in(pages.vpd_page(cdb[2], body), allocation_length)
+    context.server.attachments.record_use(nexus, lu, reads_wwid=page_code in _IDENTITY_PAGES)
+    return context.data_in(pages.vpd_page(page_code, body), allocation_length)
 
 
 def _vpd_body(context: CommandContext, page_code: int) -> bytes | None:
+    """Return pairvol's own VPD page without its header, or None if the page is not supported."""
     lu = context.lu
     match page_code:
         case pages.VpdPage.SUPPORTED_PAGES:
@@ -148,12 +155,14 @@ async def start_stop_unit(context: CommandContext) -> TaskOutcome:
     """
     lu = context.lu
     cdb = context.cdb
-    if cdb[4] & 0xF0:
+    if cdb[4] & 0xF0:  # POWER CONDITION
         return TaskOutcome()
+
     start = bool(cdb[4] & 0x01)
     load_eject = bool(cdb[4] & 0x02)
     if not start and not cdb[4] & 0x04:  # NO_FLUSH
         await lu.volume.flush()
+
     if lu.is_removable:
         if load_eject:
             _load_or_eject(context, start)
@@ -212,29 +221,36 @@ _RCTD = 0x80
 
 
 async def report_supported_operation_codes(context: CommandContext) -> TaskOutcome:
-    """Execute REPORT SUPPORTED OPERATION CODES for all commands or one, per REPORTING OPTIONS (SPC-4 6.34)."""
+    """Execute REPORT SUPPORTED OPERATION CODES for all commands or one, per REPORTING OPTIONS (SPC-4 6.34).
+
+    The options are 0 for all commands, 1 for an operation code without service actions, 2 for one with a service
+    action, and 3 for either.
+    """
     cdb = context.cdb
     with_timeouts = bool(cdb[2] & _RCTD)
     options = cdb[2] & 0x07
     operation_code = cdb[3]
     service_action = cdb[4] << 8 | cdb[5]
     allocation_length = int.from_bytes(cdb[6:10], "big")
+
     rows = list_commands(context.server.command_rows, context.lu)
     if options == 0:
         body = b"".join(row.encode(with_timeouts=with_timeouts) for row in rows)
         return context.data_in(len(body).to_bytes(4, "big") + body, allocation_length)
+
     if options > 3:
         raise invalid_field(2)
     same_opcode = [row for row in rows if row.operation_code == operation_code]
     has_actions = any(row.service_action is not None for row in same_opcode)
     if (options == 1 and has_actions) or (options == 2 and same_opcode and not has_actions):
         raise invalid_field(2)
+
     # Option 3 accepts commands with and without service actions. For the latter, the field must be 0.
     wanted = None if options == 1 or not has_actions else service_action
-    found = next((row for row in same_opcode if row.service_action == wanted), None)
+    command = next((row for row in same_opcode if row.service_action == wanted), None)
     if options == 3 and not has_actions and service_action:
-        found = None
-    return context.data_in(_one_command_data(found, with_timeouts), allocation_length)
+        command = None
+    return context.data_in(_one_command_data(command, with_timeouts), allocation_length)
 
 
 def _one_command_data(row: ListedCommand | None, with_timeouts: bool) -> bytes:

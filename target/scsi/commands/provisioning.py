@@ -60,6 +60,8 @@ async def _admitted(lu: LogicalUnit, task: ScsiTask, limit: InflightLimit, lengt
         held = await limit.acquire_until(length_bytes, wakeup)
     finally:
         task.on_abort = None
+
+    # If the pair has changed during the wait, the host must retry, so that its access is checked again.
     try:
         if lu.pair_epoch != epoch and not (lu.pair is not None and lu.pair.is_write_still_valid(epoch)):
             raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)
@@ -163,9 +165,11 @@ async def _zero_piece(
     epoch = lu.pair_epoch
     first = offset // lu.block_length
     end = end_offset // lu.block_length
+
     write = partial(zero, offset, end_offset - offset)
     is_flagged = is_awaited(lu, task) and not lu.is_write_through  # the peer must wait for the flush
-    held = await (ranges.acquire_exclusive if is_flagged else ranges.acquire_shared)(first, end)
+    acquire = ranges.acquire_exclusive if is_flagged else ranges.acquire_shared  # as write_awaited requires
+    held = await acquire(first, end)
     try:
         check_same_epoch(lu, epoch)
         if not task.is_aborted:  # a later write may have been acknowledged, and an abort or a reset may be waiting
@@ -188,22 +192,27 @@ async def unmap(context: CommandContext) -> TaskOutcome:
     lu = context.lu
     cdb = context.cdb
     check_supported(context.row, lu)
+
     length = cdb[7] << 8 | cdb[8]
     if length == 0:
         return TaskOutcome()
+
+    # An 8-byte header precedes the descriptors. A limit of 0 in the Block Limits page means no limit.
     parameters = bytes(context.parameter_list(length))
     if length < 8:
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.PARAMETER_LIST_LENGTH_ERROR)
     descriptors_length = min(parameters[2] << 8 | parameters[3], length - 8)
-    whole = descriptors_length // _UNMAP_DESCRIPTOR.size  # a partial last one is ignored (SBC-3 5.28.2)
-    if whole > lu.limits.maximum_unmap_block_descriptor_count > 0:
+    count = descriptors_length // _UNMAP_DESCRIPTOR.size  # a partial last one is ignored (SBC-3 5.28.2)
+    if count > lu.limits.maximum_unmap_block_descriptor_count > 0:
         raise invalid_parameter(2)
-    ranges = list(_UNMAP_DESCRIPTOR.iter_unpack(parameters[8 : 8 + whole * _UNMAP_DESCRIPTOR.size]))
+
+    ranges = list(_UNMAP_DESCRIPTOR.iter_unpack(parameters[8 : 8 + count * _UNMAP_DESCRIPTOR.size]))
     for lba, blocks in ranges:
         if blocks or lba > lu.block_count:  # an empty range may start at the end of the LU (SBC-3 5.28.2)
             check_range(lu, lba, blocks)
     if sum(blocks for _, blocks in ranges) > lu.limits.maximum_unmap_lba_count > 0:
         raise invalid_parameter(8)
+
     for lba, blocks in _merge_adjacent(ranges):
         if cdb[1] & UNMAP_ANCHOR:
             await _anchor_blocks(lu, context.task, lba, blocks)
@@ -245,17 +254,21 @@ async def write_same(context: CommandContext) -> TaskOutcome:
         raise invalid_field(1, 3)
     if flags & ANCHOR and not flags & UNMAP_BIT:
         raise invalid_field(1, 4)
+
     check_range(lu, lba, count)
     to_the_end = not count
     if to_the_end:
         count = lu.block_count - lba
     if (to_the_end and lu.limits.wsnz) or count > lu.limits.maximum_write_same_length > 0:
         raise invalid_field(7 if context.cdb[0] == OperationCode.WRITE_SAME_10 else 10)
+
     if not no_data and len(task.data_out) != lu.block_length:
         # The pattern must be exactly one block (SBC-3 5.40).
         raise invalid_field(1)
     pattern = bytes(lu.block_length) if no_data else bytes(task.data_out)
-    if not flags & ANCHOR and not any(pattern) and (flags & UNMAP_BIT or isinstance(lu.volume, ZeroingVolume)):
+
+    is_plain_zeros = not flags & ANCHOR and not any(pattern)
+    if is_plain_zeros and (flags & UNMAP_BIT or isinstance(lu.volume, ZeroingVolume)):
         await _zero_blocks(lu, task, lba, count, is_unmap=flags & UNMAP_BIT != 0)
     else:
         await _fill(lu, task, lba, count, pattern)
@@ -281,10 +294,13 @@ async def get_lba_status(context: CommandContext) -> TaskOutcome:
     lba = int.from_bytes(cdb[2:10], "big")
     allocation_length = int.from_bytes(cdb[10:14], "big")
     check_range(lu, lba, 1)
+
+    # The header has 8 bytes. Each descriptor has 16, with a 32-bit block count.
     wanted = min(max((allocation_length - 8) // 16, 1), _MAXIMUM_STATUS_DESCRIPTORS)
     blocks = min(lu.block_count - lba, 0xFFFFFFFF)
     if not lu.is_thin:
         return context.data_in(pages.lba_status([(lba, blocks, pages.LBA_STATUS_MAPPED)]), allocation_length)
+
     extents = await lu.volume.block_status(lba * lu.block_length, blocks * lu.block_length)
     descriptors: list[tuple[int, int, int]] = []
     for extent in extents[:wanted]:

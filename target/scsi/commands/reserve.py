@@ -34,6 +34,7 @@ async def replicate_reservation(
         raise map_pair_refusal(refused) from None
     except MediumFailure as error:
         raise report_persist_failure(context, error) from None
+
     if not succeeded:
         return reservation_conflict(context)
     return TaskOutcome(transfer_length_bytes=len(request.parameter_list))
@@ -62,6 +63,7 @@ async def reserve(context: CommandContext) -> TaskOutcome:
         if other.initiator_name == task.nexus.initiator_name and not context.server.is_logged_in(other):
             # An ended session of the same host still has commands in flight. Avoid a conflict with that session.
             return TaskOutcome(ScsiStatus.BUSY)
+
     if lu.coordinator is not None and lu.coordinator.replicates_reserve:
         return await replicate_reservation(
             context, lu.coordinator, PrOutRequest(task.nexus, task.tag, Scsi2Action.RESERVE)
@@ -96,6 +98,7 @@ async def release(context: CommandContext) -> TaskOutcome:
     if lu.coordinator is not None and lu.coordinator.replicates_reserve:
         request = PrOutRequest(nexus, context.task.tag, Scsi2Action.RELEASE)
         return await replicate_reservation(context, lu.coordinator, request)
+
     if lu.reservation.release_conflicts(nexus):
         return reservation_conflict(context)
     lu.reservation.release(nexus)

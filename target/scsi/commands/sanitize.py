@@ -39,9 +39,10 @@ async def overwrite(context: CommandContext) -> TaskOutcome:
     cdb = context.cdb
     check_supported(context.row, lu)
     length = cdb[7] << 8 | cdb[8]
-    if not 4 < length < lu.block_length + 5:
+    if not 4 < length < lu.block_length + 5:  # a 4-byte header, and a pattern of at most one block
         raise invalid_field(7)
     request = parse_overwrite(bytes(context.parameter_list(length)), lu.block_length)
+
     operation = MediumOperation(
         EraseMethod.OVERWRITE,
         lu.block_count * lu.block_length,
@@ -85,6 +86,7 @@ async def exit_failure_mode(context: CommandContext) -> TaskOutcome:
     cdb = context.cdb
     if cdb[7] or cdb[8]:
         raise invalid_field(7)
+
     failed = lu.operation
     if failed is not None and failed.operation.is_sanitize:
         if not failed.operation.allows_unrestricted_exit:
@@ -125,9 +127,11 @@ async def _run_operation(
     task = context.task
     if lu.pair is not None:
         _check_unpaired(lu.pair)
+
     background = BackgroundOperation(lu, operation)
     task.on_abort = background.wake_waiters
     await _await_metadata_save(background.begin(_wait_for_other_tasks(lu, task)))
+
     while not immediate and background.is_running and not task.is_aborted:
         await background.wait_for_progress()
     if not immediate and background.has_failed:
@@ -173,6 +177,7 @@ async def _wait_for_other_tasks(lu: LogicalUnit, task: ScsiTask) -> None:
             continue
         elif older or other.attribute is TaskAttribute.HEAD_OF_QUEUE:
             others.append(other)
+
     ended = Event()
     lu.tasks.call_when_ended(others, ended.set)
     await ended.wait()

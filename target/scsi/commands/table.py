@@ -92,6 +92,7 @@ def row(
     used = bytearray(bytes((code,)) + bytes.fromhex(usage).ljust(length - 1, b"\0"))
     if action is not None:
         used[1] |= action
+
     return CommandRow(
         operation_code=int(code),
         service_action=None if action is None else int(action),

@@ -33,18 +33,22 @@ async def set_target_port_groups(context: CommandContext) -> TaskOutcome:
         return TaskOutcome()
     if length < SET_HEADER_LENGTH or (length - SET_HEADER_LENGTH) % SET_DESCRIPTOR_LENGTH:
         raise invalid_field(6)
+
     gateway = context.lu.gateway
     groups = context.server.port_groups if gateway is None else gateway.group_states()
     if length > SET_HEADER_LENGTH + len(groups) * SET_DESCRIPTOR_LENGTH:
         raise invalid_field(6)  # more descriptors than groups
+
     states: dict[int, AccessState] = {}
-    for number, (group, state) in enumerate(decode_set_descriptors(bytes(context.parameter_list(length)))):
+    descriptors = decode_set_descriptors(bytes(context.parameter_list(length)))
+    for number, (group, state) in enumerate(descriptors):
         offset = SET_HEADER_LENGTH + number * SET_DESCRIPTOR_LENGTH
         if state not in SETTABLE_STATES:  # offline and transitioning cannot be requested (SPC-4 table 351)
             raise invalid_parameter(offset)
         if group not in groups or group in states:
             raise invalid_parameter(offset + 2)
         states[group] = AccessState(state)
+
     if gateway is None:
         context.server.set_access_states(states, by=context.task.nexus, lun=context.lu.lun)
     else:

@@ -155,19 +155,23 @@ class Attachments:
         The last logout from a volume that is no longer paired counts for its former peer too, which cannot report one.
         """
         host = nexus.initiator_name
-        if self._sessions.pop(nexus, None) is None or not logged_out:
+        was_tracked = self._sessions.pop(nexus, None) is not None
+        if not was_tracked or not logged_out:  # after a connection loss, the host keeps its disks
             return
+
         key = nexus.encode()
         for lun, hosts in self._luns.items():
             unit = units.get(lun)
             if host not in hosts or key not in hosts[host].sessions or (unit and self.is_stale(host, unit)):
                 continue
+
             attachment = hosts[host].without(key)
-            if not attachment.wwids_here:
+            is_last_logout = not attachment.wwids_here
+            if is_last_logout:
                 attachment = replace(attachment, omits_flushes=False)
-            if unit is not None and not attachment.wwids_here:
+            if unit is not None and is_last_logout:
                 if unit.pair is not None and unit.pair.is_paired:
-                    unit.pair.share_attachments({host: ""})
+                    unit.pair.share_attachments({host: ""})  # "" ends the attachment
                 elif attachment.at_peer == _get_wwid(unit):
                     attachment = replace(attachment, at_peer="")
             self._store(lun, host, attachment)
@@ -181,6 +185,7 @@ class Attachments:
             if reads_wwid:
                 self._record_stale_read(nexus.initiator_name, unit)
             return
+
         if not self.is_attached(nexus, unit.lun):
             self._attach(nexus, unit)
             unread.add(unit.lun)
@@ -216,6 +221,7 @@ class Attachments:
             lost = (key for key in attachment.sessions if ITNexus.decode(key) not in self._sessions)
             if oldest := next(lost, None):
                 attachment = replace(attachment.without(oldest), of_lost_sessions=attachment.sessions[oldest])
+
         sessions = attachment.sessions | {nexus.encode(): wwid}
         self._store(unit.lun, host, replace(attachment, sessions=sessions, admitted=wwid, read_while_stale=""))
         if is_first and unit.pair is not None:
@@ -229,6 +235,7 @@ class Attachments:
                 oldest = min(absent, key=lambda name: hosts[name].has_disk)
                 del hosts[oldest]
                 self.on_change(lun, oldest)
+
         if hosts.get(host) != attachment:
             hosts[host] = attachment
             self.on_change(lun, host)

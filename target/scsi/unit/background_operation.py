@@ -112,17 +112,20 @@ class BackgroundOperation:
         """Raise ``CheckCondition`` if the command is not allowed during this operation or after its failure."""
         if row.operation_code == _C.PAIR_CONTROL_IN:  # hosts and the peer must always get the pair status
             return
+
         operation = self.operation
         if operation.has_failed and row.operation_code in (_C.SANITIZE, _C.FORMAT_UNIT):
             # Only another SANITIZE clears a failed sanitize operation; FORMAT UNIT does not (SBC-3 4.11.3).
             if row.operation_code == _C.SANITIZE or not operation.is_sanitize:
                 return
         elif operation.has_failed and not operation.is_sanitize:
-            if not row.touches_medium:
+            if not row.touches_medium:  # a failed format blocks only medium access
                 return
-        elif (row.operation_code, row.service_action) in (
-            _ALLOWED_DURING_SANITIZE if operation.is_sanitize else _ALLOWED_DURING_FORMAT
-        ) or (operation.is_sanitize and row.operation_code == _C.LOG_SENSE):
+        elif operation.is_sanitize:
+            key = row.operation_code, row.service_action
+            if key in _ALLOWED_DURING_SANITIZE or row.operation_code == _C.LOG_SENSE:
+                return
+        elif (row.operation_code, row.service_action) in _ALLOWED_DURING_FORMAT:
             return
         raise self.build_sense()
 
@@ -144,12 +147,14 @@ class BackgroundOperation:
         lu = self._lu
         previous = self._lu.operation
         lu.operation = self  # first, to block new commands
+
         try:
             await blockers
             await lu.operation_store.save(self.operation)
         except BaseException:
             lu.operation = previous
             raise
+
         self.resume()
 
     def resume(self) -> None:
@@ -189,6 +194,7 @@ class BackgroundOperation:
                 await self._lu.throttle(_RETRY_THROTTLE_BYTES)
 
     async def _fail(self, error: Exception) -> None:
+        """Log and persist the failure of the SANITIZE or FORMAT UNIT, which then keeps blocking the LU."""
         self.operation = self.operation.as_failed()
         log.error(
             "LUN %d: %s failed%s: %r; %s",
@@ -198,6 +204,7 @@ class BackgroundOperation:
             error,
             self._recovery_hint,
         )
+
         try:
             await self._lu.operation_store.save(self.operation)
         except VolumeError as save_error:
@@ -210,42 +217,50 @@ class BackgroundOperation:
             )
 
     async def _process_passes(self) -> None:
+        """Erase the volume from the current position to the end of the last pass, with checkpoints for a restart."""
         lu = self._lu
         operation = self.operation
         if operation.is_sanitize and lu.erase_snapshots is not None:
             await lu.erase_snapshots()  # first, or the passes would copy the data to them
         if operation.is_sanitize and isinstance(lu.volume, AtomicVolume):
-            await lu.volume.erase_atomic_journal()
+            await lu.volume.erase_atomic_journal()  # it has a copy of written data
+
         checkpoint_bytes = logged_bytes = self._done_bytes
         while self._done_bytes < operation.total_bytes:
             pass_index, position = divmod(self._done_bytes, operation.size_bytes)
             length = await self._process_chunk(pass_index, position)
             self._done_bytes += length
+
             # Flush each pass before the next, or the write cache would merge the passes into one.
             end_of_pass = self._done_bytes % operation.size_bytes == 0
             if end_of_pass or self._done_bytes - checkpoint_bytes >= CHECKPOINT_BYTES:
-                await lu.volume.flush()
+                await lu.volume.flush()  # a checkpoint must cover only durable progress
                 checkpoint_bytes = self._done_bytes
                 self.operation = operation.with_progress(checkpoint_bytes)
                 await lu.operation_store.save(self.operation)
-            if (self._done_bytes - logged_bytes) * 10 >= operation.total_bytes:
+
+            if (self._done_bytes - logged_bytes) * 10 >= operation.total_bytes:  # every 10 %
                 logged_bytes = self._done_bytes
                 log.info("LUN %d: %s in progress%s", lu.lun, operation.method.label, self._format_progress())
             self.wake_waiters()
 
     async def _process_chunk(self, pass_index: int, position: int) -> int:
+        """Erase the next chunk at byte ``position``: replace the key, unmap, or overwrite. Return its length."""
         lu = self._lu
         operation = self.operation
         remaining = operation.size_bytes - position
+
         if operation.method is EraseMethod.CRYPTOGRAPHIC_ERASE:
             assert isinstance(lu.volume, EncryptingVolume)  # is_supported() has checked this
             await lu.volume.replace_key()
             return remaining
+
         if not operation.pattern:
             length = min(UNMAP_CHUNK_BYTES, remaining)
             await lu.volume.unmap(position, length)
-            await no_throttle(length)
+            await no_throttle(length)  # only yields, because an unmap moves no data
             return length
+
         length = min(WRITE_CHUNK_BYTES, remaining)
         block = operation.pattern_block(pass_index, lu.block_length)
         await lu.volume.write(position, block * (length // lu.block_length))

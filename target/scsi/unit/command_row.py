@@ -71,7 +71,7 @@ class CommandRow:
     handler: Handler
     """The function that executes the command. It takes a ``CommandContext``.
 
-    That type cannot be named here without a circular import, so ``row_builders`` checks it.
+    That type cannot be named here without a circular import, so the ``Handler`` of the table checks it.
     """
     usage: bytes
     ignored_bits: bytes
@@ -94,13 +94,20 @@ class CommandRow:
         derive = object.__setattr__  # precomputed, so that the data path only compares integers
         length = cdb_length(self.operation_code)
         assert len(self.usage) == len(self.ignored_bits) == len(self.rejected_bits) == length, self.name
-        known = int.from_bytes(self.usage, "big") | int.from_bytes(self.ignored_bits, "big") | 0xFF << 8 * (length - 1)
+
+        # Each mask is the whole CDB as one big-endian integer.
+        known = int.from_bytes(self.usage, "big") | int.from_bytes(self.ignored_bits, "big")
+        known |= 0xFF << 8 * (length - 1)  # the operation code
         if self.service_action is not None:
             known |= 0x1F << 8 * (length - 2)
-        derive(self, "length", length)
+
+        # An unknown bit might request a different change, so a command that changes anything may have none.
         changes = self.direction is DataDirection.OUT or self.medium is MediumAccess.WRITE
-        checked = (1 << 8 * length) - 1 if changes else int.from_bytes(self.rejected_bits, "big") | _CONTROL
+        all_bits = (1 << 8 * length) - 1
+        checked = all_bits if changes else int.from_bytes(self.rejected_bits, "big") | _CONTROL
         forbidden = ~known & checked
+
+        derive(self, "length", length)
         derive(self, "forbidden_bits", forbidden)
         derive(self, "forbidden_words", divmod(forbidden << 8 * (16 - length), 1 << 64))
         derive(self, "decode_blocks", block_decoder(self.operation_code))
@@ -119,5 +126,6 @@ class CommandRow:
             invalid &= ~(SCSI_2_LUN << 8 * (self.length - 2))
         if not invalid:
             return None
+
         from_the_end = invalid.bit_length() - 1
         return self.length - 1 - from_the_end // 8, from_the_end % 8

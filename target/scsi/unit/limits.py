@@ -72,6 +72,7 @@ def default_limits(block_length: int, physical_block_length: int, *, is_thin: bo
         maximum_prefetch_length=MAXIMUM_TRANSFER_BYTES // block_length,
         maximum_write_same_length=MAXIMUM_WRITE_SAME_BYTES // block_length,
     )
+
     if is_thin:
         limits = replace(
             limits,
@@ -81,6 +82,7 @@ def default_limits(block_length: int, physical_block_length: int, *, is_thin: bo
             optimal_unmap_granularity=max(_UNMAP_GRANULARITY_BYTES // block_length, 1),
             unmap_granularity_alignment=0x80000000,  # UGAVALID, alignment 0
         )
+
     if is_atomic:  # an atomic write covers whole physical blocks, and has no atomic boundaries (SBC-4 4.29)
         alignment = physical_blocks if physical_blocks > 1 else 0
         limits = replace(

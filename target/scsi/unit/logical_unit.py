@@ -421,7 +421,8 @@ class LogicalUnit:
         self.features = features
         own_field = LBPME_LBPRZ if is_thin else 0
         self.provisioning_field = own_field if features.provisioning_field is None else features.provisioning_field
-        self.volume = volume
+
+        self.volume = volume  # its setter derives the limits from the attributes above
         self.identity = identity
         self.pair = pair
         self.gateway: GatewayCoordinator | None = None
@@ -437,6 +438,7 @@ class LogicalUnit:
         self.activity = UnitActivity()
         self.range_lock = BlockRangeLock()
         self.atomic_write_lock = Lock()
+
         self.copies = CopyOperations()
         self.error_counters = ErrorCounters()
         self.diagnostic_buffers = DiagnosticBuffers()
@@ -461,6 +463,7 @@ class LogicalUnit:
         self.operation_store: OperationStore = NullOperationStore()
         self.throttle: ThrottleFunction = no_throttle
         self.erase_snapshots = erase_snapshots
+
         self._is_read_only = write_protected or features.is_write_protected
         self.mode_pages: dict[int, bytearray] = {}
         self.reset_mode_pages()
@@ -471,6 +474,7 @@ class LogicalUnit:
 
     @volume.setter
     def volume(self, volume: Volume) -> None:
+        """Replace the volume, and cache its size, its limits and its optional interfaces for the data path."""
         self._volume = volume
         self.block_count = volume.size_bytes // volume.block_length
         self.direct_volume = volume if isinstance(volume, DirectVolume) else None
@@ -478,6 +482,7 @@ class LogicalUnit:
         self.vectored_volume = volume if has_fast_path and isinstance(volume, VectoredVolume) else None
         self.batch_volume = volume if isinstance(volume, BatchVolume) else None
         self._set_limits(is_atomic=isinstance(volume, AtomicVolume))
+
         self.slow_pieces = InflightLimit(MAX_SLOW_PIECES, UNMAP_PIECE_BYTES)
         """The pieces of UNMAP and WRITE SAME in flight that may copy data to a snapshot.
 
@@ -518,7 +523,7 @@ class LogicalUnit:
 
         if not self.batch_volume.submit_writes(writes, on_written, fua=fua):
             return False
-        held = self.lock_span(writes)
+        held = self.lock_span(writes)  # on_written never runs before submit_writes has returned
         return True
 
     def must_yield(self, length_bytes: int, *, fua: bool) -> bool:

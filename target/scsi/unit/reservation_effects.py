@@ -71,10 +71,13 @@ class LocalReservations:
         """
         lu = self._lu
         lu.removal_preventers -= set(preempted)
+
         others = [task for task in lu.tasks.all() if (task.nexus, task.tag) != (requester, tag)]
         abort([task for task in others if task.nexus in preempted])
         aborted = [task for task in others if task.is_aborted]  # includes tasks that were aborted earlier
         self._server.abort_in_transports(preempted, lu.lun)
+
         ended = Event()
-        lu.tasks.call_when_ended([task for task in aborted if not lu.tasks.is_dormant(task)], ended.set)
+        running = [task for task in aborted if not lu.tasks.is_dormant(task)]
+        lu.tasks.call_when_ended(running, ended.set)
         return ended

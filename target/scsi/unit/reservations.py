@@ -23,7 +23,10 @@ _PREVENT = 0x03
 
 
 def is_conflict(exclusion: Exclusion, row: CommandRow, cdb: bytes) -> bool:
-    """Return True if the command conflicts (SPC-2 table 10; SPC-4 tables 65 and 66; SBC-3 table 13)."""
+    """Return True if the command conflicts (SPC-2 table 10; SPC-4 tables 65 and 66; SBC-3 table 13).
+
+    ``exclusion`` is the access that the reservation denies to the sender. EVERYTHING is that of a SCSI-2 RESERVE.
+    """
     if exclusion is Exclusion.NOTHING:
         return False
     match row.reservation_rule:
@@ -36,9 +39,9 @@ def is_conflict(exclusion: Exclusion, row: CommandRow, cdb: bytes) -> bool:
         case ReservationRule.READ:
             return exclusion is not Exclusion.WRITING
         case ReservationRule.ALLOW_REMOVAL:
-            return bool(cdb[4] & _PREVENT)
+            return bool(cdb[4] & _PREVENT)  # allowing removal never conflicts
         case ReservationRule.START:
-            return cdb[4] & _START_AND_POWER_CONDITION != _START
+            return cdb[4] & _START_AND_POWER_CONDITION != _START  # a plain start never conflicts
         case ReservationRule.WRITE:
             return True
 
