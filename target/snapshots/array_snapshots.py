@@ -71,15 +71,18 @@ class ArraySnapshots:
     ) -> None:
         self._clock = clock
         self._sleep = sleep
+
         self.table = SnapshotTable(catalog, on_changed)
         self._last_number = max([last_deleted, *(record.number for record in self.table.list_records())])
         self.volumes: dict[str, SnapshotVolume] = {}
         """The attached volumes, by name."""
+
         self._creation_locks: defaultdict[str, Lock] = defaultdict(Lock)  # by volume name
         self._preparing: set[int] = set()  # the snapshots that are not active yet
         self._deletions: dict[tuple[int, str], Task[None]] = {}
         self._verified: set[str] = set()  # the volumes whose stores cannot be from another time than their snapshots
         self._discards = BackgroundTasks("snapshots")
+
         self._on_changed = on_changed
         self._is_sanitizing = is_sanitizing
         self._free_space = free_space
@@ -131,18 +134,25 @@ class ArraySnapshots:
         the store is known to be as it was when its snapshots were closed.
         """
         await self._stop_deletions(name)
+
         free_space = self._free_space and partial(self._free_space, name)
         is_overwritten = partial(self._is_overwritten, name)
         chain = native or SnapshotChain(
             name, backing, store, free_space, self._abort_transfer, partial(self.table.mark_lost, name), is_overwritten
         )
-        (self._verified.add if is_verified or native else self._verified.discard)(name)
+        if is_verified or native:
+            self._verified.add(name)
+        else:
+            self._verified.discard(name)
+
         if problem:
             await self.table.mark_invalid(name, [each.number for each in self.table.list_records(volume=name)], problem)
         await chain.open(self.table.list_records(volume=name), partial(self.table.mark_invalid, name))
         volume = self.volumes[name] = SnapshotVolume(
             backing, chain, has_atomic_writes=has_atomic_writes, is_writing_now=is_writing_now
         )
+
+        # Finish the deletions that a crash has interrupted. An interrupted creation or transfer is not resumed.
         for record in self.table.list_records(volume=name):
             is_abandoned = record.state is SnapshotState.CREATING or record.kind is SnapshotKind.TRANSFER
             if is_abandoned or record.state.is_deleted:
@@ -178,29 +188,35 @@ class ArraySnapshots:
         right after that point. For a resync image, the volumes are not flushed, so a power loss can remove unflushed
         writes from it.
         """
-        records: list[SnapshotRecord] = []
+        # Flush in advance. Otherwise the first copies, for which hosts wait, would compete with a long flush.
         is_flushed = kind is not SnapshotKind.RESYNC  # also for a transfer, because only a flush reports lost writes
-        if is_flushed:  # or the first copies, for which hosts wait, would compete with a long flush
+        if is_flushed:
             for volume in volumes:
                 self.check_can_create(volume, name, kind)
             await _flush_in_turn([self.volumes[each] for each in volumes])
+
+        records: list[SnapshotRecord] = []
         try:
             async with self.exclude_creation(volumes):
+                # Check again, because another snapshot may have been created during the flush or the wait for the lock.
                 for volume in volumes:
                     self.check_can_create(volume, name, kind)
+
                 self._last_number = number = self._last_number + 1
                 fields = scope, name, kind, SnapshotState.CREATING, self._clock()
                 filters = [self.volumes[each] for each in volumes]
                 records = [SnapshotRecord(number, each, *fields, self.volumes[each].size_bytes) for each in volumes]
                 pause_seconds = await self._take(records, check)
                 on_active(number)
-            if is_flushed:  # it shares unchanged regions with the volume, so they must be durable there
+
+            if is_flushed:  # the snapshot shares unchanged regions with the volume, so they must be durable there
                 await _flush_in_turn(filters)
             await self.table.change_state(number, SnapshotState.CREATING, SnapshotState.VALID)
         except BaseException:
             for record in records:
                 self._start_deletion(record)
             raise
+
         level = logging.DEBUG if kind is SnapshotKind.TRANSFER else logging.INFO
         log.log(level, "snapshot %s of %s: created; writes were paused for %.1f ms", name, scope, pause_seconds * 1000)
         return number
@@ -211,8 +227,9 @@ class ArraySnapshots:
 
     def check_can_create(self, volume: str, name: str, kind: SnapshotKind) -> None:
         """Raise UserError unless ``volume`` can have another snapshot, called ``name``."""
-        self.get_snapshots(volume)
+        self.get_snapshots(volume)  # raises if the volume is offline
         self.check_not_sanitizing([volume])
+
         existing = [each for each in self.table.list_records(volume=volume) if not each.state.is_deleted]
         if any(each.state is SnapshotState.RESTORING for each in existing):
             raise UserError(f"volume {volume} is being restored", fix="wait until that has finished")
@@ -235,22 +252,28 @@ class ArraySnapshots:
         number = records[0].number
         volumes = [self.volumes[each.volume] for each in records]
         with ExitStack() as stack:
+            # The slow part runs while hosts still write.
             self._preparing.add(number)
             stack.callback(self._preparing.remove, number)
             await gather_all(self.get_snapshots(each.volume).prepare(each) for each in records)
             await self.table.save(records)
+
+            # Pause all volumes together. Each has its own stack, so that it can resume as soon as it has its snapshot.
             paused_at = self._clock()
             pauses = {volume: stack.enter_context(ExitStack()) for volume in volumes}
             for volume, pause in pauses.items():
                 pause.enter_context(volume.paused())
             await self._wait_until_idle(volumes)
+
+            # This is the snapshot point. Check whatever may have changed during the waits above.
             check()
             self.check_not_sanitizing(each.volume for each in records)
-            for volume, each in zip(volumes, records, strict=True):
+            for volume, record in zip(volumes, records, strict=True):
                 # Hosts cannot have written the added range of a resync's target, because its pair has not grown yet.
-                has_grown = volume.size_bytes != each.size_bytes and not each.kind.is_temporary
-                if has_grown or self.volumes.get(each.volume) is not volume:
-                    raise UserError(f"volume {each.volume} has just grown, or was replaced", fix="repeat the command")
+                has_grown = volume.size_bytes != record.size_bytes and not record.kind.is_temporary
+                if has_grown or self.volumes.get(record.volume) is not volume:
+                    raise UserError(f"volume {record.volume} has just grown, or was replaced", fix="repeat the command")
+
             await _activate(number, pauses)
         return self._clock() - paused_at
 
@@ -267,12 +290,15 @@ class ArraySnapshots:
         """Durably export a snapshot that has no export yet. ``exports`` has an entry for each of its volumes."""
         records = self.table.require_state(number, SnapshotState.VALID)
         assert not any(each.export for each in records), "a second overlay would replace the first"
+
         try:
             for record in records:
                 snapshots = self.get_snapshots(record.volume)
                 export = exports[record.volume]
                 if export.is_writable:
                     await snapshots.overlays.create(replace(record, export=export))
+
+            # The records come last, so that a recorded export always has its overlays.
             async with self.table.lock_snapshot(number):
                 records = self.table.require_state(number, SnapshotState.VALID)
                 await self.table.save_locked([replace(each, export=exports[each.volume]) for each in records])
@@ -312,6 +338,7 @@ class ArraySnapshots:
             ]
             self.check_can_delete(records)
             await self.table.save_locked([_as_deleted(each) for each in records])
+
         attached = [each for each in records if each.volume in self.volumes]
         for record in attached:
             self._start_deletion(record)
@@ -328,11 +355,10 @@ class ArraySnapshots:
         """Start to delete the snapshot of a transfer if a lack of space could invalidate other snapshots."""
         usable = self.table.list_usable()
         own = [each for each in usable if each.number == number and each.kind is SnapshotKind.TRANSFER]
-        if (
-            own
-            and (number, own[0].volume) not in self._deletions
-            and any(not each.kind.is_temporary for each in usable)
-        ):
+        if not own or (number, own[0].volume) in self._deletions:
+            return
+
+        if any(not each.kind.is_temporary for each in usable):
             log.warning("backup %s: aborting the transfer, because other snapshots need the free space", own[0].scope)
             self.discard(own)
 
@@ -368,12 +394,13 @@ class ArraySnapshots:
             async with self.exclude_creation([volume]):
                 # If possible, the records come first. After a crash, a missing side file would keep the volume offline.
                 with suppress(VolumeError):
-                    await self.table.mark_invalid(
-                        volume, [each.number for each in self.table.list_records(volume=volume)], reason
-                    )
+                    numbers = [record.number for record in self.table.list_records(volume=volume)]
+                    await self.table.mark_invalid(volume, numbers, reason)
+
                 await self.invalidate(volume, reason)
                 for record in self.table.list_records(volume=volume):
                     await self.get_snapshots(volume).remove(record.number)
+
         if volume in self.volumes:
             await self.get_snapshots(volume).erase_unrecorded()
 
@@ -384,11 +411,14 @@ class ArraySnapshots:
             task.add_done_callback(partial(self._on_deletion_ended, record))
 
     async def _delete_record(self, number: int, volume: str) -> None:
+        """Merge and remove one volume's snapshot. Each step is recorded first, so that a restart can resume it."""
         snapshots = self.get_snapshots(volume)
         await self.table.update([(number, volume)], _as_deleted)
         await snapshots.merge(number)
+
         await self.table.update([(number, volume)], lambda record: replace(record, state=SnapshotState.REMOVING))
         await snapshots.remove(number)
+
         await self.table.save((), self.table.list_records(volume=volume, number=number))
 
     def _on_deletion_ended(self, record: SnapshotRecord, task: Task[None]) -> None:

@@ -147,12 +147,16 @@ class CopyOnWrite(ABC):
 
     async def _change(self, offset_bytes: int, length_bytes: int, apply: Callable[[], Awaitable[None]]) -> None:
         """Call ``apply``, which overwrites a range in the store, and add the regions that the store lacks."""
-        if not (new := await self._list_missing(self._find_regions(offset_bytes, length_bytes))):
+        new = await self._list_missing(self._find_regions(offset_bytes, length_bytes))
+        if not new:
             await apply()
             return
+
+        # Read-modify-write: only the first and the last region can be partly overwritten.
         edges = map(self._locate, dict.fromkeys((new[0][0], new[-1][-1])))
         end = offset_bytes + length_bytes
         partial = [(start, length) for start, length in edges if start < offset_bytes or end < start + length]
+
         with self._copying(new):
             await self._admit(len(partial) * REGION_BYTES)
             for start, length in partial:

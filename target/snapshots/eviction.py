@@ -33,6 +33,7 @@ class Eviction:
 
     async def free_space(self, volume: str, missing_bytes: int) -> bool:
         """Free some space for the side files of ``volume``. Return False if that is futile, or takes too long."""
+        # Join an eviction that is running in this file system, because it may free enough for both volumes.
         running = (task for task, (other, _) in self._running.items() if self._shares_space(volume, other))
         if (task := next(running, None)) is None:
             useful = self._list_useful(volume, missing_bytes)
@@ -41,6 +42,8 @@ class Eviction:
             task = create_task(self._evict(oldest))
             self._running[task] = volume, self._clock()
             task.add_done_callback(self._running.pop)
+
+        # Return before the deletion ends, so that the write retries with the space that is free by then.
         _, started_at = self._running[task]
         await wait([task], timeout=_RETRY_SECONDS)
         if task.done():
@@ -59,6 +62,8 @@ class Eviction:
             used_bytes[each.volume] += self._snapshots.get_used_bytes(each)
         if used_bytes.total() >= missing_bytes:
             return [each for each in candidates if used_bytes[each.volume]]
+
+        # No eviction frees enough. The write then needs no copy only if all lasting snapshots of its volume can go.
         own = [each for each in self._snapshots.table.list_records(volume=volume) if each.is_usable]
         lasting = [each for each in own if not each.kind.is_temporary]
         return lasting if all(each in candidates for each in lasting) else []

@@ -102,31 +102,45 @@ class SideFileDirectory:
         """
         with suppress(OSError):  # the directory then keeps a thread of its own
             self._directory_thread = WorkerThreads(1, "disk", self._find_existing().stat().st_dev)
+
+        self._classify_files(is_writable=is_writable)
+        if records:
+            self._set_aside_deleted({record.number for record in records})
+        self._open_needed(records)
+
+    def _classify_files(self, *, is_writable: bool) -> None:
+        """Sort the side files by owner: this volume, an earlier volume of this catalog, or another catalog."""
+        own_catalog = self._owner.partition("-")[0]
         for name in _list_side_files(self.directory):
             if name["owner"] == self._owner:
-                self._found.append(-int(name["number"]) if name["overlay"] else int(name["number"]))
-            elif is_writable and name["owner"].partition("-")[0] == self._owner.partition("-")[0]:
+                number = int(name["number"])
+                self._found.append(-number if name["overlay"] else number)
+            elif is_writable and name["owner"].partition("-")[0] == own_catalog:
                 self._obsolete.append(self.directory / name.string)
             elif is_writable:
                 raise UserError(
                     f"{self.directory} has snapshots of another state directory, which writes would damage",
                     fix=f"use that state directory, make the volume write-protected, or run rm -r {self.directory}",
                 )
+
+    def _open_needed(self, records: Sequence[SnapshotRecord]) -> None:
+        """Open each file from which one of the snapshots ``records`` may read. Raises SnapshotsUnavailable."""
         known = {each.number: each for each in records}
-        if known:
-            self._set_aside_deleted(known)
         needed = [each for each in records if each.state not in (SnapshotState.INVALID, SnapshotState.REMOVING)]
         unknown = {number for number in self._found if number not in known}  # they may have copies for older ones
+
         for number in sorted(unknown.union(each.number for each in needed), reverse=True):
-            dependent = [each for each in needed if each.number <= number]
+            dependent = [each for each in needed if each.number <= number]  # a snapshot reads from all newer files
+            if not dependent:
+                continue
+
             record = known.get(number)
             try:
-                if dependent:
-                    self._open_early(number, 0 if record is None else bitmap_bytes(record.size_bytes))
+                self._open_early(number, 0 if record is None else bitmap_bytes(record.size_bytes))
             except OSError as error:
                 # The array itself deletes the file of a resync image, or of a deleted snapshot, before its record.
-                is_expected = record is not None and record.is_usable and not record.kind.is_temporary
-                is_expected = is_expected and not os.path.exists(self._tombstone(number))
+                is_lasting = record is not None and record.is_usable and not record.kind.is_temporary
+                is_expected = is_lasting and not os.path.exists(self._tombstone(number))
                 if is_expected or not isinstance(error, FileNotFoundError):
                     self.close_unclaimed()
                     problem = f"the side file {self._path(number)} is unavailable: {error.strerror}"
@@ -157,7 +171,8 @@ class SideFileDirectory:
     async def delete_obsolete(self) -> None:
         """Delete the side files of deleted snapshots, and those of an earlier file with the volume's path."""
         while self._obsolete:
-            log.warning("side file %s: its snapshot no longer exists; deleting it", path := self._obsolete.pop())
+            path = self._obsolete.pop()
+            log.warning("side file %s: its snapshot no longer exists; deleting it", path)
             with suppress(VolumeError):  # it only wastes space
                 await self._run(partial(_delete_file, path))
                 await self._run(self._remove_directory)
@@ -166,7 +181,8 @@ class SideFileDirectory:
         return self._found
 
     async def create(self, number: int, size_bytes: int) -> Volume:
-        self._files.add(file := await self._run(partial(self._create, number, size_bytes)))
+        file = await self._run(partial(self._create, number, size_bytes))
+        self._files.add(file)
         return file
 
     async def open(self, number: int) -> Volume:
@@ -196,11 +212,15 @@ class SideFileDirectory:
         return self._measure()[0]
 
     async def check_space(self, length_bytes: int, *, is_low_priority: bool = False) -> None:
+        """Deduct ``length_bytes`` from the estimate of the free space, or raise ``ReserveReached``."""
         reserves = 2 if is_low_priority else 1
+
+        # The estimate saves a call in a thread for most copies, but only a new measurement can refuse one.
         is_old = time.monotonic() > self._measured_at + _MEASUREMENT_SECONDS
         if is_old or length_bytes > self._free_bytes - reserves * self._reserve_bytes:
             self._free_bytes, self._reserve_bytes = await self._run(self._measure)
             self._measured_at = time.monotonic()
+
             free_bytes = self._free_bytes
             reserve_bytes = reserves * self._reserve_bytes
             if length_bytes > free_bytes - reserve_bytes:
@@ -210,6 +230,7 @@ class SideFileDirectory:
                     " data; free some space, or delete a snapshot",
                     missing_bytes=length_bytes + reserve_bytes - free_bytes,
                 )
+
         self._free_bytes -= length_bytes
 
     async def measure_reserve(self) -> tuple[int, int]:
@@ -262,6 +283,7 @@ class SideFileDirectory:
             if not directory.is_dir():
                 directory.mkdir(0o700, exist_ok=True)
                 sync_parent_directory(directory)
+
         descriptor = os.open(self._path(number), _OPEN_FLAGS | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
             os.ftruncate(descriptor, size_bytes)
@@ -329,13 +351,16 @@ class TemporarySideFiles(SideFileDirectory):
 
 
 def _delete_file(path: Path) -> None:
+    """Durably delete a file, if it exists, and free its space even if it is still open. Blocks."""
     with ExitStack() as stack:
         descriptor = None
         with suppress(OSError):
             descriptor = os.open(path, _OPEN_FLAGS)
             stack.callback(os.close, descriptor)
+
         with suppress(FileNotFoundError, NotADirectoryError):
             path.unlink(missing_ok=True)
             sync_parent_directory(path)
+
         if descriptor is not None and not os.fstat(descriptor).st_nlink:
             os.ftruncate(descriptor, 0)  # otherwise the last close would free the space, on the event loop

@@ -98,9 +98,11 @@ class Overlays:
         """Load the overlays that ``records`` need, and delete the others among the store's ``file_numbers``."""
         self._stored = {-number for number in file_numbers if number < 0}
         needed = {each.number: each for each in records if each.export is not None and each.export.is_writable}
+
         for number in sorted(self._stored.difference(needed)):
             with suppress(VolumeError):  # it only wastes space
                 await self.delete(number)
+
         for record in needed.values():
             try:
                 await self._load(record)
@@ -123,9 +125,8 @@ class Overlays:
         await self.delete(record.number)
         await self._store.check_space(REGION_BYTES, is_low_priority=True)
         self._stored.add(record.number)
-        await self._add(
-            record, await self._store.create(-record.number, _file_bytes(record.size_bytes)), Overlay.format
-        )
+        file = await self._store.create(-record.number, _file_bytes(record.size_bytes))
+        await self._add(record, file, Overlay.format)
 
     async def _add(self, record: SnapshotRecord, file: Volume, prepare: Callable[[Overlay], Awaitable[None]]) -> None:
         overlay = Overlay(file, record, self._snapshots, self._store)

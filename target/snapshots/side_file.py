@@ -111,10 +111,12 @@ class SideFile:
         self.region_count = count_regions(record.size_bytes)
         self._sector_count, self._entries_at, self._data_at = _find_areas(record.size_bytes)
         self._seed = checksum.crc32c(_IDENTITY.pack(_MAGIC, record.number, record.created_at, record.size_bytes))
+
         self.regions = DirtyBitmap(record.size_bytes)
         """The regions that are stored, durably unless they are volatile."""
         self.used_bytes = 0
         """The size of the stored data."""
+
         self._volatile_bits: dict[int, int] = {}  # by sector
         self._unflushed_bits: dict[int, int] = {}  # by sector; those of a failed store remain
         self._data_counts: Counter[int] = Counter()  # by sector
@@ -140,6 +142,7 @@ class SideFile:
         """Read and check the bitmap."""
         if self.file.size_bytes != side_file_bytes(self.size_bytes):
             raise SideFileDamaged(f"it has {self.file.size_bytes} bytes, not {side_file_bytes(self.size_bytes)}")
+
         await self._flush_inherited_bits()
         for step in self._list_steps():
             sectors = await self.file.read(step.start * SECTOR_BYTES, len(step) * SECTOR_BYTES)
@@ -199,15 +202,20 @@ class SideFile:
         """Durably set the bits of the regions whose ``entries`` and data have been flushed."""
         regions = entries.keys()
         async with self._lock:
+            # The bits wait in _unflushed_bits, so that a concurrent commit of the same sector writes them too.
             for region, (kind, _) in entries.items():
                 index, bit = divmod(region, _REGIONS_PER_SECTOR)
                 unflushed = self._unflushed_bits.get(index, 0)
-                if kind == _DATA and not unflushed >> bit & 1 and region not in self:
+                is_pending = unflushed >> bit & 1
+                if kind == _DATA and not is_pending and region not in self:
                     self._data_counts[index] += 1
                     self.used_bytes += REGION_BYTES
                 self._unflushed_bits[index] = unflushed | 1 << bit
+
             for index in dict.fromkeys(region // _REGIONS_PER_SECTOR for region in regions):
                 await self.file.write(index * SECTOR_BYTES, self._encode_sector(index))
+
+        # Publish the regions only after the flush, because hosts may then overwrite them in the volume.
         await self.file.flush()
         self.regions.set_each(regions)
         for region in regions:
@@ -233,9 +241,11 @@ class SideFile:
         for region, data in intact.items():
             is_zeros = _ZERO_REGION.startswith(data)
             entries[region] = (_ZEROS, 0) if is_zeros else (_DATA, checksum.crc32c(data, region & 0xFFFFFFFF))
+
         for run in list_runs(region for region, (kind, _) in entries.items() if kind == _DATA):
             data = intact[run.start] if len(run) == 1 else b"".join(map(intact.__getitem__, run))
             await self.file.write(self._data_at + run.start * REGION_BYTES, data)  # if it is long, in a worker thread
+
         async with self._lock:
             await self._write_entries(entries)
         return entries
@@ -248,6 +258,7 @@ class SideFile:
             return _ZERO_REGION[: self.region_bytes(region)]
         if (kind, crc) == (_LOST, 0):
             return None
+
         data = await self.file.read(self._data_at + region * REGION_BYTES, self.region_bytes(region))
         if (kind, crc) != (_DATA, checksum.crc32c(data, region & 0xFFFFFFFF)):
             raise SideFileDamaged(f"the data for offset {region * REGION_BYTES} has a wrong checksum")

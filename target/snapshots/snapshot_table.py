@@ -66,13 +66,13 @@ class SnapshotTable:
 
     def list_snapshots(self, kind: SnapshotKind) -> dict[str, list[list[SnapshotRecord]]]:
         """Return the records of each complete or invalid snapshot of ``kind``, oldest first, by scope."""
-        found: dict[str, list[list[SnapshotRecord]]] = {}
         records = (each for each in self.list_records() if each.is_usable or each.state is SnapshotState.INVALID)
-        for (_, scope), parts in groupby(
-            (each for each in records if each.kind is kind), attrgetter("number", "scope")
-        ):
-            found.setdefault(scope, []).append(list(parts))
-        return found
+        of_kind = (each for each in records if each.kind is kind)
+
+        by_scope: dict[str, list[list[SnapshotRecord]]] = {}
+        for (_, scope), parts in groupby(of_kind, attrgetter("number", "scope")):
+            by_scope.setdefault(scope, []).append(list(parts))
+        return by_scope
 
     def find_record(self, number: int, volume: str) -> SnapshotRecord | None:
         """Return the record of one volume's snapshot, unless that has been deleted."""
@@ -101,7 +101,8 @@ class SnapshotTable:
         """Return a name with the Unix time ``time`` in UTC, which no snapshot of ``scope`` has."""
         taken = {each.name for each in self._records.values() if each.scope == scope}
         name = f"{prefix}{datetime.fromtimestamp(time, UTC):%Y-%m-%dT%H:%M:%S}"
-        return next(each for each in (f"{name}.{n}" if n > 1 else name for n in count(1)) if each not in taken)
+        candidates = (f"{name}.{n}" if n > 1 else name for n in count(1))
+        return next(candidate for candidate in candidates if candidate not in taken)
 
     def lock_records(self, volumes: Iterable[str]) -> AbstractAsyncContextManager[None]:
         """Exclude other changes of the records of ``volumes``."""
@@ -131,13 +132,17 @@ class SnapshotTable:
         changed = []
         async with self.lock_records([volume]):
             for record in self.list_records(volume=volume):
-                if record.number in numbers and record.state is SnapshotState.MERGING:
+                if record.number not in numbers:
+                    continue
+                if record.state is SnapshotState.MERGING:  # it is deleted already, and now has nothing to merge
                     changed.append(replace(record, state=SnapshotState.REMOVING))
-                elif record.number in numbers and record.state in STORED_STATES:
+                elif record.state in STORED_STATES:
                     changed.append(replace(record, state=SnapshotState.INVALID, problem=reason, export=None))
                     log.error(
                         "snapshot %s of volume %s: %s -> invalid: %s", record.name, volume, record.state.value, reason
                     )
+
+            # Unlike other changes, this one applies before it is saved, because the data is unusable in any case.
             self._apply(changed, ())
             if changed and volume in self.on_invalidated:
                 self.on_invalidated[volume]()
@@ -166,11 +171,15 @@ class SnapshotTable:
     async def save_locked(self, changed: Sequence[SnapshotRecord], removed: Sequence[SnapshotRecord] = ()) -> None:
         """Like :meth:`save`, for a caller that holds :meth:`lock_records` of the volumes."""
         records = {(each.number, each.volume): each for each in (*changed, *removed)}
-        self._unsaved.append(change := _Change(records, {(each.number, each.volume) for each in removed}))
+        change = _Change(records, removed={(each.number, each.volume) for each in removed})
+        self._unsaved.append(change)
+
         try:
             async with self._catalog_lock:  # FIFO, so all changes of a transaction apply before the next one begins
+                # An earlier holder of the lock may have saved this change together with its own.
                 if change in self._unsaved and not await self._save_waiting():
                     return
+
                 for key in records:
                     del self._in_doubt[key]
                 self._apply(changed, removed)
@@ -188,10 +197,14 @@ class SnapshotTable:
         self._in_doubt |= saved
         if not self._in_doubt:
             return False
+
+        # Each record in doubt gets its new value, or else its value in memory. With neither, it is deleted.
         wanted = {key: self._records[key] for key in self._in_doubt if key in self._records} | saved
-        for key in (key for change in changes for key in change.removed):
-            del wanted[key]
+        for change in changes:
+            for key in change.removed:
+                del wanted[key]
         absent = [each for key, each in self._in_doubt.items() if key not in wanted]
+
         await self._catalog.save_snapshots(list(wanted.values()), absent)
         self._unsaved = [each for each in self._unsaved if each not in changes]
         self._in_doubt = saved

@@ -54,9 +54,14 @@ async def measure_changes(
     snapshots: VolumeSnapshots, changes: Iterable[tuple[int, int]], base: Volume, stored_bytes: int
 ) -> RestoreSize:
     """Return the effect of overwriting the ranges ``changes`` of ``base``. At most ``stored_bytes`` get data."""
-    changed = unmapped = overwritten = copied = counted_to = 0
+    changed = 0
+    unmapped = 0  # holes, which the restore may allocate
+    overwritten = 0  # whole regions that have data
+    copied = 0  # those of them that a snapshot must preserve first
+    counted_to = 0  # the end of the last counted region, because several extents can share one
+
     for start, length in _split(changes, _MAX_STATUS_BYTES):
-        changed = changed + length
+        changed += length
         end = start + length
         while start < end:
             for extent in await base.block_status(start, end - start):
@@ -64,12 +69,14 @@ async def measure_changes(
                 if not extent.is_mapped:
                     unmapped += extent.length_bytes
                     continue
+
                 first = max(counted_to, extent.offset_bytes - extent.offset_bytes % REGION_BYTES)
                 regions = range(first, start, REGION_BYTES)
                 counted_to = first + len(regions) * REGION_BYTES
                 overwritten += len(regions) * REGION_BYTES
                 if regions and not snapshots.is_preserved(first, start - first):
                     copied += REGION_BYTES * sum(not snapshots.is_preserved(each, 1) for each in regions)
+
     return RestoreSize(changed, min(unmapped, stored_bytes), overwritten, copied)
 
 
@@ -132,7 +139,10 @@ async def write_back(
     on_progress: Callable[[int], None],
     marker_offset_bytes: int | None,
 ) -> None:
-    """Make ``base`` equal to a snapshot of ``size_bytes``, and flush it. If it has grown since, unmap the rest."""
+    """Make ``base`` equal to a snapshot of ``size_bytes``, and flush it. If it has grown since, unmap the rest.
+
+    The block at ``marker_offset_bytes`` marks the volume as half restored, and so is restored last.
+    """
 
     async def copy(start: int, end: int) -> None:
         await snapshots.preserve([(start, end - start)])  # for the newer snapshots
@@ -142,9 +152,11 @@ async def write_back(
             await base.unmap(start, end - start)
 
     changes = await snapshots.list_changes(number)
-    unyielded_bytes = 0
     marker_start = base.size_bytes if marker_offset_bytes is None else marker_offset_bytes
     marker_end = marker_start + base.block_length
+
+    # Restore everything except the marker's block, and make it durable.
+    unyielded_bytes = 0
     async for start, length, is_needed in _list_steps(changes, size_bytes, base):
         end = start + length
         if is_needed and start < marker_start:
@@ -152,12 +164,16 @@ async def write_back(
         if is_needed and end > marker_end:
             await copy(max(start, marker_end), end)
         on_progress(length)
-        if (unyielded_bytes := unyielded_bytes + length) >= _STEP_BYTES:  # I/O in the page cache never suspends
+
+        unyielded_bytes += length
+        if unyielded_bytes >= _STEP_BYTES:  # I/O in the page cache never suspends
             unyielded_bytes = 0
             await asyncio.sleep(0)
+
     await base.flush()
 
-    if marker_offset_bytes is not None:  # with the rest of its region, because one block may be too small for a hole
+    # Restore the marker's block with the rest of its region, because one block may be too small for a hole.
+    if marker_offset_bytes is not None:
         start = marker_start - marker_start % REGION_BYTES
         await copy(start if marker_start < size_bytes else max(start, size_bytes), marker_end)
         await base.flush()
@@ -178,6 +194,7 @@ async def _list_steps(
             if start >= size_bytes and not (isinstance(base, CachedVolume) and base.has_lost_writes):
                 first, *_ = await base.block_status(start, min(end - start, 16 * step_bytes, _MAX_STATUS_BYTES))
                 hole_bytes = 0 if first.is_mapped else first.length_bytes
+
             step_bytes = hole_bytes or min(_STEP_BYTES, end - start)
             yield start, step_bytes, not hole_bytes
             start += step_bytes
@@ -195,9 +212,12 @@ async def read_with_zeros(
         return await snapshots.read(number, offset_bytes, length_bytes)
     except RegionLost:
         regions = DirtyBitmap.regions(offset_bytes, length_bytes)
+
     if len(regions) == 1:
         on_lost(regions.start)
         return bytes(length_bytes)
+
+    # Read each region by itself, to find the lost ones.
     edges = [offset_bytes, *(each * REGION_BYTES for each in regions[1:]), offset_bytes + length_bytes]
     return b"".join(
         [await read_with_zeros(snapshots, number, low, high - low, on_lost) for low, high in pairwise(edges)]

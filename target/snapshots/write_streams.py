@@ -77,6 +77,7 @@ class WriteStreams:
         following = self._walk(max(stream.next, written.stop), is_resync=stream.is_resync)
         window = list(islice(following, size))
 
+        # The tables are keyed by trigger, so the stream leaves its table while it advances.
         self._active.pop(stream.trigger, None)
         self._candidates.pop(stream.trigger, None)
         stream.length += max(0, written.stop - stream.next) + len(window)
@@ -86,17 +87,19 @@ class WriteStreams:
         table = self._active if window else self._candidates
         table[stream.trigger] = stream
         if len(table) > MAX_STREAMS:
-            del table[next(iter(table))]
+            del table[next(iter(table))]  # the least recently advanced stream
         return window
 
     def _find_stream(self, written: range) -> _Stream:
         """Return the longest stream that the ``written`` regions belong to or continue, or else a new one."""
         first = written.start
-        found = _Stream(start=first, trigger=first, next=first, length=0, is_resync=self.is_expected(first))
-        for each in (*self._active.values(), *self._candidates.values()):
-            if each.start <= first <= each.next and each.is_resync == found.is_resync and each.length > found.length:
-                found = each
-        return found
+        is_resync = self.is_expected(first)
+        longest = _Stream(start=first, trigger=first, next=first, length=0, is_resync=is_resync)
+        for stream in (*self._active.values(), *self._candidates.values()):
+            is_continued = stream.start <= first <= stream.next and stream.is_resync == is_resync
+            if is_continued and stream.length > longest.length:
+                longest = stream
+        return longest
 
     def _walk(self, region: int, *, is_resync: bool) -> Iterator[int]:
         """Return the regions that a stream would write, from ``region`` on."""
