@@ -64,6 +64,7 @@ class AtomicWriteLog:
         """Log the write, then apply it durably. On OSError the old data is restored. Runs in ``thread``."""
         before = _read_exactly(volume, offset_bytes, len(data))
         os.posix_fallocate(volume, offset_bytes, len(data))  # detect ENOSPC before modifying any data
+
         if self._descriptor < 0:
             flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
             can_create_beside = os.access(self._paths[0].parent, os.W_OK, effective_ids=True)
@@ -72,6 +73,8 @@ class AtomicWriteLog:
                 self._path.unlink()
             self._descriptor = os.open(self._path, flags, 0o600)
             sync_parent_directory(self._path)
+
+        # Once the record is durable, a restart completes a write that a crash has torn.
         try:
             _write_durably(self._descriptor, 0, _encode_record(offset_bytes, data))
             try:
@@ -130,8 +133,9 @@ class MirroredWriteLog:
         """Complete the write that was interrupted in ``epoch``, and delete any record. Call before the first read."""
         if not self._path.exists() or _is_empty(self._path):
             return
-        if (found := await self._run(partial(self._load, epoch))) is not None:
-            await volume.write(*found, fua=True)
+        record = await self._run(partial(self._load, epoch))
+        if record is not None:
+            await volume.write(*record, fua=True)
         await self._run(self._delete)
 
     async def _run(self, work: Callable[[], _T]) -> _T:
@@ -178,19 +182,23 @@ def replay_atomic_write(volume: int, path: Path, size_bytes: int, *, read_only: 
 
 
 def _replay(volume: int, path: Path, log: Path, size_bytes: int, *, read_only: bool) -> None:
+    """Apply the record in ``log``, if it is complete and within ``size_bytes``, and empty the log."""
     try:
         with log.open("rb") as file:
             header = file.read(_HEADER.size)
             if any(byte not in (0, ours) for byte, ours in zip(header, _MAGIC, strict=False)):
                 return  # not our file; our magic may be truncated or partly zeroed
-            found = _decode_record(header, file)
-        if found is not None and found[0] + len(found[1]) <= size_bytes:
+            record = _decode_record(header, file)  # the offset and the data
+
+        if record is not None and record[0] + len(record[1]) <= size_bytes:
             if read_only:
                 raise UserError(
                     f"volume file {path}: {log.name} holds an interrupted atomic write",
                     fix="serve it writable once so that the write is replayed",
                 )
-            _write_durably(volume, *found)
+            _write_durably(volume, *record)
+
+        # A record that stayed would be replayed over later writes.
         if header and not read_only:
             _empty(log)
     except FileNotFoundError:

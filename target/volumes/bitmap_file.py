@@ -44,13 +44,15 @@ class BitmapFile:
             saved = self._path.read_bytes() if self._path.exists() else b""
             if not paired and len(saved) < bitmap.page_count * PAGE_BYTES:
                 saved = b""  # left over from a deleted pair
+
             if saved:
                 bitmap.load(saved)
-            elif paired:
-                bitmap.set_all_dirty()
-            if not saved:
+            else:
+                if paired:
+                    bitmap.set_all_dirty()
                 self._create(bitmap)
             self._file = os.open(self._path, os.O_RDWR | os.O_CLOEXEC)
+
             # A dirty bit may exist only in the page cache: after a failed flush, the kernel marks the page clean and
             # reports the error only to the previous process. Rewrite the file before trusting it.
             if len(bitmap):
@@ -142,4 +144,4 @@ def _write_pages(descriptor: int, pages: Mapping[int, bytes]) -> None:
         while data:
             written = os.pwrite(descriptor, data, offset)
             data = data[written:]
-            offset = offset + written
+            offset += written

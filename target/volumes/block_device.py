@@ -60,6 +60,7 @@ def check_device(descriptor: int, path: Path, size_bytes: int | None, block_leng
         raise UserError(
             f"block device {path}: its block size is {sector}, not {block_length}", fix=f"set block={sector}"
         )
+
     if size_bytes is None:
         size_bytes = device_bytes - device_bytes % block_length
     if not 0 < size_bytes <= device_bytes:

@@ -40,12 +40,17 @@ async def identify_content(sample: Path, disk_bytes: int) -> DiskContent | None:
     """Return the content of a disk, if it is known. ``sample`` has the disk's start, and is extended here."""
     start = await access_store(sample, partial(_pad_and_read, sample, disk_bytes))
     has_mbr = start[510:512] == b"\x55\xaa"
-    entries = [entry for entry in struct.iter_unpack("<4xB3xII", start[446:510]) if has_mbr and entry[0]]
+    slots = struct.iter_unpack("<4xB3xII", start[446:510])  # the MBR's partition table
+    entries = [(kind, first, count) for kind, first, count in slots if has_mbr and kind]
+
+    # A GPT header is in block 1, which reveals the block size. Behind an MBR that is not protective, it is a leftover.
     is_gpt_stale = bool(entries) and all(kind != _PROTECTIVE_TYPE for kind, _, _ in entries)
     for block in _BLOCK_SIZES:
         if has_mbr and not is_gpt_stale and start.startswith(b"EFI PART", block):
             (backup_header_lba,) = struct.unpack_from("<Q", start, block + 32)
             return DiskContent("GPT partition table", (block,), (backup_header_lba + 1) * block)
+
+    # blkid recognizes the rest: a file system or another format on the whole disk, or else a partition table.
     tags = await _probe(sample, 0)
     if kind := tags.get("TYPE"):
         is_file_system = tags.get("USAGE") == "filesystem"
@@ -53,6 +58,7 @@ async def identify_content(sample: Path, disk_bytes: int) -> DiskContent | None:
         block_sizes = tuple(block for block in _BLOCK_SIZES if block <= largest_block)
         description = f"{kind} file system" if is_file_system else f"{kind} header"
         return DiskContent(description, block_sizes, int(tags.get("FSSIZE", 0)))  # FSSIZE is from util-linux 2.39
+
     if (table := tags.get("PTTYPE")) == "dos":
         return await _identify_mbr(sample, disk_bytes, [(first, count) for _, first, count in entries])
     return None if table in (None, "PMBR") else DiskContent(f"{table} partition table")
@@ -63,6 +69,7 @@ async def _identify_mbr(sample: Path, disk_bytes: int, partitions: list[tuple[in
     description = "MBR partition table"
     if not partitions:
         return DiskContent(description)
+
     starts = [first for first, _ in partitions]
     blocks = max(first + count for first, count in partitions)
     for block in _BLOCK_SIZES:
@@ -70,6 +77,8 @@ async def _identify_mbr(sample: Path, disk_bytes: int, partitions: list[tuple[in
         is_other_partition = block > 512 and offset // 512 in starts
         if offset < min(disk_bytes, SAMPLE_MIB << 20) and not is_other_partition and await _probe(sample, offset):
             return DiskContent(description, (block,), blocks * block)
+
+    # No content was recognized, but the disk may be too small for these partitions with 4096-byte blocks.
     if blocks * 4096 > disk_bytes:
         return DiskContent(description, (512,), blocks * 512)
     return DiskContent(description, is_block_size_unknown=True)

@@ -98,7 +98,7 @@ class DiskImage:
         check_no_other_writer(path)
         try:
             with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK)) as file:
-                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)  # fails if an array serves it as a writable volume
                 header = os.pread(file.fileno(), _HEADER_BYTES, 0)
                 file_bytes = file_size(file.fileno())
                 last_sector = os.pread(file.fileno(), _SECTOR_BYTES, max(0, file_bytes - _SECTOR_BYTES))
@@ -108,6 +108,7 @@ class DiskImage:
             raise UserError(f"--from {path}: {error.strerror}", fix=fix_for_path(error, path)) from None
         if not header:
             raise UserError(f"--from {path}: it is empty", fix="name a raw, qcow2 or VMDK image")
+
         container = identify_container(header, path, f"--from {path}") or identify_footer(last_sector)
         if container is not None and not container.can_import:
             fix = f"first convert it with {container.format_conversion(path)}"
@@ -126,18 +127,23 @@ class DiskImage:
         """Return the files that the image names. Raises UserError if it or one of them is encrypted or damaged."""
         if self.container is None:
             return []
+
         layers = decode_json(list[_Layer], await self._read("info", "--backing-chain", "--output=json", self.path))
         if any(layer.encrypted for layer in layers):
             fix = "first decrypt it with qemu-img convert -O raw, and its options --object secret and --image-opts"
             raise UserError(f"--from {self.path}: it is encrypted", fix=fix)
+
+        # Look for truncated files first, some of which qemu-img check overlooks.
         extents = [await access_store(self.path, partial(self._measure_layer, layer), None) for layer in layers]
         await self._run("map", "--output=json", self.path, on_line=partial(self._check_mapping, extents))
+
         for layer in layers:
             status, _ = await QEMU_IMG.run("check", "-f", layer.format, layer.filename, on_line=_ignore)
             if status not in _PASSED_CHECK:
                 name = make_printable(layer.filename)
                 fix = f"{_COPY_AGAIN}; qemu-img check {name} lists the errors"
                 raise UserError(f"--from {self.path}: {self._name(Path(name))} is corrupt", fix=fix)
+
         paths = [Path(layer.filename) for layer in layers] + [extent.path for each in extents for extent in each]
         return [self._name(path) for path in dict.fromkeys(paths) if path != self.path]
 

@@ -92,6 +92,7 @@ class KeyFile:
         except OSError as error:
             fix = fix_for_path(error, path.parent, is_read_only=False)
             raise UserError(f"key file {path}: {error.strerror}", fix=fix) from None
+
         if len(key) != KEY_BYTES:
             raise UserError(
                 f"key file {path}: it has {len(key)} bytes, not {KEY_BYTES}",
@@ -213,6 +214,7 @@ class EncryptedVolume:
         zeros = bytes(length)
         if view == bytes(len(view)):
             return data
+
         plain = self._cipher.decrypt(offset_bytes // length, data)
         for at in range(0, len(view), length):
             if view[at : at + length] == zeros:

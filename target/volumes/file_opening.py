@@ -56,6 +56,7 @@ def _check_is_raw(descriptor: int, path: Path, *, has_right_size: bool) -> None:
     """
     if has_right_size and read_volume_id(path, descriptor) is not None:
         return
+
     if container := identify_container(os.pread(descriptor, SIGNATURE_BYTES, 0), path, f"volume file {path}"):
         fix = f"convert it with {container.format_conversion(path)}"
         if container.can_import:
@@ -88,6 +89,7 @@ def lock_and_size(
         raise UserError(f"volume file {path}: not a regular file", fix="name a file or a block device")
     if not read_only and (refusal := explain_read_only_mode(status.st_mode)):
         raise refusal.within(f"volume file {path}")
+
     try:
         if should_lock:
             fcntl.flock(descriptor, (fcntl.LOCK_SH if read_only else fcntl.LOCK_EX) | fcntl.LOCK_NB)
@@ -95,10 +97,13 @@ def lock_and_size(
         raise UserError(
             f"volume file {path}: in use by another array, or by another volume of this one", fix="choose another file"
         ) from error
-    current = os.fstat(descriptor).st_size
+
+    current_bytes = os.fstat(descriptor).st_size  # again, because it may have changed before the lock
     with suppress(OSError):  # hosts get the read error
-        _check_is_raw(descriptor, path, has_right_size=size_bytes in (None, current))
-    if current == 0 and create and size_bytes is not None:
+        _check_is_raw(descriptor, path, has_right_size=size_bytes in (None, current_bytes))
+
+    # Only an empty file is resized. Any other must have the volume's size already.
+    if current_bytes == 0 and create and size_bytes is not None:
         try:
             os.ftruncate(descriptor, size_bytes)
         except OSError as error:
@@ -106,18 +111,19 @@ def lock_and_size(
                 f"volume file {path}: cannot extend it to {size_bytes} bytes: {error.strerror}", fix=fix_for_file(error)
             ) from error
         return size_bytes
-    if size_bytes is not None and current != size_bytes:
-        larger = f"; to make it larger: truncate -s {size_bytes} {path}" if current < size_bytes else ""
+
+    if size_bytes is not None and current_bytes != size_bytes:
+        larger = f"; to make it larger: truncate -s {size_bytes} {path}" if current_bytes < size_bytes else ""
         raise UserError(
-            f"volume file {path}: it has {current} bytes, not the {size_bytes} of the volume{larger}",
+            f"volume file {path}: it has {current_bytes} bytes, not the {size_bytes} of the volume{larger}",
             fix="to keep its size, omit the size",
         )
-    if current == 0 or current % block_length:
+    if current_bytes == 0 or current_bytes % block_length:
         raise UserError(
-            f"volume file {path}: {current} bytes are not a whole number of {block_length}-byte blocks",
+            f"volume file {path}: {current_bytes} bytes are not a whole number of {block_length}-byte blocks",
             fix=f"extend it with truncate -s %{block_length} {path}, or choose another file",
         )
-    return current
+    return current_bytes
 
 
 def preallocate(descriptor: int, path: Path, size_bytes: int, new: bool) -> None:
@@ -144,8 +150,9 @@ def probe_file(
     Returns the volume ID, or "" if the file has none yet, and the size in bytes. If ``is_served``, a running array may
     have locked the file.
     """
-    can_create = size_bytes is not None and not read_only and not is_block_device(path)
-    if can_create and not is_missing_device(path) and not (os.path.exists(path) and os.path.getsize(path)):
+    # A missing or empty file would be created, which needs permission, and space unless it is thin.
+    can_create = size_bytes is not None and not read_only and not is_block_device(path) and not is_missing_device(path)
+    if can_create and not (os.path.exists(path) and os.path.getsize(path)):
         assert size_bytes is not None
         _check_can_create(path)
         if not is_thin and size_bytes > shutil.disk_usage(path.parent).free:
@@ -154,17 +161,15 @@ def probe_file(
                 fix="give a smaller size, or make the volume thin",
             )
         return "", size_bytes
-    descriptor = open_descriptor(path, False, read_only, is_exclusive=not is_served)
+
+    descriptor = open_descriptor(path, create=False, read_only=read_only, is_exclusive=not is_served)
     try:
         size_bytes = lock_and_size(
-            descriptor, path, size_bytes, block_length, False, read_only, should_lock=not is_served
+            descriptor, path, size_bytes, block_length, create=False, read_only=read_only, should_lock=not is_served
         )
-        volume_id = (
-            device_volume_id(os.fstat(descriptor).st_rdev)
-            if is_block_device(path)
-            else read_volume_id(path, descriptor)
-        )
-        return volume_id or "", size_bytes
+        if is_block_device(path):
+            return device_volume_id(os.fstat(descriptor).st_rdev), size_bytes
+        return read_volume_id(path, descriptor) or "", size_bytes
     finally:
         os.close(descriptor)
 
@@ -184,6 +189,7 @@ def extend_file(descriptor: int, path: Path, size_bytes: int, *, is_thin: bool, 
     before = file_size(descriptor)
     if before >= size_bytes and (is_thin or read_only):
         return
+
     if read_only:
         raise UserError(
             f"volume file {path}: cannot grow from {before} to {size_bytes} bytes: it is read-only",
@@ -193,6 +199,8 @@ def extend_file(descriptor: int, path: Path, size_bytes: int, *, is_thin: bool, 
         raise UserError(
             f"block device {path}: cannot grow from {before} to {size_bytes} bytes", fix="extend the device first"
         )
+
+    # A thick file is allocated even if it is long enough, because it may have been extended with a hole.
     try:
         if before < size_bytes:
             os.ftruncate(descriptor, size_bytes)
@@ -202,7 +210,7 @@ def extend_file(descriptor: int, path: Path, size_bytes: int, *, is_thin: bool, 
         raise UserError(
             f"volume file {path}: cannot extend it to {size_bytes} bytes: {error.strerror}", fix=fix_for_file(error)
         ) from error
-    except UserError:
+    except UserError:  # the allocation has failed
         os.ftruncate(descriptor, before)
         raise
 

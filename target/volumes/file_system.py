@@ -63,6 +63,7 @@ def write_durably(descriptor: int, data: Buffer, offset_bytes: int) -> int:
         return os.pwritev(descriptor, (data,), offset_bytes, RWF_DSYNC)
     except NotImplementedError:
         pass
+
     if _pwritev2 is not None:  # ctypes takes the address of writable buffers only, hence the copy
         return _call_libc(_pwritev2, descriptor, (bytearray(data),), offset_bytes, RWF_DSYNC)
     done = os.pwrite(descriptor, data, offset_bytes)
@@ -82,6 +83,7 @@ def _call_libc(
     for index, buffer in enumerate(buffers):
         vector[2 * index] = ctypes.addressof(_BufferStart.from_buffer(buffer))
         vector[2 * index + 1] = len(buffer)
+
     while (done := function(descriptor, vector, len(buffers), ctypes.c_int64(offset_bytes), flags)) < 0:
         if (code := ctypes.get_errno()) != errno.EINTR:
             raise OSError(code, os.strerror(code))
@@ -108,10 +110,13 @@ class PageCache:
         """
         if not self._cachestat(offset_bytes, length_bytes):
             return False
+
         first = offset_bytes // PAGE_BYTES
         last = (offset_bytes + length_bytes - 1) // PAGE_BYTES
-        if self._result[0] != last - first + 1:
+        cached_pages = self._result[0]
+        if cached_pages != last - first + 1:
             return False
+
         try:
             return read_cached(self._descriptor.value, self._probe_buffers, last * PAGE_BYTES) > 0
         except OSError as error:
@@ -254,21 +259,20 @@ class FileExtents:
         position = offset_bytes
         end = offset_bytes + length_bytes
         while position < end and len(extents) < MAX_EXTENTS:
-            data = min(self._next_data(position), end)
-            # A partly allocated block counts as mapped.
-            data -= data % self._block_length
-            if data > position:
-                extents.append(Extent(position, data - position, is_mapped=False))
-                position = data
+            # Data is rounded outwards, so a partly allocated block counts as mapped.
+            data_start = min(self._next_data(position), end)
+            data_start -= data_start % self._block_length
+            if data_start > position:
+                extents.append(Extent(position, data_start - position, is_mapped=False))
+                position = data_start
                 continue
-            hole = min(self._next_hole(position), end)
-            hole = min(-(-hole // self._block_length) * self._block_length, end)
+
+            data_end = min(self._next_hole(position), end)
+            data_end = min(data_end + -data_end % self._block_length, end)
             if extents and extents[-1].is_mapped:  # the next data begins inside the block where the last ended
-                first = extents.pop().offset_bytes
-                extents.append(Extent(first, hole - first, is_mapped=True))
-            else:
-                extents.append(Extent(position, hole - position, is_mapped=True))
-            position = hole
+                position = extents.pop().offset_bytes
+            extents.append(Extent(position, data_end - position, is_mapped=True))
+            position = data_end
         return extents
 
     def find_allocated(self, extents: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
@@ -288,6 +292,7 @@ class FileExtents:
         cached = self._cached_data_range
         if position in cached:
             return cached.stop
+
         invalidations = self._invalidations
         hole = self._seek(position, os.SEEK_HOLE)
         with self._lock:

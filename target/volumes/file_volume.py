@@ -115,25 +115,31 @@ class FileVolume:
         """The device number of the file system, or of the block device. Stores that share it hang together."""
         self.volume_id: Final = volume_id
         """The persistent ID of the backing store: 32 hexadecimal digits, independent of the path used to open it."""
+
         self.read_only = read_only
         self._is_thin = is_thin
         self._unmap_mode = _FALLOC_FL_KEEP_SIZE | (_FALLOC_FL_PUNCH_HOLE if is_thin else _FALLOC_FL_ZERO_RANGE)
         self._size_bytes = size_bytes
         self._block_length = block_length
+
         self._workers = WorkerThreads(_MAX_THREADS, "disk", self.disk_id)
         # A flush may take longer than the timeout of a read or write, so those of other volumes must not wait for it.
         self._flush_workers = WorkerThreads(_MAX_THREADS, "flush", (self.disk_id, "flush"))
+
         self._is_in_memory = is_on_memory_fs(descriptor)
         self._cache = PageCache(descriptor)
         self._supports_nowait = not self._is_in_memory  # until RWF_NOWAIT fails with EOPNOTSUPP
+
         self._write_in_threads_until = self._detect_stalls_until = 0.0  # monotonic time
         self._is_writing_inline = False  # other callbacks see True only after a handoff
         self._inline_write_done: asyncio.Event | None = None  # created by close() to wait for an inline write
         self._changing_since: dict[Callable[[], None], float] = {}  # by write: when it was queued or started
         self._durable_writes: set[Callable[[], None]] = set()  # queued or running
+
         self._extents = FileExtents(descriptor, block_length)
         self._can_unmap = True
         self._atomic_log: AtomicWriteLog | None = None
+
         self._errors = WriteBackErrors(descriptor)
         self._errors_seen = 0
         self.unflushed = UnflushedWrites()
@@ -157,15 +163,18 @@ class FileVolume:
             descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
         except OSError as error:
             raise explain_open_error(path, error.errno, should_create=False, is_read_only=is_read_only) from None
+
         try:
             status = os.fstat(descriptor)
             if stat.S_ISBLK(status.st_mode):
                 size_bytes = check_device(descriptor, path, None, block_length)
-                return cls(descriptor, path, size_bytes, block_length, True, True, device_volume_id(status.st_rdev))
-            if not stat.S_ISREG(status.st_mode):
+                volume_id = device_volume_id(status.st_rdev)
+            elif stat.S_ISREG(status.st_mode):
+                size_bytes = status.st_size
+                volume_id = (read_volume_id(path, descriptor) or "") if size_bytes else ""
+            else:
                 raise explain_open_error(path, errno.EISDIR, should_create=False, is_read_only=is_read_only)
-            volume_id = read_volume_id(path, descriptor) if status.st_size else None
-            return cls(descriptor, path, status.st_size, block_length, True, True, volume_id or "")
+            return cls(descriptor, path, size_bytes, block_length, read_only=True, is_thin=True, volume_id=volume_id)
         except BaseException:
             os.close(descriptor)
             raise
@@ -195,12 +204,14 @@ class FileVolume:
             )
         if create and size_bytes is None and not path.exists():
             raise UserError(f"volume file {path}: a new file needs a size", fix="give one, such as 1G")
+
         descriptor = open_descriptor(path, create and not read_only, read_only)
         try:
-            new = os.fstat(descriptor).st_size == 0
+            new = os.fstat(descriptor).st_size == 0  # also for each block device, whose size fstat(2) reports as 0
             size_bytes = lock_and_size(descriptor, path, size_bytes, block_length, create and not read_only, read_only)
             if not is_thin and not read_only and not is_block_device(path):
                 preallocate(descriptor, path, size_bytes, new)
+
             # A log beside a new file belongs to an earlier file of that name and must not be replayed.
             replay_atomic_write(descriptor, path, 0 if new else size_bytes, read_only=read_only)
             volume_id = ensure_volume_id(descriptor, path, new=new)
@@ -209,7 +220,9 @@ class FileVolume:
         except BaseException:
             os.close(descriptor)
             raise
+
         volume = cls(descriptor, path, size_bytes, block_length, read_only, is_thin, volume_id, free_space=free_space)
+        # A killed process may have left unflushed writes in the page cache.
         if not read_only and (not new or volume.is_device):
             volume._track_inherited_writes()
         return volume
@@ -259,6 +272,7 @@ class FileVolume:
             status = os.stat(self.real_path)
             if (status.st_dev, status.st_ino) == self.inode:
                 return False
+
         try:
             return not os.fstat(self._descriptor).st_nlink
         except OSError:
@@ -314,6 +328,7 @@ class FileVolume:
                 extend_file, self._descriptor, self.path, size_bytes, is_thin=self._is_thin, read_only=self.read_only
             )
         )
+
         self.unflushed.require_flush()
         with suppress(VolumeError):  # later flushes report lost writes too
             await self.flush()  # a power loss must not undo a size that hosts have seen
@@ -323,12 +338,14 @@ class FileVolume:
         """Read without blocking if the whole range is cached, else return None (``DirectVolume``)."""
         if length_bytes > _MAX_ZERO_COPY_BYTES or not (self._supports_nowait or self._is_in_memory):
             return None
+
         if self._is_in_memory:
             try:
                 data = os.pread(self._descriptor, length_bytes, offset_bytes)
             except OSError:
                 return None
             return data if len(data) == length_bytes else None
+
         buffer = bytearray(length_bytes)
         try:
             if read_cached(self._descriptor, (buffer,), offset_bytes) == length_bytes:
@@ -356,34 +373,42 @@ class FileVolume:
 
     def file_range_now(self, offset_bytes: int, length_bytes: int) -> FileRange | None:
         """Return a FileRange for a zero-copy send if the whole range is cached, else None (``DirectVolume``)."""
-        if length_bytes > _MAX_ZERO_COPY_BYTES or not (
-            self._is_in_memory or self._cache.is_cached(offset_bytes, length_bytes)
-        ):
+        if length_bytes > _MAX_ZERO_COPY_BYTES:
+            return None
+        if not (self._is_in_memory or self._cache.is_cached(offset_bytes, length_bytes)):
             return None
         return FileRange(self._descriptor, offset_bytes, length_bytes)
 
     def write_now(self, writes: Writes) -> bool:
         """Write to the page cache on the event loop, unless that may wait for the disk (``DirectVolume``).
 
-        If the disk hangs nevertheless, another thread takes over the loop.
+        Returns False if the caller must repeat the writes with :meth:`write`, which reports any error. If the disk
+        hangs nevertheless, another thread takes over the loop (``loop_handoff``).
         """
         ranges = self._admit_inline(writes)
         handoff = self._handoff
         unflushed = self.unflushed
         if ranges is None or handoff is None:
             return False
+
+        # This is UnflushedWrites.record_write, inlined for speed.
         unflushed.recent += ranges
         if len(unflushed.recent) > MAX_EXACT_RANGES:
             unflushed.compact()
         losses = unflushed.loss_count
+
         descriptor = self._descriptor
         pwrite = os.pwrite
         self._is_writing_inline = True
         started = monotonic()
         switches = _voluntary_switches() if started < self._detect_stalls_until else None
-        handoff.blocking_calls.append(call := (self, started))
+
+        # Register the call with the monitor thread, which hands the loop over if the call blocks.
+        call = (self, started)
+        handoff.blocking_calls.append(call)
         if handoff.is_monitor_idle:
             handoff.wake_monitor()
+
         try:
             for offset, data in writes:  # a generator would cost a Python call for each write
                 if pwrite(descriptor, data, offset) != len(data):
@@ -394,15 +419,18 @@ class FileVolume:
             ended = monotonic()
             if ended - started > _STALL_SECONDS:
                 self._record_stall(ended, switches)
+
             try:
                 handoff.blocking_calls.remove(call)
             except ValueError:
+                # The monitor has removed the call and handed the loop over, so a close or a flush may have begun.
                 handoff.reacquire_loop(call)
                 if self._inline_write_done is not None:
                     self._inline_write_done.set()
                 for offset, length in ranges:
                     self.unflushed.end_write(offset, length, losses)
             self._is_writing_inline = False
+
         self._flushes.on_written()
         return True
 
@@ -416,6 +444,7 @@ class FileVolume:
             return None
         if self._write_in_threads_until and monotonic() < self._write_in_threads_until:
             return None
+
         ranges = []
         for offset, data in writes:
             if (length := len(data)) > _MAX_INLINE_BYTES:
@@ -447,6 +476,7 @@ class FileVolume:
             self._write_in_threads_until = ended + _STALL_BACKOFF_SECONDS
 
     async def read(self, offset_bytes: int, length_bytes: int) -> Buffer:
+        """Read a range, on the event loop as far as it is small and cached, and otherwise in a worker thread."""
         if length_bytes <= _MAX_INLINE_BYTES:
             if self._supports_nowait:
                 buffer = bytearray(length_bytes)
@@ -458,14 +488,17 @@ class FileVolume:
                     done = 0
                     if error.errno == errno.EOPNOTSUPP:  # stop trying RWF_NOWAIT on this file
                         self._supports_nowait = False
+
                 rest = partial(self._read_all, memoryview(buffer)[done:], offset_bytes + done)
                 await self._run_in_thread(rest, writes=False)
                 return buffer
             if self._is_in_memory and self._descriptor >= 0:
                 return self._read_bytes(offset_bytes, length_bytes)
+
         return await self._run_in_thread(partial(self._read_bytes, offset_bytes, length_bytes), writes=False)
 
     async def write(self, offset_bytes: int, data: Buffer, *, fua: bool = False) -> None:
+        """Write on the event loop unless that is likely to block, else in a thread. FUA writes try to share a flush."""
         length = len(data)
         writes = ((offset_bytes, data),)
         if length <= _MAX_INLINE_BYTES:
@@ -477,6 +510,7 @@ class FileVolume:
             if not fua and not (offset_bytes | length) & _PAGE_OFFSET_MASK:  # a slow read is no sign of throttling
                 await self._modify(offset_bytes, length, partial(self._write_buffered, offset_bytes, data))
                 return
+
         if fua and self._can_share_flush(writes):
             await self._flushes.commit(writes)
         elif fua:
@@ -571,6 +605,7 @@ class FileVolume:
         if self._is_writing_inline:
             self._inline_write_done = self._inline_write_done or asyncio.Event()
             await self._inline_write_done.wait()
+
         self.unflushed.require_flush()  # the next open trusts the file, even if another program has written it
         try:
             await self.flush()
@@ -621,6 +656,7 @@ class FileVolume:
         losses = unflushed.loss_count
         unflushed.awaited_durable.append((offset_bytes, length_bytes))
         self._durable_writes.add(work)
+
         try:
             await self._run_in_thread(run, writes=True, threads=threads)
         except BaseException as error:
@@ -631,20 +667,24 @@ class FileVolume:
         finally:
             self._handle_writeback_errors()
             unflushed.awaited_durable.remove((offset_bytes, length_bytes))
+
         unflushed.end_write(offset_bytes, length_bytes, losses, is_durable=True)
         self._raise_if_writes_lost()
 
     def _handle_writeback_errors(self) -> None:
+        """If the kernel has reported a new writeback error, mark all unflushed ranges as lost. Log the first loss."""
         if self._errors_seen != self._errors.count:
             self._errors_seen = self._errors.count
             had_lost_writes = self.has_lost_writes
-            inherited = self.needs_first_flush
+            is_inherited = self.needs_first_flush
             self.unflushed.mark_all_lost(self._size_bytes)
             self.needs_first_flush = False
+
             lost = self.unflushed.lost_ranges
             if had_lost_writes or not lost:
                 return
-            if inherited:
+
+            if is_inherited:
                 log.error(
                     "%s: writeback of data from before this start failed; any block may be lost, and"
                     " every flush fails until hosts or FORMAT UNIT rewrite the whole volume, or an"
@@ -751,6 +791,7 @@ class FileVolume:
             if code not in (errno.EOPNOTSUPP, errno.ENOSYS):
                 raise OSError(code, os.strerror(code))
             self._can_unmap = False
+
         for done in range(0, length_bytes, ZERO_CHUNK_BYTES):
             self._write_zeros(offset_bytes + done, min(ZERO_CHUNK_BYTES, length_bytes - done))
 

@@ -33,8 +33,10 @@ class Tool:
         if (program := shutil.which(self.name, path=search_path)) is None:
             fix = f"install it with {self.installation}"
             raise UserError(f"--from needs {self.name} on the array's machine", fix=fix)
+
         process = await asyncio.create_subprocess_exec(program, *arguments, stdin=DEVNULL, stdout=PIPE, stderr=PIPE)
         assert process.stdout is not None and process.stderr is not None
+        # Read both pipes at the same time, or the program could block on a full one.
         message = asyncio.create_task(self._read_message(process.stderr))
         try:
             async for line in _read_lines(process.stdout):

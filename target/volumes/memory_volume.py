@@ -57,6 +57,7 @@ class MemoryVolume:
         if end <= CHUNK_BYTES:  # the usual case
             chunk = self._chunks.get(index)
             return bytes(length_bytes) if chunk is None else bytes(memoryview(chunk.data)[start:end])
+
         result = bytearray(length_bytes)
         for index, start, done, count in _split_into_chunks(offset_bytes, length_bytes):
             chunk = self._chunks.get(index)
@@ -74,6 +75,7 @@ class MemoryVolume:
             chunk.data[start:end] = data
             chunk.mapped |= _bit_mask(start // self._block_length, len(data) // self._block_length)
             return
+
         source = memoryview(data)
         for index, start, done, count in _split_into_chunks(offset_bytes, len(source)):
             chunk = self._chunks.get(index)
@@ -131,9 +133,9 @@ class MemoryVolume:
         runs = []
         position = 0
         while mapped:
-            skip = (mapped & -mapped).bit_length() - 1
+            skip = (mapped & -mapped).bit_length() - 1  # the trailing zeros
             mapped >>= skip
-            count = (~mapped & (mapped + 1)).bit_length() - 1
+            count = (~mapped & (mapped + 1)).bit_length() - 1  # the trailing ones
             mapped >>= count
             start = position + skip
             runs.append((start * self._block_length, (start + count) * self._block_length))

@@ -108,6 +108,7 @@ class NbdConnection:
         self._update_polling()
 
     def _update_polling(self) -> None:
+        """Watch the socket for writing only while libnbd has data to send, and detect the end of the connection."""
         assert self._socket is not None
         direction = self.handle.aio_get_direction()
         if not direction:
@@ -181,6 +182,7 @@ class NbdVolume(NetworkVolume):
         except VolumeError as error:
             connection.close()
             raise UserError(str(error), fix="check the URI, and that the NBD server is running") from None
+
         return cls(connection, hashlib.sha256(f"{serial} {uri}".encode()).hexdigest()[:32], block_length)
 
     def _use_connection(self, connection: NbdConnection) -> None:
@@ -222,9 +224,8 @@ class NbdVolume(NetworkVolume):
     async def _is_known_zero(self, offset_bytes: int, length_bytes: int) -> bool:
         with suppress(MediumFailure):  # the write may repair the range
             if self._has_block_status:
-                return await self.block_status(offset_bytes, length_bytes) == [
-                    Extent(offset_bytes, length_bytes, False)
-                ]
+                hole = Extent(offset_bytes, length_bytes, is_mapped=False)
+                return await self.block_status(offset_bytes, length_bytes) == [hole]
             if not self._can_zero:
                 return bytes(length_bytes).startswith(await self.read(offset_bytes, length_bytes))
         return False
@@ -240,7 +241,7 @@ class NbdVolume(NetworkVolume):
     async def block_status(self, offset_bytes: int, length_bytes: int) -> Sequence[Extent]:
         """Return the extents of a range from one NBD request, as far as the reply covers it."""
         end = offset_bytes + length_bytes
-        entries: list[int] = []
+        entries: list[int] = []  # libnbd's flat list: length, flags, length, flags, ...
 
         def on_extents(context: str, offset: int, reply: list[int], error: object) -> None:
             entries[:] = reply
@@ -248,6 +249,7 @@ class NbdVolume(NetworkVolume):
         if self._has_block_status:
             arguments = min(length_bytes, _MAX_STATUS_BYTES), offset_bytes, on_extents
             await self._request(partial(self._submit, "aio_block_status", arguments))
+
         mapped = []
         at = offset_bytes
         nbd = self._connection.nbd
@@ -255,9 +257,11 @@ class NbdVolume(NetworkVolume):
             if not flags & nbd.STATE_ZERO:  # a hole without the zero flag has data in a backing file
                 mapped.append((at, length))
             at += length
+
         if at - offset_bytes >= self.block_length:  # otherwise nothing is known, and the whole range counts as mapped
             end = min(end, at - at % self.block_length)
-        return build_extents(offset_bytes, end, [*mapped, (at, max(0, end - at))], self.block_length)
+        unreported = at, max(0, end - at)
+        return build_extents(offset_bytes, end, [*mapped, unreported], self.block_length)
 
     async def close(self) -> None:
         self.timeout_seconds = REQUEST_TIMEOUT_SECONDS
@@ -281,9 +285,8 @@ class NbdVolume(NetworkVolume):
         self._connection.submit(command, *arguments, done=done)
 
     async def _write_and_retain(self, change: _Write) -> None:
-        def retain(
-            done: DoneCallback, error: VolumeError | None
-        ) -> None:  # runs in the reply callback, because a disconnect may follow at once
+        # This runs in the reply callback, because a disconnect may follow at once.
+        def retain(done: DoneCallback, error: VolumeError | None) -> None:
             if error is None:
                 self._unflushed.append(change)
                 self._unflushed_bytes += _ENTRY_OVERHEAD_BYTES + len(change.data)
@@ -300,6 +303,7 @@ class NbdVolume(NetworkVolume):
             self._submit("aio_zero", (change.length_bytes, change.offset_bytes), done)
 
     def _submit_flush(self, done: DoneCallback) -> None:
+        """Send a flush. If it succeeds, stop retaining the writes that had completed before it was sent."""
         covered = self._flushed_count + len(self._unflushed)
 
         def on_flushed(error: VolumeError | None) -> None:
@@ -316,17 +320,21 @@ class NbdVolume(NetworkVolume):
             on_flushed(None)
 
     async def _keep_connected(self) -> None:
+        """Reconnect after each connection loss, and then let the held requests continue."""
         last_error = ""
         while await self.disconnected.wait():
-            await self.idle.wait()
+            await self.idle.wait()  # a late write on the old connection must not overwrite newer data
             self._connection.close()
+
             try:
                 await self._reconnect()
             except VolumeError as error:
-                if last_error != (last_error := str(error)):
+                if str(error) != last_error:
+                    last_error = str(error)
                     log.warning("%s; reconnecting to the NBD server, host I/O is held", error)
                 self.request_reconnect()
                 await asyncio.sleep(_RECONNECT_DELAY_SECONDS)
+
             if not self.disconnected.is_set():
                 last_error = ""
                 log.warning(
@@ -335,11 +343,13 @@ class NbdVolume(NetworkVolume):
                 self.open_gate()
 
     async def _reconnect(self) -> None:
+        """Connect again, check that the export still has the volume's data, and replay the unflushed writes."""
         self._connection = connection = NbdConnection(self._connection.nbd, self.name)
         await connection.connect()
         _check_export(connection, self.size_bytes, self.block_length)
         self._use_connection(connection)
         self.disconnected.clear()
+
         if self.check_content is not None:
             reader = _UngatedReader(self.size_bytes, partial(self._read, self._request_ungated))
             await self.check_content(cast(Volume, reader))

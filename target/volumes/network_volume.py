@@ -46,6 +46,7 @@ def build_extents(start: int, end: int, mapped: Iterable[tuple[int, int]], block
             edges[-1] = max(edges[-1], last)
         elif first < last:
             edges += first, last
+
     spans = enumerate(zip(edges, [*edges[1:], end], strict=True))
     return [Extent(first, last - first, is_mapped=bool(number % 2)) for number, (first, last) in spans if first < last]
 
@@ -63,6 +64,7 @@ class NetworkVolume:
         self.size_bytes = self.backing_bytes = size_bytes - size_bytes % block_length
         """The size served to hosts, and the size that the server last reported, in bytes."""
         self.block_length = block_length
+
         self.timeout_seconds: float | None = REQUEST_TIMEOUT_SECONDS
         """The request timeout. None for a replica, which has its own handling of stalled disks."""
         self.has_lease: Callable[[], bool] = lambda: True
@@ -72,10 +74,12 @@ class NetworkVolume:
         self.idle = asyncio.Event()
         """Set while no request is in flight, including abandoned ones."""
         self.idle.set()
+
         self.is_open = self._has_logged_timeout = False
         self._gate_error: type[VolumeError] | None = None
         self._loop = asyncio.get_running_loop()
         self._gate_changed: asyncio.Future[None] = self._loop.create_future()
+
         self._in_flight: dict[DoneCallback, float] = {}  # the deadline of each request
         self._abandoned: set[DoneCallback] = set()
         self._timer_at = inf  # one timer serves all requests
@@ -131,6 +135,7 @@ class NetworkVolume:
                 changed, _ = await asyncio.wait([self._gate_changed], timeout=deadline - self._loop.time())
                 if not changed:
                     raise self._timeout_error()
+
             if self._gate_error is not None:
                 raise self._gate_error(f"{self.name} is not currently served by this array")
             with suppress(ServerLost):
@@ -143,13 +148,15 @@ class NetworkVolume:
         """
         if not self.is_open or self._abandoned or not self.has_lease():
             return False
+
         deadline = self._deadline()
 
         def on_result(result: Any) -> None:
             if not isinstance(result, ServerLost):
                 done(result)
                 return
-            self._retry_tasks.add(task := self._loop.create_task(self._request(submit, deadline)))
+            task = self._loop.create_task(self._request(submit, deadline))  # repeats it after the reconnect
+            self._retry_tasks.add(task)
             task.add_done_callback(partial(self._on_retry_done, done))
 
         self._send(submit, on_result, deadline)
@@ -169,10 +176,11 @@ class NetworkVolume:
                 future.set_result(result)
 
         self._send(submit, on_result, deadline)
+
         try:
             result = await future
         finally:
-            self._abandon(on_result)
+            self._abandon(on_result)  # after a cancellation, the request is still running at the server
         if isinstance(result, VolumeError):
             raise result
         return result

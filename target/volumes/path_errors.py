@@ -39,9 +39,12 @@ def explain_open_error(path: Path, number: int | None, *, should_create: bool, i
     """Return the error for the errno ``number``, with which ``path`` could not be opened or created. Blocks."""
     is_device = is_block_device(path) or is_missing_device(path)
     subject = f"{'block device' if is_device else 'volume file'} {path}"
+
+    # A unit's sandbox causes the same errors as a wrong path, but needs another fix.
     may_be_sandboxed = number in (errno.ENOENT, errno.EACCES, errno.EROFS)
     if may_be_sandboxed and (obstacle := _find_sandbox_obstacle(path, is_read_only=is_read_only)):
         return obstacle.within(subject)
+
     match number:
         case errno.ENOENT | errno.ENXIO if is_device:
             return StoreMissing(f"{subject}: no such device", fix="lsblk lists the devices")
@@ -78,13 +81,16 @@ def explain_read_only_mode(mode: int) -> UserError | None:
 
 
 def _explain_permissions(path: Path, *, is_read_only: bool) -> UserError:
+    """Return an error that names the first obstacle on the way to ``path``: a directory, or the file itself."""
     user = f"user {os.geteuid()}"
     with suppress(KeyError):
         user = f"user {pwd.getpwuid(os.geteuid()).pw_name}"
     fix = f"give {user} access, or choose another path"
+
     for directory in reversed(path.absolute().parents):
         if not os.access(directory, os.X_OK, effective_ids=True):
             return UserError(f"the array's {user} may not enter {directory}", fix=fix)
+
     if not os.path.exists(path):
         return UserError(f"{path.parent} is read-only for the array's {user}", fix=fix)
     if is_read_only or not os.access(path, os.R_OK, effective_ids=True):
@@ -102,6 +108,7 @@ def _find_sandbox_obstacle(path: Path, *, is_read_only: bool) -> UserError | Non
     system = _find_mount("1", real)
     if own is None or system is None:
         return None
+
     if own.device != system.device:
         if "INVOCATION_ID" not in os.environ:  # systemd sets it, so another program has made the mount namespace
             return None

@@ -29,8 +29,10 @@ def measure_tables(descriptor: int) -> int:
     l1_bytes = int.from_bytes(header[36:40]) * 8
     l1_offset = int.from_bytes(header[40:48])
     entry_bytes = 16 if _get_features(header) & _EXTENDED_L2 else 8
+
+    # Walk the L2 tables. Of the compressed clusters, only the last one in the file can determine its size.
     needed_bytes = l1_offset + l1_bytes
-    last_cluster = (0, 0)
+    last_cluster = (0, 0)  # its start and its end in the file
     l1_table = os.pread(descriptor, l1_bytes, l1_offset).ljust(l1_bytes, b"\0")
     for (l1_entry,) in struct.iter_unpack(">Q", l1_table):
         if l2_offset := l1_entry & _OFFSET_MASK:
@@ -39,6 +41,7 @@ def measure_tables(descriptor: int) -> int:
             for match in _COMPRESSED.finditer(l2_table[::entry_bytes]):
                 start = match.start() * entry_bytes
                 last_cluster = max(last_cluster, _locate_compressed(l2_table[start : start + 8], cluster_bits))
+
     offset, end = last_cluster
     if _get_features(header) & _NOT_DEFLATE or _can_inflate(os.pread(descriptor, end - offset, offset), cluster_bits):
         end -= 511  # the file may end inside the cluster's last sector

@@ -81,8 +81,10 @@ class SharedFlushes:
         self._volume = volume
         self._flush_disk = flush_disk
         self._clock = clock
+
         self._groups = Batcher(self._commit, MAX_GROUP_SIZE, MAX_CONCURRENT_FLUSHES, is_urgent=not_)
         self._tasks = RunningTasks()
+
         self._backlog_flushes = 0  # in flight
         self._bypassed_since: float | None = None
         self._followers: list[EagerFuture[None]] | None = None  # those of the latest flush, while it is in flight
@@ -119,6 +121,7 @@ class SharedFlushes:
             return False
         if not self._volume.unflushed.exceeds(BACKLOG_WRITES, BACKLOG_BYTES):
             return True
+
         now = self._clock()
         if self._bypassed_since is None:
             self._bypassed_since = now
@@ -131,10 +134,14 @@ class SharedFlushes:
         """Execute one group. Return the error of each member's own writes; an error of the flush is raised for all."""
         volume = self._volume
         has_backlog = self._volume.unflushed.exceeds(BACKLOG_WRITES, BACKLOG_BYTES)
+        # A FUA write must not wait for the flush of a backlog. Dissolve the group: each write becomes durable by
+        # itself, and each plain flush, which is a member without writes, joins a later group.
         if (has_backlog or self._backlog_flushes) and any(group):
             return [
-                create_task(_apply(each, volume.write_through)) if each else self._groups.submit(()) for each in group
+                create_task(_apply(writes, volume.write_through)) if writes else self._groups.submit(())
+                for writes in group
             ]
+
         self._bypassed_since = None
         errors: list[_Outcome] = [None] * len(group)
         if any(group):
@@ -172,7 +179,7 @@ class SharedFlushes:
         except Exception as error:
             unflushed.require_flush()
             if is_early and self._followers is followers and not followers:
-                self._early_error = error
+                self._early_error = error  # no command waits for this flush, so the next group reports its error
             self._release(followers, error)
             raise
         self._release(followers, None)

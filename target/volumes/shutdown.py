@@ -26,6 +26,7 @@ async def close_volumes(volumes: Mapping[str, Callable[[], Coroutine[None, None,
         async with slots:  # a hung volume gives up its slot after the timeout
             closing = asyncio.create_task(volumes[name]())
             await asyncio.wait([closing], timeout=_SLOW_CLOSE_SECONDS)
+
         try:
             await closing
             closed.add(name)
@@ -33,9 +34,12 @@ async def close_volumes(volumes: Mapping[str, Callable[[], Coroutine[None, None,
             log.error("volume %s: close failed at shutdown: %s", name, error)
 
     tasks = [asyncio.create_task(close(name)) for name in volumes]
-    if tasks and (await asyncio.wait(tasks, timeout=_SLOW_CLOSE_SECONDS))[1]:
-        names = ", ".join(name for name in volumes if name not in closed)
-        log.warning("shutdown: waiting for the disk of volume %s; send the signal again to exit without it", names)
+    if tasks:
+        _, pending = await asyncio.wait(tasks, timeout=_SLOW_CLOSE_SECONDS)
+        if pending:
+            names = ", ".join(name for name in volumes if name not in closed)
+            log.warning("shutdown: waiting for the disk of volume %s; send the signal again to exit without it", names)
+
     await asyncio.gather(*tasks)
     return closed
 

@@ -66,28 +66,35 @@ async def access_store(
     running = _calls.copy()
     if len(running) >= MAX_THREADS:
         raise StoreUnresponsive(f"{path}: {MAX_THREADS} calls are waiting for disks", fix="repair the hung mounts")
+
+    # Fail at once if an earlier call for this place is overdue, because another thread would hang too.
     if not any(each.blocks(path) for each in running):
         call = _Call(path, math.inf if timeout_seconds is None else monotonic() + timeout_seconds)
         outcome: Future[_T] = Future()
         result = asyncio.wrap_future(outcome)
         _calls.add(call)
         threading.Thread(target=_run, args=(call, work, outcome, discard), name="store-access", daemon=True).start()
+
         try:
             await asyncio.wait([result], timeout=timeout_seconds)
         except asyncio.CancelledError:
             outcome.cancel()
             raise
-        if not outcome.cancel():
+        if not outcome.cancel():  # it cannot be cancelled once the thread has a result
             return await result
+
     raise StoreUnresponsive(f"{path}: its disk does not respond", fix="check the disk or the server of its mount")
 
 
 def _run(call: _Call, work: Callable[[], _T], outcome: Future[_T], discard: Callable[[_T], object]) -> None:
+    """Run ``work`` in the thread of ``call``. Its result goes to ``outcome``, or to ``discard`` if nobody waits."""
     try:
         try:
+            # Probe the directory first, to tell a hung mount from one hung file.
             with suppress(OSError, ValueError):  # ``work`` reports a bad path better
                 os.statvfs(call.path.parent)  # unlike stat(2), this is never served from a cache
             call.has_reached_directory = True
+
             if outcome.cancelled():  # a change must not begin after its command has reported the failure
                 return
             result = work()

@@ -47,11 +47,16 @@ class _WriteSet:
             if len(distinct) <= MAX_EXACT_RANGES // 2:
                 self.exact = list(distinct)
                 return
+
+        # Rounded ranges cannot prove that a lost range was rewritten, so the exact ones are kept for that.
         if keep_rewritten:
             self.rewritten = merge_ranges([*self.rewritten, *exact])[:MAX_LOST_RANGES]
+
         longest = max(map(_LENGTH, exact))
         while longest >> self.shift > MAX_GRANULES:
             self._coarsen()
+
+        # Add the first and the last granule of each write. Only a write longer than a granule has others between them.
         shift = self.shift
         granules = self.granules
         granules.update([offset >> shift for offset, _ in exact])
@@ -60,6 +65,7 @@ class _WriteSet:
             for offset, length in exact:
                 granules.update(range(offset >> shift, (offset + length - 1) >> shift))
         self.exact = []
+
         while len(self.granules) > MAX_GRANULES:
             self._coarsen()
 
@@ -81,11 +87,13 @@ class UnflushedWrites:
         """The (offset, length) of recent unflushed writes. For speed, the write path appends to it directly."""
         self.awaited_durable: list[Range] = []
         """The durable writes whose results are awaited. Until then, they count as unflushed."""
+
         self._flushing: dict[int, _WriteSet] = {}
         self._flush_count = 0
         self._is_flush_required = True  # an earlier process may have left data in the page cache or the disk's cache
         self._earlier: deque[Range] = deque(maxlen=MAX_LATEST_WRITES)  # the last entries that have left ``recent``
         self._stale_count = 0  # the first entries of ``recent``, which a compaction has left out of order
+
         self.lost_ranges: list[Range] = []
         """The possibly lost ranges, sorted and disjoint. Read-only."""
         self.on_lost_changed: Callable[[list[Range]], None] = lambda ranges: None
@@ -224,11 +232,12 @@ def merge_ranges(ranges: Iterable[Range]) -> list[Range]:
 def subtract_ranges(ranges: list[Range], taken: list[Range]) -> list[Range]:
     """Return the parts of ``ranges`` that ``taken`` does not cover. Both lists must be sorted and merged."""
     result: list[Range] = []
-    at = 0
+    at = 0  # the first range of ``taken`` that does not end before the present one
     for offset, length in ranges:
         end = offset + length
         while at < len(taken) and sum(taken[at]) <= offset:
             at += 1
+
         next_taken = at
         while next_taken < len(taken) and taken[next_taken][0] < end:
             start = taken[next_taken][0]
@@ -237,6 +246,7 @@ def subtract_ranges(ranges: list[Range], taken: list[Range]) -> list[Range]:
                 result.append((offset, start - offset))
             offset = min(stop, end)
             next_taken += 1
+
         if offset < end:
             result.append((offset, end - offset))
     return result

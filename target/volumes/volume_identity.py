@@ -53,9 +53,11 @@ def ensure_volume_id(descriptor: int, path: Path, *, new: bool) -> str:
     """
     if is_block_device(path):
         return device_volume_id(os.fstat(descriptor).st_rdev)
+
     stored_id = None if new else read_volume_id(path, descriptor)
     if stored_id is not None:
         return stored_id
+
     new_id = generate_volume_id()
     try:
         os.setxattr(descriptor, VOLUME_ID_XATTR, new_id.encode(), 0 if new else os.XATTR_CREATE)
@@ -123,6 +125,7 @@ def _read_sidecar(sidecar: Path, path: Path) -> str | None:
         raise UserError(
             f"volume file {path}: cannot read its volume ID from {sidecar}: {error.strerror}", fix=fix_for_file(error)
         ) from None
+
     try:
         return _parse_volume_id(os.read(descriptor, 64).rstrip(b"\n"), path)
     except OSError as error:
@@ -157,6 +160,7 @@ def _write_sidecar(path: Path, new_id: str, *, new: bool) -> str:
                 file.flush()
                 os.fsync(descriptor)
                 os.fchmod(descriptor, 0o644)  # the ID is not secret, and every reader of the volume needs it
+
             if new:
                 os.replace(name, sidecar)
             else:
@@ -164,6 +168,7 @@ def _write_sidecar(path: Path, new_id: str, *, new: bool) -> str:
         finally:
             with suppress(FileNotFoundError):
                 os.unlink(name)
+
         sync_parent_directory(sidecar)
         return new_id
     except FileExistsError:
