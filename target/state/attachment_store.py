@@ -33,12 +33,14 @@ class AttachmentStore:
             self._save_task = asyncio.create_task(self._save())
 
     async def _save(self) -> None:
+        """Save the changed attachments, one batch per transaction, until no new change is waiting."""
         unsaved: set[tuple[int, str]] = set()
         while self._changed:
             changed = self._changed
             saved = self._saved
             self._changed = set()
             self._saved = asyncio.Event()
+
             try:
                 await self._store.save_attachments({key: self._attachments.get(*key) for key in sorted(changed)})
                 self._has_failed = False
@@ -48,6 +50,7 @@ class AttachmentStore:
                 self._has_failed = True
                 unsaved |= changed
             saved.set()
+
         self._changed = unsaved  # retried with the next change
         self._save_task = None
 

@@ -98,9 +98,12 @@ class ClosedVolumes:
         recorded = self._stamps.get(volume_id)
         if recorded == _TRUNCATED or (stat and stat[0] < 0):  # the size is the mark of 0.2.0
             return FileMatch.OTHER_VERSION
-        # Only a crash can keep a later stamp from being recorded.
-        if recorded and (stamp := read_stamp(path)) and (stamp != recorded if stat else stamp < recorded):
-            return FileMatch.OTHER_VERSION
+
+        # Only a crash, which leaves no stat, can keep a later stamp from being recorded.
+        if recorded and (stamp := read_stamp(path)):
+            is_other_version = stamp != recorded if stat else stamp < recorded
+            if is_other_version:
+                return FileMatch.OTHER_VERSION
         return FileMatch.TOUCHED if stat else FileMatch.UNKNOWN
 
     async def stamp(self, volume_id: str, path: Path, inode: tuple[int, int]) -> None:
@@ -134,11 +137,16 @@ class ClosedVolumes:
         """
         ids_by_name = {closed.name: volume_id for volume_id, closed in self._closed.items()}
         unchanged: dict[str, _UnchangedFile] = {}
-        for name, path in files.items() if self._closed else ():
-            with suppress(StoreUnresponsive):  # opening the file reports it
-                unchanged |= await access_store(path, partial(self._find_unchanged, path, ids_by_name.get(name, "")))
-        cleared = {key: ClosedVolume(each.closed.name, None) for key, each in unchanged.items()}
-        await self._store.save_closed_volumes(cleared)  # the body still needs the mtimes to recognize a file
+        if self._closed:
+            for name, path in files.items():
+                find = partial(self._find_unchanged, path, ids_by_name.get(name, ""))
+                with suppress(StoreUnresponsive):  # opening the file reports it
+                    unchanged |= await access_store(path, find)
+
+        # Clear the stored records first, so that after a crash the array's own changes do not look like foreign ones.
+        cleared = {volume_id: ClosedVolume(file.closed.name, None) for volume_id, file in unchanged.items()}
+        await self._store.save_closed_volumes(cleared)  # not in memory: the body needs the mtimes to recognize a file
+
         try:
             yield
         except asyncio.CancelledError:
@@ -147,9 +155,9 @@ class ClosedVolumes:
         finally:
             self._closed |= cleared
             renewed = {}
-            for key, each in unchanged.items():
+            for volume_id, file in unchanged.items():
                 with suppress(StoreUnresponsive):
-                    renewed[key] = await access_store(each.path, each.renew, CHANGE_TIMEOUT_SECONDS)
+                    renewed[volume_id] = await access_store(file.path, file.renew, CHANGE_TIMEOUT_SECONDS)
             await self._save(renewed)
 
     def _find_unchanged(self, path: Path, volume_id: str) -> dict[str, _UnchangedFile]:
@@ -178,6 +186,7 @@ class ClosedVolumes:
         if stat is None and path is not None:
             with suppress(StoreUnresponsive):
                 stat = await access_store(path, partial(self._set_final_mtime, path), CHANGE_TIMEOUT_SECONDS)
+
         closed = self._closed[volume_id] = ClosedVolume(name, stat)
         try:
             await self._store.save_closed_volumes({volume_id: closed})

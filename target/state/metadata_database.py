@@ -65,6 +65,7 @@ class GroupCommit(Generic[Statement]):
         return partial(self._complete, write)
 
     def _complete(self, write: _Write[Statement]) -> None:
+        """Commit queued writes until ``write`` is done. The job of an earlier write may have committed it already."""
         while not write.is_done:
             writes = [self._queue.popleft() for _ in range(min(len(self._queue), _MAX_WRITES))]
             error = None
@@ -72,9 +73,11 @@ class GroupCommit(Generic[Statement]):
                 self._commit([statement for each in writes for statement in each.statements])
             except Exception as raised:
                 error = raised
+
             for each in writes:
                 each.is_done = True
                 each.error = error
+
         if write.error is not None:
             raise write.error
 
@@ -101,12 +104,14 @@ class MetadataDatabase:
         self._path = shown_path
         self._file = path
         self._directory = None if path is None else path.parent
+
         try:
             if path is not None:
                 path.touch(mode=0o600)
             self.connection = sqlite3.connect(":memory:" if path is None else path, check_same_thread=False)
         except (sqlite3.Error, OSError) as error:
             raise self._unusable_error(error) from None
+
         self._reader = self.connection
         """The connection for queries. With a write-ahead log, they need not wait for the sync of a transaction."""
         try:

@@ -174,6 +174,7 @@ def check_state_format(state_dir: Path) -> None:
         if path.is_file():
             with closing(sqlite3.connect(f"{path.as_uri()}?{mode}", uri=True)) as database:
                 _read_format(database, path)
+
     if os.path.isdir(state_dir / "config.d"):  # its array may never have started
         raise UserError(
             f"{state_dir / 'config.d'} was written by an earlier version of pairvol, or by hand",
@@ -188,6 +189,7 @@ def _read_format(database: sqlite3.Connection, path: Path | None) -> int:
     latest = get_state_format()
     if (application, number, tables) == (0, 0, 0):
         return latest
+
     rebuild = f"start with an empty state directory, and {RECREATE_HINT}"
     if application != _APPLICATION_ID:
         writer = "another program"
@@ -234,18 +236,24 @@ class MetadataStore:
     def _initialise(self, serial: str, given: bool, database: sqlite3.Connection) -> None:
         """Check and upgrade the database, and load the array's identity. Raises UserError or ``sqlite3.Error``."""
         # Check all pages before the first write, so that corruption does not surface later during operation.
-        (found,) = database.execute("PRAGMA quick_check(1)").fetchone()
-        if found != "ok":
-            raise sqlite3.DatabaseError(" ".join(str(found).split()))
-        upgrades = "".join(_MIGRATIONS[_read_format(database, self._path) - _OLDEST_SCHEMA :])
+        (verdict,) = database.execute("PRAGMA quick_check(1)").fetchone()
+        if verdict != "ok":
+            raise sqlite3.DatabaseError(" ".join(str(verdict).split()))
+
+        stored_format = _read_format(database, self._path)
         database.execute("PRAGMA journal_mode = WAL")
         database.execute("PRAGMA synchronous = FULL")
+
+        # Upgrade in one transaction, so that a crash leaves either the old or the new schema.
+        upgrades = "".join(_MIGRATIONS[stored_format - _OLDEST_SCHEMA :])
         header = f"PRAGMA application_id = {_APPLICATION_ID}; PRAGMA user_version = {get_state_format()};"
         writer = f"DELETE FROM writer; INSERT INTO writer VALUES ('{VERSION}');"  # noqa: S608 - a constant
-        # Upgrade in one transaction, so that a crash leaves either the old or the new schema.
         database.executescript(f"BEGIN; {upgrades} {_SCHEMA} {header} {writer} COMMIT")
+
         # Pages that the previous process failed to flush may exist only in the page cache; a checkpoint rewrites them.
         database.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+
+        # A new database gets its identity. An existing one keeps its serial number, and rejects another ``given`` one.
         with database:
             known = database.execute("SELECT serial, secret FROM array").fetchone()
             if known is None:
@@ -258,6 +266,7 @@ class MetadataStore:
                 )
         self.serial: str = known[0]
         self._secret: bytes = known[1]
+
         self._wwids.update(database.execute("SELECT volume_id, wwid FROM retained_wwid"))
         (deleted,) = database.execute("SELECT max(number) FROM deleted_snapshot").fetchone()
         self.last_deleted_snapshot: int = deleted or 0
@@ -321,9 +330,8 @@ class MetadataStore:
 
     def load_retired_peers(self) -> tuple[str, ...]:
         """Return the identities of the former peers that were replaced, oldest first."""
-        return tuple(
-            str(row[0]) for row in self._database.fetch_all("SELECT identity FROM retired_peer ORDER BY rowid")
-        )
+        rows = self._database.fetch_all("SELECT identity FROM retired_peer ORDER BY rowid")
+        return tuple(str(identity) for (identity,) in rows)
 
     async def save_retired_peers(self, identities: Collection[str]) -> None:
         """Durably replace the list of retired peers. Raises MediumFailure."""
@@ -442,11 +450,13 @@ class MetadataStore:
 
         ``only`` restricts the result to the pair with that name. Raises UserError.
         """
-        known = {}
         query = "SELECT name, record, parameters FROM pair WHERE parameters IS NOT NULL"
-        rows = (
-            self._database.fetch_all(query) if only is None else self._database.fetch_all(f"{query} AND name = ?", only)
-        )
+        if only is None:
+            rows = self._database.fetch_all(query)
+        else:
+            rows = self._database.fetch_all(f"{query} AND name = ?", only)
+
+        known = {}
         for name, record, parameters in rows:
             try:
                 known[str(name)] = _decode_stored_pair(record, parameters)
@@ -500,11 +510,11 @@ class MetadataStore:
 
         The mapping is empty unless ``record`` describes a deleted pair.
         """
-        if (
-            record.state is not PairState.SMPL
-            or not record.committed.wwid
-            or not (volume_id := self._pair_parameters[name].volume)
-        ):
+        if record.state is not PairState.SMPL or not record.committed.wwid:
+            return {}
+
+        volume_id = self._pair_parameters[name].volume
+        if not volume_id:
             return {}
         return {volume_id: record.committed.wwid_at(self.serial, self.wwid_for(volume_id))}
 
@@ -605,18 +615,20 @@ class MetadataStore:
 
     async def save_closed_volumes(self, changes: Mapping[str, ClosedVolume | None]) -> None:
         """Durably store the records of closed volumes, by volume ID. None deletes one. Raises MediumFailure."""
-        statements: list[SqlStatement] = [
-            ("DELETE FROM closed_volume WHERE volume_id = ?", (key,))
-            if closed is None
-            else ("REPLACE INTO closed_volume VALUES (?, ?, ?, ?)", (key, closed.name, *(closed.stat or (None, None))))
-            for key, closed in changes.items()
-        ]
-        statements += [
-            ("REPLACE INTO closed_tracker VALUES (?, ?, ?)", (key, *closed.tracker))
-            if closed is not None and closed.tracker is not None
-            else ("DELETE FROM closed_tracker WHERE volume_id = ?", (key,))
-            for key, closed in changes.items()
-        ]
+        statements: list[SqlStatement] = []
+        for volume_id, closed in changes.items():
+            if closed is None:
+                statements.append(("DELETE FROM closed_volume WHERE volume_id = ?", (volume_id,)))
+            else:
+                size_bytes, mtime_ns = closed.stat or (None, None)
+                row = volume_id, closed.name, size_bytes, mtime_ns
+                statements.append(("REPLACE INTO closed_volume VALUES (?, ?, ?, ?)", row))
+
+            if closed is None or closed.tracker is None:
+                statements.append(("DELETE FROM closed_tracker WHERE volume_id = ?", (volume_id,)))
+            else:
+                statements.append(("REPLACE INTO closed_tracker VALUES (?, ?, ?)", (volume_id, *closed.tracker)))
+
         if statements:
             await self._database.execute_all("the mtime of a closed volume", statements)
 

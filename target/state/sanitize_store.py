@@ -56,10 +56,12 @@ class SanitizeStore:
         unit.throttle = self._throttle
         if file is None:
             return  # the data does not survive a restart, so the operation need not either
+
         unit.operation_store = VolumeOperationStore(self._store, volume_id)
         operation = self._detached.pop(volume_id, None) or self._store.load_operations().get(volume_id)
         if operation is None:
             return
+
         reason = None
         if operation.size_bytes > unit.block_count * unit.block_length:
             reason = f"it was started on {operation.size_bytes} bytes, but {file} is now smaller"
@@ -73,6 +75,7 @@ class SanitizeStore:
                 reason,
             )
             operation = operation.as_failed()
+
         unit.operation = BackgroundOperation(unit, operation)
 
     def resume(self, unit: LogicalUnit) -> None:

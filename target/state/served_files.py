@@ -38,6 +38,7 @@ class ServedFiles:
         """
         if volume.file is None or volume.size_bytes is None:  # a file is only created if a size is given
             return
+
         path = self._base / volume.file
         try:
             size = path.stat().st_size
@@ -47,7 +48,8 @@ class ServedFiles:
             name = self._stored_path(volume.file)
             served = self._served.get(name)
             # Beside the metadata, a file cannot be unmounted. If its volume was removed too, the deletion was intended.
-            if served and (served.is_configured or os.path.dirname(name)) and not is_missing_device(path):
+            is_expected = served is not None and (served.is_configured or os.path.dirname(name))
+            if is_expected and not is_missing_device(path):
                 problem = f"volume file {path} is missing: is its file system mounted?"
                 if not volume.is_managed:  # health has better advice for a managed one, such as a restore
                     problem += f" To serve a new, empty one: touch {path}"
@@ -55,8 +57,11 @@ class ServedFiles:
             return
         except OSError:  # opening the file gives a better error
             return
+
         if size in (0, volume.size_bytes) or is_block_device(path):
             return
+
+        # The size is wrong. If another misplaced file has the right one, a swap is the likely cause.
         for other in self._mismatched_files(volumes):
             if other != path and _file_size(other) == volume.size_bytes:
                 raise UserError(
@@ -149,6 +154,7 @@ class ServedFiles:
         now = {key: entry._replace(is_configured=key in configured) for key, entry in self._served.items()}
         now |= {key: entry for key, entry in configured.items() if entry is not None}
         changes = {key: entry for key, entry in now.items() if self._served.get(key) != entry}
+
         await self._warn_orphaned(sorted(changes.keys() - configured.keys()))
         self._served = now
         try:

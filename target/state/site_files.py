@@ -93,7 +93,11 @@ class SiteFiles:
             os.fchown(descriptor, owner.st_uid, owner.st_gid)
 
     def _find_other_owner(self) -> os.stat_result | None:
-        return owner if os.geteuid() == 0 and (owner := self.state_dir.stat()).st_uid != 0 else None
+        """Return the status of the state directory if this process is root, and another user owns it."""
+        if os.geteuid() != 0:
+            return None
+        status = self.state_dir.stat()
+        return status if status.st_uid != 0 else None
 
     @contextmanager
     def _open_directory(self, directory: Path) -> Iterator[int]:
@@ -122,10 +126,12 @@ class SiteFiles:
             raise UserError(f"cannot write {directory / name}: {error.strerror}", fix=fix_for_file(error)) from None
 
     def _write_file(self, directory: Path, name: str, data: bytes | None) -> None:
+        """Durably replace a file through a temporary one, or remove it if ``data`` is None. Raises OSError."""
         temporary = f".{name}.new"
         with self._open_directory(directory) as parent:
             with suppress(FileNotFoundError):  # an old temporary file may be a link to another file
                 os.unlink(name if data is None else temporary, dir_fd=parent)
+
             if data is not None:
                 flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
                 with open(os.open(temporary, flags, 0o600, dir_fd=parent), "wb") as file:

@@ -34,6 +34,7 @@ class StateDirectory:
                 command = f"pairvol backup list --vault {path.absolute()}"
                 _raise_unusable(path, str(reason), f"correct that, or read its recovery points at any array: {command}")
             _raise_unusable(path, str(reason))
+
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
@@ -70,9 +71,12 @@ def probe_state_directory(path: Path) -> bool:
             if not (parent.is_dir() and os.access(parent, os.W_OK | os.X_OK)):
                 _raise_unusable(path, f"cannot be created in {parent}")
             return False
+
         _check_owners(path, os.geteuid() or path.stat().st_uid)
         if not os.access(path, os.W_OK):
             _raise_unusable(path, "not writable")
+
+        # A running array holds this lock exclusively, which raises BlockingIOError.
         with suppress(FileNotFoundError), open(path / LOCK_FILE, "rb") as lock:
             fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -99,6 +103,7 @@ def _check_owners(path: Path, own_uid: int) -> None:
     _check_owner(path, path, status, own_uid)
     if status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
         _raise_unusable(path, "writable by other users", f"run chmod go-w {path}, or use a new subdirectory")
+
     with os.scandir(path) as entries:
         for entry in entries:
             status = entry.stat(follow_symlinks=False)
