@@ -69,19 +69,27 @@ class CephConnection:
         pool, *namespace, _ = self.name.spec.split("/")
         conf = self.name.conf or os.environ.get("CEPH_CONF", "/etc/ceph/ceph.conf")
         settings = {**REQUIRED_SETTINGS, **_PREFERRED_SETTINGS, **(overrides or {})}
-        grant = "; if it exists, run sudo pairvol path grant --read-only " if is_confined() else ""
-        unreadable = f"{conf} cannot be read{grant and grant + conf}"
+
+        is_sandboxed = is_confined()
+        grant = "; if it exists, run sudo pairvol path grant --read-only"
+        conf_advice = f"{grant} {conf}" if is_sandboxed else ""
+        keyring_advice = f"{grant} KEYRING" if is_sandboxed else ""
+
+        # The same errno means something else at each step, so each step has its own table of causes.
+        unreadable = f"{conf} cannot be read{conf_advice}"
         with self._translate_errors(dict.fromkeys((errno.ENOENT, errno.EINVAL, errno.EACCES), unreadable)):
             self._cluster = self._rados.Rados(name=self._user, conffile=self.name.conf or "", conf=settings)
         self._exit_stack.callback(self._cluster.shutdown)
+
         causes = {
-            errno.ENOENT: f"{conf} names no monitor, or no keyring for {self._user}{grant and grant + 'KEYRING'}",
+            errno.ENOENT: f"{conf} names no monitor, or no keyring for {self._user}{keyring_advice}",
             **dict.fromkeys((errno.EPERM, errno.EACCES), f"Ceph does not accept the key of {self._user}"),
             errno.EIO: f"librados cannot parse the keyring of {self._user}; if the key is of type aes256k"
             " (60 characters), upgrade librados or use a key of type aes (40 characters)",
         }
         with self._translate_errors(causes):
             self._cluster.connect()
+
         with self._translate_errors({errno.ENOENT: f"there is no pool {pool}"}):
             self._pool = self._exit_stack.enter_context(self._cluster.open_ioctx(pool))
         self._pool.set_namespace("".join(namespace))

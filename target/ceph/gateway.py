@@ -118,6 +118,10 @@ class Gateway:
         self.volume.close_gate(None if waits else self.access_error)
 
     async def _run(self) -> None:
+        """Run the gateway's tasks on one Ceph connection after another. A failure of any task ends the connection.
+
+        Before the gateway has started, a failure is passed to :meth:`open` instead, and there is no reconnect.
+        """
         while True:
             try:
                 async with asyncio.TaskGroup() as tasks:
@@ -135,8 +139,9 @@ class Gateway:
                     self._started.set_exception(errors.exceptions[0])
                     return
                 self._record_error(errors.exceptions[0])
+
             await self._stop_serving()
-            self._previous_client = self.membership.client
+            self._previous_client = self.membership.client  # the next join removes its entry from the record
             await self.volume.image.close()
             await self._reconnect()
 
@@ -172,6 +177,7 @@ class Gateway:
         membership = self.membership
         self.listener = None
         self.error = ImageUnusable(f"{self.volume.name} is closed")
+
         with suppress(VolumeError):
             if await self._stop_serving():
                 await self.volume.image.unlock()
@@ -187,6 +193,7 @@ class Gateway:
             if size < served_bytes:
                 raise ImageUnusable(f"{volume.name} has shrunk from {volume.size_bytes} to {size} bytes")
             volume.backing_bytes = max(volume.size_bytes, size - size % volume.block_length)
+
             if volume.backing_bytes > volume.size_bytes and self.listener is not None:
                 await self.membership.update(lambda record: replace(record, size_bytes=volume.backing_bytes))
                 await volume.grow(volume.backing_bytes)
@@ -194,22 +201,25 @@ class Gateway:
             await asyncio.sleep(_SIZE_POLL_SECONDS)
 
     async def _run_member(self) -> None:
+        """Join the gateway record, and then keep this gateway's role in line with it, one step per round."""
         membership = self.membership
         await self._join()
         await self.volume.image.watch()
+
         while True:
             record = membership.record
             if self.volume.disconnected.is_set():
                 raise ServerLost(f"{self.volume.name}: a request was interrupted")
-            if membership.is_serving and not self.volume.is_open:
+            if membership.is_serving and not self.volume.is_open:  # a new record has closed the gate
                 await self._demote()
-            elif membership.client not in record.members:
+            elif membership.client not in record.members:  # another gateway has evicted this one
                 await self._join()
             elif not record.active:
                 await membership.update(self._claim_active_if_vacant)
-            elif membership.is_active and not membership.is_serving:
+            elif membership.is_active and not membership.is_serving:  # it is named as active, but lacks the lock
                 await self._try_promote()
             else:
+                # The role is settled. Held requests may be waiting for a renewed lease.
                 if not self._started.done() and membership.has_lease:
                     self._started.set_result(None)
                 self.volume.wake_waiters()
@@ -228,6 +238,7 @@ class Gateway:
         membership = self.membership
         volume = self.volume
         await self._find_lock_owner()
+
         for _ in range(round(2 * MEMBER_TIMEOUT_SECONDS / HEARTBEAT_SECONDS)):
             await membership.update(self._add_self_to_record)
             if membership.client in membership.record.members:
@@ -235,19 +246,23 @@ class Gateway:
                 self._close_gate()
                 return
             await asyncio.sleep(HEARTBEAT_SECONDS)
+
         conflict = membership.record.member_conflict(self.member, is_exclusive=self._is_exclusive)
         raise ImageUnusable(f"{volume.name}: {conflict}")
 
     def _add_self_to_record(self, record: GatewayRecord) -> GatewayRecord:
+        """Return ``record`` with this gateway as a member, unless another member conflicts. Raises ImageUnusable."""
         volume = self.volume
         member = self.member
-        record = replace(
-            record.without_gateway(self._previous_client), reservation_update=record.reservation_update
-        )  # keep any RESERVE: the iSCSI sessions have survived the reconnect
+
+        # Remove the entry from before a reconnect, but keep any RESERVE, because the iSCSI sessions have survived.
+        record = replace(record.without_gateway(self._previous_client), reservation_update=record.reservation_update)
+
         if mismatch := record.image_mismatch(member, volume.image.size_bytes, volume.block_length):
             raise ImageUnusable(f"{volume.name}: {mismatch}")
         if record.member_conflict(member, is_exclusive=self._is_exclusive):
             return record
+
         return replace(
             record,
             members={**record.members, self.membership.client: member},
@@ -267,22 +282,30 @@ class Gateway:
         logged_owner = ""
         while True:
             owner = await self.volume.image.read_lock_owner()
-            await self.membership.refresh()
+            await self.membership.refresh()  # afterwards, because a gateway enters ``lockers`` before it locks
             if not owner or owner in self.membership.record.lockers:
                 return owner
             if owner != await self.volume.image.read_lock_owner():
                 continue
+
             in_use = f"{self.volume.name}: it is in use by a client at {owner} (rbd lock ls)"
             if not self._started.done():
                 raise ImageUnusable(in_use)
-            if logged_owner != (logged_owner := owner):
+            if owner != logged_owner:
+                logged_owner = owner
                 log.warning("%s; host I/O is held until the lock is released", in_use)
             await self.membership.wait_for_refresh()
 
     async def _try_promote(self) -> None:
+        """Take one step from standby to active. The caller repeats this until the gateway serves, or loses the role.
+
+        If a member holds the image's lock, wait for its release. If a former member holds it, break it. If it is free,
+        take it, undo any interrupted atomic write, and start to serve.
+        """
         membership = self.membership
         image = self.volume.image
         client = self.membership.client
+
         owner = await self._find_lock_owner()
         if not membership.is_active or owner in membership.record.members:
             await membership.wait_for_refresh()
@@ -291,14 +314,17 @@ class Gateway:
             log.warning("%s: breaking the lock of the former gateway at %s and blocklisting it", image.name, owner)
             await image.break_lock(owner)
             return
+
+        # Register first, because the other gateways break only the locks of registered clients.
         await membership.update(lambda record: record.with_locker(client))
         await image.lock()
         await self.volume.roll_back()
-        await membership.refresh()  # with the lock: whatever was decided before is in force here
+        await membership.refresh()  # with the lock held, so that all earlier changes of the record apply here
+
         membership.set_serving(True)
         if self.listener is not None:
             await self.listener.set_serving(True)
-        if membership.is_active:
+        if membership.is_active:  # the role may have moved during the waits above
             self.volume.open_gate()
             log.info("%s: gateway standby -> active: acquired the image's lock", image.name)
 

@@ -60,6 +60,7 @@ class GatewayUnit:
         self._default_parameters = self._unit.parameters()
         self._release_task: asyncio.Task[None] | None = None
         lu.gateway = lu.operation_store = gateway.listener = self
+
         self._reservation.set_state(self._record.reservation, None)
         self._set_parameters()
         if gateway.membership.is_serving:
@@ -96,10 +97,11 @@ class GatewayUnit:
         record = self._record
         active = AccessState.ACTIVE_OPTIMIZED
         standby = AccessState.STANDBY
-        members = record.members.items() if gateway.error is None and gateway.membership.has_lease else ()
-        states = {
-            group: active if client == record.active else standby for client, one in members for group in one.groups
-        }
+
+        states: dict[int, AccessState] = {}
+        if gateway.error is None and gateway.membership.has_lease:
+            for client, member in record.members.items():
+                states |= dict.fromkeys(member.groups, active if client == record.active else standby)
         return states | dict.fromkeys(gateway.member.groups, standby if gateway.access_error is InStandby else active)
 
     async def activate(self, group: int) -> None:
@@ -133,6 +135,7 @@ class GatewayUnit:
         await asyncio.sleep(0)  # asyncio.timeout needs a task, which a command gets only when it first suspends
         if self._gateway.error is not None:
             self._check_active()
+
         try:
             async with asyncio.timeout(REQUEST_TIMEOUT_SECONDS):
                 yield self._gateway.membership
@@ -158,26 +161,29 @@ class GatewayUnit:
         Returns True on success, and False if the request gets RESERVATION CONFLICT or was aborted.
         """
         action = order.service_action
-        good = False
+        is_good = False
 
+        # The compare-and-swap calls this again after a lost race, so the last call determines the result.
         def changed(record: GatewayRecord) -> GatewayRecord:
-            nonlocal good
+            nonlocal is_good
             state = record.reservation
             members = (self._gateway.member, *record.members.values())
             ports = tuple(sorted({group for member in members for group in member.groups}))
             decide, _ = replace(order, target_ports=ports).parse_action(self._reservation.find_isids)
+
             is_conflict = state.scsi2_holder is not None and not isinstance(action, Scsi2Action)  # SPC-2 5.5.1
             change = None if is_conflict or aborted() else decide(state)
-            good = change is not None
+            is_good = change is not None
             if change is None or change.state == state:
                 return record
+
             aborts = change.preempted if action is PrOutAction.PREEMPT_AND_ABORT else frozenset()
             return record.with_reservation(
                 change.state, ReservationEffects(order.nexus, order.tag, change.attentions, aborts)
             )
 
         await self._commit(changed, aborted)
-        return good
+        return is_good
 
     async def wait_reservations_settled(self) -> None:
         """Reread the shared gateway record from Ceph, so that the local reservation state is current."""
@@ -249,27 +255,34 @@ class GatewayUnit:
         """
         before = self._record
         self._record = record
+
         effects: list[Callable[[], Awaitable[object]]] = []
         announce_changes(self._server, self._lu)
         if record.reservation_update != before.reservation_update:
             effects += self._apply_reservation_state(before, record)
+
+        # The gateway that received a reset has executed it already.
         _, origin, condition = record.reset
         if record.reset != before.reset and origin not in ("", self._gateway.membership.client):
             effects.append(partial(self._reset, AscAscq(condition)))
         elif record.parameters != before.parameters:
             self._set_parameters()
-        self.is_releasing_reserve()
+
+        self.is_releasing_reserve()  # starts the release of a RESERVE whose I_T nexus is gone
         return asyncio.gather(*(effect() for effect in effects))
 
     def _apply_reservation_state(
         self, before: GatewayRecord, record: GatewayRecord
     ) -> list[Callable[[], Awaitable[object]]]:
+        """Apply the reservation state of ``record``. Return the function that waits for its aborts, if it has any."""
         effects = record.reservation_update.effects
         attentions = effects.attentions
         aborts = effects.aborts
         if record.reservation_update.previous_version != before.reservation_update.update.version:
+            # This gateway has missed an update, and the record has only the effects of the latest one.
             attentions, missed = infer_unit_attentions(before.reservation, record.reservation)
             aborts |= missed
+
         self._reservation.set_state(record.reservation, None)
         self._reservation.establish_attentions(attentions)
         log.info("LUN %d: %s", self._lu.lun, record.reservation)

@@ -42,13 +42,16 @@ class Membership:
         self.is_serving = False
         self._image = image
         self._apply_record = apply_record
+
         self._heartbeats: dict[str, GatewayHeartbeat] = {}
         self._last_seen_at: dict[str, float] = {}
         self._timeout_extensions: Counter[str] = Counter()  # per client, since its last heartbeat
+
         self._last_heartbeat = GatewayHeartbeat(0, -1, False)
         self._last_heartbeat_at = 0.0
         self._applied_version = -1
         self._lease_expires_at = self._last_reply_at = _now()
+
         self._update_lock = asyncio.Lock()
         self._wakeup = asyncio.Event()
         self._refreshed = asyncio.Event()
@@ -73,9 +76,8 @@ class Membership:
     def is_applied_by_all(self, version: int) -> bool:
         """Return True if every gateway has applied ``version`` of the gateway record and one holds the image's lock."""
         heartbeats = [self._heartbeats.get(client) for client in self.record.members]
-        return all(heartbeat and heartbeat.version >= version for heartbeat in heartbeats) and any(
-            heartbeat and heartbeat.is_serving for heartbeat in heartbeats
-        )
+        is_applied = all(heartbeat and heartbeat.version >= version for heartbeat in heartbeats)
+        return is_applied and any(heartbeat and heartbeat.is_serving for heartbeat in heartbeats)
 
     def set_serving(self, is_serving: bool) -> None:
         """Record whether this gateway holds the image's exclusive lock, and send a heartbeat now to announce it."""
@@ -90,15 +92,18 @@ class Membership:
         """Read the gateway record and all gateways' heartbeats from Ceph, and apply the record if it is newer."""
         record, heartbeats = await self._image.read_record()
         self._record_reply()
+
+        # A client counts as seen when its heartbeat changes, so only this gateway's clock matters.
         clients = heartbeats.keys() | record.members.keys()
-        same = {
+        silent_since = {
             client: at
             for client, at in self._last_seen_at.items()
             if heartbeats.get(client) == self._heartbeats.get(client)
         }
-        self._last_seen_at = {client: same.get(client, _now()) for client in clients}
+        self._last_seen_at = {client: silent_since.get(client, _now()) for client in clients}
         self._heartbeats = heartbeats
-        self._timeout_extensions = Counter({client: self._timeout_extensions[client] for client in same})
+        self._timeout_extensions = Counter({client: self._timeout_extensions[client] for client in silent_since})
+
         self._apply_if_newer(record)
         self._refreshed.set()
         self._refreshed = asyncio.Event()
@@ -121,17 +126,17 @@ class Membership:
         """
         async with self._update_lock:
             await self.refresh()
-            while (changed := modify(self.record)) != self.record and not await self._compare_and_swap(changed):
-                pass
-            return self.record.version
+            while True:
+                changed = modify(self.record)
+                if changed == self.record or await self._compare_and_swap(changed):
+                    return self.record.version
 
     async def _compare_and_swap(self, changed: GatewayRecord, evicted: Collection[str] = ()) -> bool:
         changed = replace(changed, version=changed.version + 1)
         written = await self._image.write_record(changed, {client: self._heartbeats.get(client) for client in evicted})
         if written:
-            self._apply_if_newer(
-                changed
-            )  # before the refresh, which may find a later version that lacks this one's effects
+            # Before the refresh, which may find a later version that lacks this one's effects.
+            self._apply_if_newer(changed)
             self._image.notify()
         await self.refresh()
         return written
@@ -160,9 +165,13 @@ class Membership:
                 await self._send_heartbeat(
                     GatewayHeartbeat(self._last_heartbeat.number + 1, self._applied_version, self.is_serving)
                 )
+
+            # The lease runs from the sending of the heartbeat, so it ends before another gateway can evict this one.
             await self.refresh()
             if self.client in self.record.members and self._last_heartbeat.number:
                 self._lease_expires_at = self._last_heartbeat_at + MEMBER_TIMEOUT_SECONDS * _CLOCK_DRIFT_FACTOR
+
+            # If Ceph was slow, the others could not send their heartbeats either. Restart their timeouts.
             if _now() - began > MEMBER_TIMEOUT_SECONDS / 2:
                 self._timeout_extensions.update(self._last_seen_at.keys())
                 self._last_seen_at |= {
@@ -171,6 +180,7 @@ class Membership:
                     if self._timeout_extensions[client] <= _MAX_TIMEOUT_EXTENSIONS
                 }
                 self._wakeup.set()  # host I/O may be waiting for the lease
+
             await self._evict_timed_out(began - MEMBER_TIMEOUT_SECONDS)
             await _wait_for_event(self._wakeup, HEARTBEAT_SECONDS)
 

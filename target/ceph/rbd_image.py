@@ -80,6 +80,7 @@ class RbdImage(CephConnection):
         """Called when a gateway announces that it has changed the gateway record. Notifications can be lost."""
         self._loop = asyncio.get_running_loop()
         self._closing: asyncio.Future[None] | None = None
+
         # Separate pools, so that a heartbeat never queues behind stalled image I/O or an unacknowledged notify.
         self._record_threads = WorkerThreads(1, "record")
         self._image_threads = WorkerThreads(4, "rbd")
@@ -88,6 +89,7 @@ class RbdImage(CephConnection):
         self._monitor_threads = WorkerThreads(3, "monitor")
         self._snapshot_threads = WorkerThreads(_SNAPSHOT_READERS, "snapshot")
         self._monitor_probe: asyncio.Future[None] | None = None
+
         self._readers: list[tuple[str, Any]] = []  # idle open snapshots, by name, least recently used first
         self._readers_lock = threading.Lock()
         self._is_notify_pending = self._is_wakeup_pending = False
@@ -107,6 +109,7 @@ class RbdImage(CephConnection):
             self._exit_stack.callback(self._image.close)
             self._exit_stack.callback(self._close_readers, 0)
             self._check_settings()
+
             self.client = str(self._cluster.get_addrs())
             self.size_bytes = int(self._image.size())
             self.volume_id = self._identify(self._image)
@@ -124,6 +127,7 @@ class RbdImage(CephConnection):
             raise ImageUnusable(
                 f"{self.name}: exclusive-lock is off; run rbd feature enable {self.name.spec} exclusive-lock"
             )
+
         for setting in self._image.config_list():
             key = setting["name"]
             value = setting["value"]
@@ -171,11 +175,13 @@ class RbdImage(CephConnection):
         """Queue a completion for the event loop. Runs in a librbd thread."""
         if not _THREAD.is_pinned:
             _THREAD.pin()
+
         result: bytes | VolumeError | None = data
         if (code := completion.get_return_value()) < 0:
             result = self._to_volume_error(-code)
         elif data is not None and len(data) != length_bytes:
             result = MediumFailure(f"{self.name} has shrunk: a read of the RBD image returned less data than requested")
+
         self._completions.append((done, result))
         # The flag is read after the append and cleared before the queue is drained, so no completion is missed.
         if not self._is_wakeup_pending and len(self._completions) >= self._coalesce_count:
@@ -189,12 +195,16 @@ class RbdImage(CephConnection):
         """
         if self._coalesce_timer is not None:
             self._coalesce_timer.cancel()
-        self._coalesce_count = (
-            (self._in_flight - len(self._completions)) // _COALESCE_DIVISOR if self._completions else 0
-        )
-        self._coalesce_timer = (
-            self._loop.call_later(_COALESCE_SECONDS, self._deliver_completions) if self._coalesce_count > 1 else None
-        )
+
+        # An empty queue means that the wait has gained nothing, so the next completion wakes the loop at once.
+        if self._completions:
+            self._coalesce_count = (self._in_flight - len(self._completions)) // _COALESCE_DIVISOR
+        else:
+            self._coalesce_count = 0
+        self._coalesce_timer = None
+        if self._coalesce_count > 1:
+            self._coalesce_timer = self._loop.call_later(_COALESCE_SECONDS, self._deliver_completions)
+
         self._is_wakeup_pending = False
         while self._completions:
             done, result = self._completions.popleft()
@@ -310,6 +320,7 @@ class RbdImage(CephConnection):
             with self._borrow_reader(name) as reader, self._open_view(None) as view:
                 if not (self._has_object_map(reader) and self._has_object_map(view)):
                     return offsets
+
                 found: set[int] = set()
                 for image in (reader, view):
                     ranges = _list_ranges(image, offsets.start, offsets.stop - offsets.start, None, whole_object=True)
@@ -329,7 +340,7 @@ class RbdImage(CephConnection):
         def query() -> list[tuple[int, int]]:
             with self._borrow_reader(name) as reader, self._open_view(None) as view:
                 with suppress(self._rbd.ImageNotFound):
-                    reader.parent_id()
+                    reader.parent_id()  # raises unless the image is a clone
                     return ranges  # a clone can also change through its link to the parent
                 found = [part for each in ranges for part in _list_ranges(view, *each, name, whole_object=False)]
                 self._check_snapshot_exists(name, reader)
@@ -344,9 +355,8 @@ class RbdImage(CephConnection):
             with self._open_view(name) as old, self._open_view(successor) as new:
                 size_bytes = min(old.size(), new.size())
                 allocated = _list_ranges(old, 0, size_bytes, None, whole_object=True)
-                changed = {
-                    at // self.object_bytes for at, _ in _list_ranges(new, 0, size_bytes, name, whole_object=True)
-                }
+                changes = _list_ranges(new, 0, size_bytes, name, whole_object=True)
+                changed = {at // self.object_bytes for at, _ in changes}
                 return sum(length for at, length in allocated if at // self.object_bytes in changed)
 
         return await self._call(self._snapshot_threads, query)
@@ -363,6 +373,7 @@ class RbdImage(CephConnection):
             reader = None if index is None else self._readers.pop(index)[1]
         if reader is None:  # not a view, because the snapshot of a clone must notice rbd flatten
             reader = self._rbd.Image(self._pool, image_id=self._image_id, snapshot=name)
+
         try:
             yield reader
         finally:
@@ -459,14 +470,14 @@ class RbdImage(CephConnection):
                 self._pool.operate_read_op(reading, self.record_object)
                 return dict(values)
 
-        found = await self._call(self._record_threads, read)
+        omap = await self._call(self._record_threads, read)
         try:
             heartbeats = {
                 key[len(_HEARTBEAT_PREFIX) :]: GatewayHeartbeat.decode(text)
-                for key, text in found.items()
+                for key, text in omap.items()
                 if key.startswith(_HEARTBEAT_PREFIX)
             }
-            return GatewayRecord.decode(found["record"]), heartbeats
+            return GatewayRecord.decode(omap["record"]), heartbeats
         except (KeyError, ValueError) as error:
             raise ImageUnusable(f"{self.name}: cannot read the gateway record {self.record_object}: {error}") from None
 
@@ -483,10 +494,11 @@ class RbdImage(CephConnection):
                     change.omap_cmp(_HEARTBEAT_PREFIX + client, heartbeat.encode() if heartbeat else "")
                     self._pool.remove_omap_keys(change, (_HEARTBEAT_PREFIX + client,))
                 self._pool.set_omap(change, ("version", "record"), (b"%d" % record.version, record.encode().encode()))
+
                 try:
                     self._pool.operate_write_op(change, self.record_object)
                 except self._rados.OSError as error:
-                    if error.errno != errno.ECANCELED:
+                    if error.errno != errno.ECANCELED:  # the errno of a failed comparison
                         raise
                     return False
                 return True

@@ -59,12 +59,14 @@ class RbdPool(CephConnection):
                 for snapshot in list(image.list_snaps()) if should_remove else ():
                     if snapshot["name"].startswith(NAME_PREFIX):
                         image.remove_snap(snapshot["name"])
+
             if should_remove:
                 self._rbd.RBD().remove(self._pool, self.name.image)
                 objects.append(f"{objects[0]}.undo")
-            for each in objects:
+
+            for object_name in objects:
                 with suppress(self._rados.ObjectNotFound):
-                    self._pool.remove_object(each)
+                    self._pool.remove_object(object_name)
 
     @contextmanager
     def _connected(self) -> Iterator[None]:

@@ -75,17 +75,21 @@ class RbdSnapshots:
         self.is_using_reserve = False
         self.read_from_peer: ReadFromPeer = read_from_nowhere  # unused, because Ceph has replicas of its own
         self.on_changed: Callable[[], None] = lambda: None
+
         self._volume = volume
         self._store = store
         self.overlays = Overlays(self, store)
         self._spec = volume.image.name.spec
         self._has_durable_catalog = has_durable_catalog
+
         self._records: dict[int, SnapshotRecord] = {}  # those that may have an RBD snapshot
         self._valid: set[int] = set()
         self._unwanted: set[int] = set()  # the removal of their RBD snapshots is repeated until it succeeds
+
         self._creations: dict[int, asyncio.Task[None]] = {}
         self._removals: dict[str, asyncio.Task[None]] = {}  # by RBD name
         self._removal_lock = asyncio.Lock()
+
         self._used_bytes: dict[int, int] = {}
         self._successors: dict[int, str | None] = {}  # the next RBD snapshot when each estimate was made
         self._is_restoring = self._is_closed = False
@@ -123,6 +127,7 @@ class RbdSnapshots:
             self._start_polling()
 
     async def prepare(self, record: SnapshotRecord) -> None:
+        """Check that Ceph can create the snapshot promptly, before writes are paused for it. Nothing is created yet."""
         instead = f"rbd snap create {self._spec}@{record.name}"
         if not self._has_durable_catalog:
             raise UserError(
@@ -138,6 +143,7 @@ class RbdSnapshots:
                 f"volume {record.volume}: this is not its active gateway",
                 fix=f"repeat the command there, or run {instead}",
             )
+
         # librbd itself holds the image's writes while it waits for a monitor, and that cannot be cancelled.
         await self._limit(self._volume.image.probe_monitors(), CREATE_TIMEOUT_SECONDS)
         if self._volume.is_stalled or any(not task.done() for task in self._creations.values()):
@@ -165,24 +171,31 @@ class RbdSnapshots:
         """Do nothing, because RBD snapshots are independent of each other."""
 
     async def remove(self, number: int) -> None:
+        """Remove a snapshot's overlay and its RBD snapshot."""
         await self.overlays.delete(number)
         if number not in self._records:
             return
+
+        # If a step below fails, the poller repeats the removal.
         self._valid.discard(number)
         self._unwanted.add(number)
         self._start_polling()
         name = self._get_name(number)
+
         if (creation := self._creations.get(number)) is not None:  # a late snapshot would appear after its removal
             await asyncio.wait([creation])
             if not creation.cancelled():
                 creation.exception()  # a failed call may still have created the snapshot
         if name in await self._list_names():
             await self._remove_by_name(name)
+
         self._unwanted.discard(number)
         for table in (self._records, self._creations, self._used_bytes, self._successors):
             table.pop(number, None)
 
     async def _remove_by_name(self, name: str) -> None:
+        """Remove an RBD snapshot. Concurrent callers share one removal, which continues after their timeout."""
+
         async def remove() -> None:
             try:
                 async with self._removal_lock:  # each takes a second, and a switchover waits for all that have begun
@@ -239,6 +252,7 @@ class RbdSnapshots:
         found: list[tuple[int, int]] = []
         for first in range(0, len(offsets), _LISTED_OBJECTS):
             found += await self._list_differences(number, offsets[first : first + _LISTED_OBJECTS])
+
         extents = build_extents(0, size_bytes, found, volume.block_length)
         changes = [(each.offset_bytes, each.length_bytes) for each in extents if each.is_mapped]
         if size_bytes < volume.size_bytes:
@@ -315,7 +329,8 @@ class RbdSnapshots:
         """Await a call to Ceph. Raises InTransition, which hosts retry, after a timeout or a lost connection."""
         task = asyncio.ensure_future(call)  # not asyncio.timeout, because SCSI commands start outside any task
         try:
-            if not (await asyncio.wait([task], timeout=seconds))[0]:
+            finished, _ = await asyncio.wait([task], timeout=seconds)
+            if not finished:
                 raise InTransition(
                     f"{self._volume.name}: no response from Ceph within {seconds:g} s; check ceph status, and retry"
                 )
@@ -353,11 +368,15 @@ class RbdSnapshots:
             self._update_reclaim_hook()
 
     async def _estimate_space(self, names: Sequence[str]) -> None:
+        """Update the space that each snapshot uses. ``names`` has all RBD snapshots of the image, oldest first."""
         successors = dict(zip_longest(names, names[1:]))
         for number in sorted(self._valid):
             if number not in self._valid or (name := self._get_name(number)) not in successors:
                 continue
-            if (successor := successors[name]) is None or successor != self._successors.get(number):
+
+            # The difference between two snapshots is fixed. Only that to the image itself keeps changing.
+            successor = successors[name]
+            if successor is None or successor != self._successors.get(number):
                 used_bytes = await self._volume.image.estimate_snapshot_bytes(name, successor)
                 if number in self._valid:
                     self._used_bytes[number] = used_bytes

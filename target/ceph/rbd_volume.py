@@ -90,6 +90,7 @@ class RbdVolume(NetworkVolume):
             undo_record = offset_bytes.to_bytes(_OFFSET_BYTES) + await self.read(offset_bytes, len(data))
             lock_count = self._lock_count
             new = bytes(data)
+
             try:
                 await self._request_in_thread(lambda: self._checked_image(lock_count).write_undo(undo_record))
                 await self._request(
@@ -120,6 +121,7 @@ class RbdVolume(NetworkVolume):
         old = undo_record[_OFFSET_BYTES:]
         if not old:
             return
+
         now = await self._request_ungated(partial(self._submit, "aio_read", offset, len(old)))
         changed = _differing_ranges(old, now, self.block_length)  # rewrite only these: the cluster may be full
         await asyncio.gather(
