@@ -127,7 +127,7 @@ class RbdSnapshots:
             self._start_polling()
 
     async def prepare(self, record: SnapshotRecord) -> None:
-        """Check that Ceph can create the snapshot promptly, before writes are paused for it. Nothing is created yet."""
+        """Before writes are paused, raise UserError or VolumeError unless Ceph can create the snapshot promptly."""
         instead = f"rbd snap create {self._spec}@{record.name}"
         if not self._has_durable_catalog:
             raise UserError(
