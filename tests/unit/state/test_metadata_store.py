@@ -196,7 +196,8 @@ def test_a_record_is_written_with_all_of_its_fields() -> None:
     known = replace(known, is_peer_ahead_assumed=True, mismatches=((0, 512),), forced_at=9)
     known = replace(known, image=3, image_problem="no space", is_restoring=True, restart=Restart.LOST_POWER)
     known = replace(known, pending_restore=PendingRestore("restored", should_arm=True), grown_bytes=1 << 30)
-    stored_keys = [field.name for field in fields(PairRecord)]
+    renamed = {"quarantined": "rolled_back"}  # the format keeps the earlier name
+    stored_keys = [renamed.get(field.name, field.name) for field in fields(PairRecord)]
     assert list(json.loads(known.encode())) == stored_keys
     assert PairRecord.decode(known.encode()) == known
 
