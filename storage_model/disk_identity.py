@@ -96,12 +96,15 @@ def _invert_wwid(wwid: str) -> DiskIdentity | None:
     rest = wwid[1:]
     model = pages.ascii_field("PAIRVOL VIRTUAL DISK", _MODEL_BYTES)
     serial = rest.encode("ascii", "replace")
+
     if re.fullmatch("3(6[0-9a-f]{31}|[235][0-9a-f]{15})", wwid):
         return DiskIdentity.decode(_NAA_PREFIX + rest)
     if re.fullmatch("2([0-9a-f]{8}){2,4}", wwid):
         return DiskIdentity(model, serial, (Designator(DesignatorType.EUI_64, bytes.fromhex(rest)),))
     if re.fullmatch(r"8(iqn|eui|naa)\.[!-~]+", wwid):
         return DiskIdentity(model, serial, (Designator(DesignatorType.SCSI_NAME_STRING, pages.name_string(rest)),))
+
+    # A T10 vendor ID starts with a vendor of 8 bytes. udev has replaced the padding of a shorter one by an underscore.
     if parts := re.fullmatch(b"1(?:([^_]{1,7})_|(.{8}))(.+)", wwid.encode("ascii", "replace")):
         t10 = (parts[1] or parts[2]).ljust(8) + parts[3]
         return DiskIdentity(model, serial, (Designator(DesignatorType.T10_VENDOR_ID, t10),))

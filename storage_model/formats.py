@@ -111,6 +111,7 @@ def _list_required(kind: type[Struct]) -> list[str]:
 
 def _validate(value: object, document: Any) -> None:
     """Check the :func:`required` fields of all records in ``value``, and call their ``validate`` methods."""
+    # Each field or item of the value, with the JSON from which it was converted.
     parts: Iterable[tuple[object, object]] = ()
     if isinstance(value, _Format):
         if missing := [name for name in _list_required(type(value)) if name not in document]:
@@ -123,9 +124,11 @@ def _validate(value: object, document: Any) -> None:
         parts = zip(value.items(), document, strict=False)
     elif isinstance(value, tuple | list | frozenset):
         parts = zip(value, document, strict=False)
+
     for part, source in parts:
         if part is not source:  # otherwise it is a plain JSON value
             _validate(part, source)
+
     if isinstance(value, _Format):
         value.validate()
 

@@ -197,6 +197,17 @@ def _index_names() -> dict[str, frozenset[RequestType]]:
     return {name: frozenset(requests) for name, requests in (by_action | by_name).items()} | classes
 
 
+def _select_by_code(text: str, code: int, action: int | None) -> frozenset[RequestType]:
+    """Return the commands with an operation code and, unless it is None, a service action. ``text`` is for errors."""
+    if action is not None and (code not in _SERVICE_ACTIONS or action > 0x1F):
+        raise UserError(f"on={text}: the array knows no such service action", fix=f"use on=0x{code:02X}")
+
+    implemented = frozenset(
+        command for command in COMMANDS.values() if command.code == code and action in (None, command.service_action)
+    )
+    return implemented or frozenset({identify_command(bytes((code, action or 0)))})
+
+
 def select_requests(text: str) -> frozenset[RequestType]:
     """Return the requests that a class, a name or an operation code selects. Raises UserError.
 
@@ -206,16 +217,13 @@ def select_requests(text: str) -> frozenset[RequestType]:
     if codes := re.fullmatch(r"(?:0x)?([0-9a-f]{1,2})h?(?:/(?:0x)?([0-9a-f]{1,2})h?)?", text, re.IGNORECASE):
         if not re.match("0x|..?h", text, re.IGNORECASE):
             raise UserError(f"on={text} is ambiguous", fix="write an operation code in hexadecimal, as 0x28 or 28h")
-        code = int(codes[1], 16)
-        action = int(codes[2], 16) if codes[2] else None
-        found = frozenset(each for key, each in COMMANDS.items() if key[0] == code and action in (None, key[1]))
-        if action is not None and (code not in _SERVICE_ACTIONS or action > 0x1F):
-            raise UserError(f"on={text}: the array knows no such service action", fix=f"use on=0x{code:02X}")
-        return found or frozenset({identify_command(bytes((code, action or 0)))})
+        return _select_by_code(text, int(codes[1], 16), int(codes[2], 16) if codes[2] else None)
+
     index = _index_names()
     for name, requests in index.items():
         if normalise_words(name) == normalise_words(text):
             return requests
+
     others = ", ".join(sorted({each.family for each in ALL_REQUESTS} - {"READ", "WRITE"}))
     guess = did_you_mean(text.upper(), index) or "."
     raise UserError(

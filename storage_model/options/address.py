@@ -34,12 +34,15 @@ def split_address(text: str, default_port: int | None = None, *, brackets: bool 
     """
     if mistake := find_address_mistake(text):
         raise ValueError(mistake)
+
     host, colon, port = text.rpartition(":")
-    if not colon or text.endswith("]"):
+    if not colon or text.endswith("]"):  # there is no port
         host = text
         port = "" if default_port is None else str(default_port)
+
     bare = host.removeprefix("[").removesuffix("]")
-    if not is_host(bare) or (brackets and ":" in bare and not host.startswith("[")):
+    lacks_brackets = brackets and ":" in bare and not host.startswith("[")
+    if not is_host(bare) or lacks_brackets:
         raise ValueError("not HOST:PORT; write an IPv6 address in brackets, as in [::1]:3260")
     if not re.fullmatch("[0-9]{1,5}", port) or int(port) > 65535:
         raise ValueError("the port must be a number from 0 to 65535")

@@ -57,19 +57,25 @@ def parse_broker(url: str, values: Mapping[str, str | None], where: Callable[[st
     """Validate a broker URL and its settings (``values``). Raises UserError, which never contains a password."""
     if values.get(FORBIDDEN_KEY) is not None:
         raise _inline_password_error(where(FORBIDDEN_KEY), where)
+
     tls, user, host, port = _parse_url(url, where)
     given = {key: value for key, value in values.items() if value is not None}
+
     if "password_file" in given and "password_env" in given:
         raise UserError(f"set {where('password_file')} or {where('password_env')}, not both")
-    if not is_env_var_name(given.get("password_env", "A")):  # do not echo the value: it may be the password
+    # Do not echo the value, because it may be the password itself.
+    if "password_env" in given and not is_env_var_name(given["password_env"]):
         raise UserError(f"{where('password_env')} must be the name of an environment variable")
+
     for key in given:
-        if key.startswith(FORBIDDEN_KEY) and user is None:
+        is_password_source = key.startswith(FORBIDDEN_KEY)  # the other keys name TLS files
+        if is_password_source and user is None:
             raise UserError(f"{where(key)} requires a user name in {where('broker')}: mqtts://USER@HOST")
-        if not key.startswith(FORBIDDEN_KEY) and not tls:
+        if not is_password_source and not tls:
             raise UserError(f"{where(key)} requires TLS: {where('broker')} must begin with mqtts://")
     if ("certificate_file" in given) != ("private_key_file" in given):
         raise UserError(f"{where('certificate_file')} and {where('private_key_file')} must be set together")
+
     return Broker(host, port, tls, user, **given, key_label=where)
 
 
@@ -93,10 +99,12 @@ def _inline_password_error(label: str, where: Callable[[str], str]) -> UserError
 
 
 def _parse_url(url: str, where: Callable[[str], str]) -> tuple[bool, str | None, str, int]:
-    shown = f"…@{url.rpartition('@')[2]}" if "@" in url else url
+    """Return whether a broker URL selects TLS, and its user, host and port. Raises UserError."""
+    shown = f"…@{url.rpartition('@')[2]}" if "@" in url else url  # the part before @ may contain a password
     invalid_url = UserError(
         f"{where('broker')}: {shown!r} is not a broker URL (mqtt://host:port or mqtts://user@host:port)"
     )
+
     try:
         parts = urlsplit(url)
         host = parts.hostname or ""
@@ -104,9 +112,12 @@ def _parse_url(url: str, where: Callable[[str], str]) -> tuple[bool, str | None,
         is_valid = parts.scheme in _DEFAULT_PORTS and is_host(host) and host.isprintable()
     except ValueError:
         raise invalid_url from None
-    if not is_valid or port == 0 or parts.path.strip("/") or parts.query or parts.fragment:
+
+    has_extra_parts = parts.path.strip("/") or parts.query or parts.fragment
+    if not is_valid or port == 0 or has_extra_parts:
         raise invalid_url
     if parts.password is not None:
         raise _inline_password_error(where("broker"), where)
+
     user = None if parts.username is None else unquote(parts.username)
     return parts.scheme == "mqtts", user, host, port or _DEFAULT_PORTS[parts.scheme]

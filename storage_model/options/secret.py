@@ -119,6 +119,7 @@ def _group_class_permissions(acl: bytes, trusted_uids: Collection[int]) -> int:
     entries = acl[len(_ACL_HEADER) :]
     if not acl.startswith(_ACL_HEADER) or not entries or len(entries) % _ACL_ENTRY.size:
         return 0o7
+
     granted = 0
     for tag, bits, uid in _ACL_ENTRY.iter_unpack(entries):
         if tag in (_ACL_GROUP_OBJ, _ACL_GROUP) or (tag == _ACL_USER and uid not in trusted_uids):

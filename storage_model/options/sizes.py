@@ -8,7 +8,9 @@ MAX_SIZE_BYTES = 1 << 60
 MINIMUM_COPY_RATE = 64 << 10
 _UNITS = {"": 1, "B": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "TiB": 1 << 40, "PiB": 1 << 50}
 _READABLE_UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
-_SIZE = re.compile(r"([0-9]{1,19})(?:\.([0-9]{1,19}))?\s*(?:([KMGTP])(|i|iB|B)|B?)", re.IGNORECASE | re.ASCII)
+_SIZE = re.compile(
+    r"([0-9]{1,19})(?:\.(?P<decimals>[0-9]{1,19}))?\s*(?:(?P<prefix>[KMGTP])(|i|iB|B)|B?)", re.IGNORECASE | re.ASCII
+)
 _LARGEST_BLOCK_BYTES = 4096
 
 
@@ -19,14 +21,18 @@ def parse_size(text: str, where: str) -> int:
     ``1.1G``, is rounded up to a whole number of blocks.
     """
     match = _SIZE.fullmatch(text.strip())
-    if match is None or (match[2] and not match[3]):
+    if match is None or (match["decimals"] and not match["prefix"]):
         wanted = "the total size" if text.startswith(("+", "-")) else "a number and a unit"
         raise UserError(f"{where}: {text!r} is not a size", fix=f"give {wanted}, such as 512M, 1Gi or 1.5TiB")
+
     whole, decimals, prefix, suffix = match.groups("")
     unit = prefix and f"{prefix.upper()}iB"
     if suffix.upper() == "B":
-        fix = f"write {text.strip()[: match.start(3)].strip()}{unit}, or the number of bytes"
+        number = text.strip()[: match.start("prefix")].strip()
+        fix = f"write {number}{unit}, or the number of bytes"
         raise UserError(f"{where}: {text!r} is not a size, because {prefix}{suffix} may be decimal or binary", fix=fix)
+
+    # Integer arithmetic, because a float cannot represent every size.
     size, fraction = divmod(int(whole + decimals) * _UNITS[unit], int(10 ** len(decimals)))
     if fraction:
         size += _LARGEST_BLOCK_BYTES - size % _LARGEST_BLOCK_BYTES
@@ -51,11 +57,15 @@ def parse_copy_rate(text: str, where: str) -> int:
     """
     if text.strip() == "unlimited":
         return 0
+
     if _SIZE.fullmatch(text.strip()) is None or text.strip() == "0":
         fix = "give bytes (not bits) per second, such as 20M, or unlimited"
         if bits := re.fullmatch(r"([0-9]{1,6})\s*([MG])(?:bps|[bB]its?(?:/s)?|b/s)", text.strip()):
-            fix += f"; {text} is about {max(1, round(int(bits[1]) * 1000 ** ' KMG'.index(bits[2]) / 8 / 2**20))}M"
+            bits_per_second = int(bits[1]) * (10**9 if bits[2] == "G" else 10**6)
+            mib_per_second = max(1, round(bits_per_second / 8 / 2**20))
+            fix += f"; {text} is about {mib_per_second}M"
         raise UserError(f"{where}: {text!r} is not a size", fix=fix)
+
     rate = parse_size(text, where)
     if rate < MINIMUM_COPY_RATE:
         raise UserError(f"{where}: {text} per second is too slow (use at least 64KiB, or unlimited)")

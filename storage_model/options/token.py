@@ -70,17 +70,21 @@ class JoinToken:
             raise UserError(
                 "this is a witness token, not a join token", fix="pairvol site token prints one at the first site"
             )
+
         try:
             data = _decode_word(_PREFIX, word)
-            is_replacement, serial, expires_at, fingerprint, secret, port, length = _HEADER.unpack_from(data)
-            issuer, _, target = data[_HEADER.size :][:length].decode().partition(" ")
-            host = _decode_host(data[_HEADER.size + length :])
+            is_replacement, serial, expires_at, fingerprint, secret, port, names_length = _HEADER.unpack_from(data)
+            host_start = _HEADER.size + names_length
+            issuer, _, target = data[_HEADER.size : host_start].decode().partition(" ")
+            host = _decode_host(data[host_start:])
             number = str(int.from_bytes(serial, "big"))
+
             token = cls(issuer, Address(host, port), fingerprint, number, expires_at, is_replacement, secret, target)
             if token.encode() == word:  # verifies the prefix and the checksum
                 return token
         except (ValueError, IndexError, struct.error):
             pass
+
         raise UserError(
             _describe_invalid(word, _PREFIX),
             fix=f"copy the whole word that starts with {_PREFIX} from the output of pairvol init, pairvol site token or"

@@ -157,13 +157,16 @@ class SessionLimits(Generic[T]):
         client = (address_group(host), account)
         free = self._limit - len(self._owners)
         taken = self._count_by_client[client]
+
         if not free:
             return f"the limit of {self._limit} sessions is reached"
         if self._count_by_name[client, name] >= self._limit_per_name:
             return f"the limit of {self._limit_per_name} sessions per initiator is reached; log out of some"
+        # A client may hold only as many sessions as remain free, so that a few clients cannot exhaust the pool.
         if taken >= free:
             client_label = f"{client[0]} with the CHAP user {account}" if account else client[0]
             return f"{client_label} has {taken} sessions, and {free} are reserved for other clients; log out of some"
+
         self._owners[session] = (client, name)
         self._count_by_client[client] += 1
         self._count_by_name[client, name] += 1

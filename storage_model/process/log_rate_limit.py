@@ -57,14 +57,18 @@ class ClientLogRateLimit:
         Returns None if the line must be suppressed, else the number of lines suppressed, for any client, since the last
         logged one.
         """
+        # Reinsertion keeps the dict in LRU order.
         client = address_group(host)
         client_limit = self._clients.pop(client, None) or LogRateLimit(self._burst, per_second=1 / 30)
         self._clients[client] = client_limit
         if len(self._clients) > MAX_TRACKED_CLIENTS:
             del self._clients[next(iter(self._clients))]
+
+        # The client's bucket comes first, so that a silenced client does not drain the global one.
         if client_limit.try_acquire(now) is None or self._global_limit.try_acquire(now) is None:
             self._suppressed += 1
             return None
+
         suppressed = self._suppressed
         self._suppressed = 0
         return suppressed

@@ -64,6 +64,7 @@ class MqttConnection:
             except aiomqtt.MqttError as error:
                 if is_cancelled():  # DISCONNECT failed, and its error replaced the CancelledError
                     raise asyncio.CancelledError from None
+
                 if str(error) != last_error:
                     last_error = str(error)
                     problem = "rejected the login" if isinstance(error, MqttConnectError) else "cannot be reached"
@@ -74,6 +75,7 @@ class MqttConnection:
                         problem,
                         last_error,
                     )
+
             await asyncio.sleep(_RETRY_SECONDS)
 
     def _make_client(self, will: aiomqtt.Will, keepalive: int, identifier: str | None) -> aiomqtt.Client:
@@ -117,7 +119,8 @@ def _read_password(broker: Broker) -> Secret | None:
 
 
 def _make_tls_context(broker: Broker) -> ssl.SSLContext:
-    key = "ca_file"
+    """Return a client context with the broker's CA and client certificate. Raises UserError."""
+    key = "ca_file"  # the setting to which an error refers
     try:
         context = ssl.create_default_context(cafile=broker.ca_file)
         if broker.certificate_file is not None and broker.private_key_file is not None:

@@ -40,9 +40,11 @@ def read_secret_file(source: SecretSource, limit: int) -> bytes:
     """Return up to ``limit`` bytes of the file. Raises UserError if another user or a group has access to it."""
     path = source.file
     assert path is not None
+
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)  # do not block on a FIFO
         try:
+            # Check the descriptor, not the path, so that the file cannot be replaced between the check and the read.
             status = os.fstat(descriptor)
             check_secret_file(
                 regular=stat.S_ISREG(status.st_mode),

@@ -126,11 +126,14 @@ class NonBlockingStream(io.RawIOBase):
         return self._queue.error
 
     def _run_writer(self) -> None:
+        """Write the queued output to the descriptor, until the process exits. Runs in the stream's own thread."""
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # leave signals to other threads
         while True:
             with self._changed:
                 while not (lines := self._queue.begin_write()):
                     self._changed.wait()
+
+            # Write without the lock, so that a stalled reader blocks only this thread.
             written = 0
             error = None
             while written < len(lines) and error is None:
@@ -140,6 +143,7 @@ class NonBlockingStream(io.RawIOBase):
                     time.sleep(0.05)
                 except OSError as failure:
                     error = failure
+
             with self._changed:
                 self._queue.end_write(written, error)
                 self._is_keeping_up = self._is_keeping_up or self._queue.is_idle
@@ -171,19 +175,23 @@ def non_blocking_streams() -> Iterator[None]:
     if originals != (sys.__stdout__, sys.__stderr__):  # an embedding program has redirected the streams
         yield
         return
-    while (free := os.open(os.devnull, os.O_RDWR)) <= 2:  # fill closed descriptors 0-2, so that no data file gets one
+
+    # Fill closed descriptors 0-2. Otherwise a data file could get one of them, and receive log lines.
+    while (free := os.open(os.devnull, os.O_RDWR)) <= 2:
         pass
     os.close(free)
+
     streams = NonBlockingStream(1), NonBlockingStream(2)
     sys.stdout, sys.stderr = (
         io.TextIOWrapper(stream, "utf-8", "backslashreplace", line_buffering=True)  # type: ignore[type-var]
         for stream in streams
     )
+
     try:
         yield
     finally:
-        end = time.monotonic() + EXIT_FLUSH_TIMEOUT_SECONDS
-        written = [stream.wait_drained(end - time.monotonic()) and stream.error is None for stream in streams]
+        deadline = time.monotonic() + EXIT_FLUSH_TIMEOUT_SECONDS
+        written = [stream.wait_drained(deadline - time.monotonic()) and stream.error is None for stream in streams]
         if all(written):
             sys.stdout, sys.stderr = originals  # only if drained: the final flush at exit could block otherwise
 

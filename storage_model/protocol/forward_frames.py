@@ -70,17 +70,21 @@ class ForwardedCommand:
         cdb = self.cdb
         data = self.data_out
         code = self.cdb[0]
+
         if code in (OperationCode.COMPARE_AND_WRITE, OperationCode.ORWRITE_16, OperationCode.WRITE_ATOMIC_16):
             _, lba, count = decode_block_cdb(cdb)
+            # COMPARE AND WRITE transfers the expected data, and then the new data.
             transfer_bytes = count * block_length * (2 if code == OperationCode.COMPARE_AND_WRITE else 1)
         elif code in (OperationCode.WRITE_SAME_10, OperationCode.WRITE_SAME_16):
             flags, lba, count = decode_block_cdb(cdb)
             transfer_bytes = 0 if code == OperationCode.WRITE_SAME_16 and flags & NDOB else block_length
         elif code == OperationCode.UNMAP and int.from_bytes(cdb[7:9], "big") == len(data) == _UNMAP_OF_ONE_RANGE.size:
+            # The PARAMETER LIST LENGTH and the data agree on exactly one block descriptor.
             lba, count = _UNMAP_OF_ONE_RANGE.unpack(data)
             transfer_bytes = len(data)
         else:
             return None
+
         if not count or (self.is_repeatable and count * block_length > UNMAP_PIECE_BYTES):
             return None
         return AwaitedExtent(lba * block_length, count * block_length, transfer_bytes)
@@ -163,6 +167,8 @@ class ForwardedBatch(NamedTuple):
                 f" {MAX_WRITES_PER_FRAME} writes and a {_WRITE.size}-byte header for each",
                 0,
             )
+
+        # The table of offsets and lengths ends at ``position``. The data of the writes follows in the same order.
         writes = []
         for offset, length in _WRITE.iter_unpack(view[_BATCH.size : position]):
             writes.append((offset, view[position : position + length]))
@@ -173,6 +179,7 @@ class ForwardedBatch(NamedTuple):
                 " bytes",
                 0,
             )
+
         number, version = _BATCH.unpack_from(view)
         return cls(number, version, writes)
 

@@ -385,6 +385,7 @@ class Frame:
         payload = self.payload
         if type(payload) is not bytes and (type(payload) is not memoryview or type(payload.obj) is not bytes):
             payload = bytes(payload)
+
         length = len(payload)
         header = _HEADER.pack(
             self.type,
@@ -463,7 +464,9 @@ class FrameStream:
         end = len(data)
         while position < end or self._large is not None:
             if (large := self._large) is not None:
-                position += large.feed(view[position:]) if position < end else 0
+                # Continue a payload that has its own buffer. It may have been received in place, without new ``data``.
+                if position < end:
+                    position += large.feed(view[position:])
                 if large.filled < len(large.payload):
                     return
                 self._large = None
@@ -471,11 +474,13 @@ class FrameStream:
             elif self._partial:
                 position, frame = self._continue_partial(view, position)
             else:
+                # A new frame starts here. If it is incomplete, its length takes ``position`` past the end.
                 frame, length = self._parse_frame(view, position)
                 if frame is None and self._large is None:
                     self._partial += view[position:]
                     self._needed_bytes = length
                 position += length
+
             if frame is not None:
                 yield frame
 
@@ -523,6 +528,7 @@ class FrameStream:
         """
         if len(view) - start < HEADER_LENGTH:
             return None, HEADER_LENGTH
+
         kind, flags, pair, request, epoch, offset, length, payload_length, crc, header_crc = (
             _HEADER_AND_CRC.unpack_from(view, start)
         )
@@ -536,6 +542,7 @@ class FrameStream:
                 " allowed",
                 0,
             )
+
         frame = Frame(_TYPES[kind], pair, request, epoch, offset, length, flags)
         data_start = start + HEADER_LENGTH
         data_end = data_start + payload_length
@@ -544,11 +551,13 @@ class FrameStream:
             if self.can_preallocate and missing >= _LARGE_PAYLOAD_BYTES:
                 self._large = _LargeFrame(frame, payload_length, crc)
                 self._large.feed(view[data_start:])
-        elif payload_length:
-            frame.payload = payload = view[data_start:data_end].tobytes()
+            return None, data_end - start
+
+        if payload_length:
+            frame.payload = payload = view[data_start:data_end].tobytes()  # the caller may reuse its buffer
             if checksum.crc32c(payload) != crc:
                 raise _damaged_payload(frame)
-        return None if missing > 0 else frame, data_end - start
+        return frame, data_end - start
 
 
 def _damaged_payload(frame: Frame) -> RemoteProtocolError:
@@ -569,10 +578,11 @@ def decode_writes(frame: Frame) -> list[tuple[int, memoryview]]:
     """Return (byte offset, data) of each write in a WRITES frame. Raises RemoteProtocolError."""
     payload = memoryview(frame.payload)
     count = frame.write_count
-    writes = []
-    start = count * _EXTENT.size
     if count > MAX_WRITES_PER_FRAME:
         raise RemoteProtocolError(f"WRITES of {count} extents, at most {MAX_WRITES_PER_FRAME} are allowed", 0)
+
+    writes = []
+    start = count * _EXTENT.size  # the data follows the table of extents
     if start <= len(payload):
         for offset, length in _EXTENT.iter_unpack(payload[:start]):
             writes.append((offset, payload[start : start + length]))

@@ -169,16 +169,18 @@ class PairControlOut:
         service_action = cdb[1] & 0x1F
         if service_action not in PairOut._value2member_map_:
             raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.INVALID_FIELD_IN_CDB, field_pointer=1)
-        if cdb[2] & 0x0C == 0x0C:
+        both_sources = PairOption.GOOD_P_VOL | PairOption.GOOD_S_VOL
+        if cdb[2] & both_sources == both_sources:
             raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.INVALID_FIELD_IN_CDB, field_pointer=2)
         if cdb[3] > FenceLevel.STATUS:
             raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.INVALID_FIELD_IN_CDB, field_pointer=3)
+
         return cls(
-            PairOut(service_action),
-            PairOption(cdb[2]),
-            FenceLevel(cdb[3]) if cdb[3] else None,
-            int.from_bytes(cdb[4:8], "big"),
-            int.from_bytes(cdb[10:14], "big"),
+            service_action=PairOut(service_action),
+            options=PairOption(cdb[2]),
+            fence=FenceLevel(cdb[3]) if cdb[3] else None,
+            expected_epoch=int.from_bytes(cdb[4:8], "big"),
+            parameter_list_length=int.from_bytes(cdb[10:14], "big"),
         )
 
     @property
@@ -259,16 +261,17 @@ def decode_claim(parameter_list: Buffer) -> ITNexus:
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.PARAMETER_LIST_LENGTH_ERROR)
     name_length = int.from_bytes(data[10:12], "big")
     if data[0] != CLAIM_FORMAT:
-        raise _bad_parameter(0)
+        raise _bad_parameter(field_pointer=0)
     if not 0 < name_length <= MAX_NAME_BYTES or len(data) < _CLAIM_HEADER_LENGTH + name_length:
-        raise _bad_parameter(10)
+        raise _bad_parameter(field_pointer=10)
+
     fields = _CLAIM.parse(data)
     try:
         name = fields.name.decode()
     except UnicodeDecodeError:
-        raise _bad_parameter(_CLAIM_HEADER_LENGTH) from None
+        raise _bad_parameter(field_pointer=_CLAIM_HEADER_LENGTH) from None
     if not is_valid_name_length(name) or not name.isprintable():
-        raise _bad_parameter(_CLAIM_HEADER_LENGTH)
+        raise _bad_parameter(field_pointer=_CLAIM_HEADER_LENGTH)
     return ITNexus(name, bytes(fields.isid), fields.target_port)
 
 
@@ -290,7 +293,7 @@ def decode_copy_rate(parameter_list: Buffer) -> int:
         raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.PARAMETER_LIST_LENGTH_ERROR)
     rate = int.from_bytes(data, "big")
     if rate and not MINIMUM_COPY_RATE <= rate <= MAX_SIZE_BYTES:
-        raise _bad_parameter(0)
+        raise _bad_parameter(field_pointer=0)
     return rate
 
 

@@ -22,6 +22,11 @@ def pair_as_json(status: PairStatus) -> dict[str, object]:
             "target_port": status.owner.target_port,
             "serial": status.owner_serial,
         }
+
+    unprotected_reason = None
+    if status.protection not in (Protection.NONE, Protection.PROTECTED):
+        unprotected_reason = status.protection.describe(SiteNames().peer)
+
     return {
         "pair": status.pair_name,
         "group": status.group_name,
@@ -65,9 +70,7 @@ def pair_as_json(status: PairStatus) -> dict[str, object]:
         "arbiter": status.arbiter.name.lower().replace("_", "-") if status.arbiter else None,
         "active_active": status.is_active_active,
         "protected": status.protection is Protection.PROTECTED,
-        "unprotected_reason": None
-        if status.protection in (Protection.NONE, Protection.PROTECTED)
-        else status.protection.describe(SiteNames().peer),
+        "unprotected_reason": unprotected_reason,
     }
 
 

@@ -345,6 +345,7 @@ class PairStatus:
             return ARMED
         if self.state in (PairState.COPY, PairState.PAIR) and StatusFlag.LINK_UP not in self.flags:
             return "disconnected"
+
         if self.state is PairState.COPY and self.is_progress_known:
             return f"{self.state.label}, {self.work.percent}%"
         if self.state is PairState.PAIR and self.protection is Protection.PROTECTED:
@@ -373,14 +374,15 @@ class PairStatus:
     def decode(cls, data: Buffer) -> "PairStatus":
         """Parse the parameter data. Raises ValueError if it is truncated or has an unsupported version."""
         try:
-            fields = _STATUS.parse(bytes(data[: 4 + int.from_bytes(data[:4])]))  # a caller's buffer may be padded
-            owner = (
-                ITNexus(fields.owner_name, bytes(fields.owner_isid), fields.owner_target_port)
-                if fields.owner_name
-                else None
-            )
+            length = 4 + int.from_bytes(data[:4])
+            fields = _STATUS.parse(bytes(data[:length]))  # a caller's buffer may be padded
+
+            owner = None
+            if fields.owner_name:
+                owner = ITNexus(fields.owner_name, bytes(fields.owner_isid), fields.owner_target_port)
             plain = {name: fields[name] for name in cls.__slots__ if name not in _CONVERTED_FIELDS}
             site, peer_site = fields.sites or ("", "")
+
             return cls(
                 role=PairRole(fields.role),
                 state=PairState(fields.state),

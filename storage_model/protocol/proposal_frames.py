@@ -38,6 +38,7 @@ class Proposal:
         document, *bitmaps = decode_parts(payload, None) or [b""]
         label = "the peer's proposal of a pair state change"
         epochs = decode_payload(dict[str, tuple[PairEpoch, PairEpoch]], document, label)
+
         names = lock_order(epochs)
         if not 0 < len(names) == len(bitmaps) <= MAX_GROUP_PAIRS:
             raise RemoteProtocolError(
@@ -45,9 +46,10 @@ class Proposal:
                 " pairs with one bitmap each",
                 0,
             )
-        values = {name: epochs[name][0] for name in names}
+
+        proposed = {name: epochs[name][0] for name in names}
         previous = {name: epochs[name][1] for name in names}
-        return cls(values, previous, dict(zip(names, bitmaps, strict=True)))
+        return cls(proposed, previous, dict(zip(names, bitmaps, strict=True)))
 
 
 def encode_dirty_bitmaps(bitmaps: Mapping[str, bytes]) -> bytes:

@@ -27,7 +27,8 @@ _SCOPE_AND_TYPE_BYTE = 2
 _ACTION_KEY_BYTE = 8  # of the parameter list
 _SPEC_I_PT_BYTE = 20
 _SPEC_I_PT_BIT = 3
-_TRANSPORT_ID_BYTE = {True: 24, False: 28}  # True: the parameter list of REGISTER AND MOVE
+_FIRST_TRANSPORT_ID_BYTE = 28
+_MOVE_TRANSPORT_ID_BYTE = 24
 
 
 class ReservationType(IntEnum):
@@ -206,29 +207,32 @@ class PersistentReservation(Stored, frozen=True):
         """Execute REGISTER or REGISTER AND IGNORE EXISTING KEY (SPC-4 tables 67 to 69). Raises CheckCondition.
 
         An ``action_key`` of 0 unregisters. ``ports`` lists all target ports if ALL_TG_PT is set; the request then
-        applies to all of them or to none. ``named`` resolves the TransportIDs if SPEC_I_PT is set.
+        applies to all of them or to none. ``named`` resolves the TransportIDs if SPEC_I_PT is set. Returns None for
+        RESERVATION CONFLICT.
         """
-        nexuses = (
-            [nexus] if ports is None else [replace(nexus, target_port=port) for port in {*ports, nexus.target_port}]
-        )
-        registered = nexus in self.registrations
+        nexuses = [nexus]
+        if ports is not None:
+            nexuses = [replace(nexus, target_port=port) for port in {*ports, nexus.target_port}]
+
+        is_registered = nexus in self.registrations
         if not ignore_key:
-            if not (self.is_registered_with(nexus, key) if registered else key == 0):
+            has_right_key = self.is_registered_with(nexus, key) if is_registered else key == 0
+            if not has_right_key:
                 return None
             if any(other in self.registrations and not self.is_registered_with(other, key) for other in nexuses):
                 return None
-        if named is not None and (ignore_key or registered):
+        # SPEC_I_PT is valid only in a plain REGISTER from an unregistered nexus.
+        if named is not None and (ignore_key or is_registered):
             raise _illegal_request(AscAscq.INVALID_FIELD_IN_PARAMETER_LIST, _SPEC_I_PT_BYTE, _SPEC_I_PT_BIT)
+
         if not action_key:
             return self._unregister(nexus, [other for other in nexuses if other in self.registrations], aptpl)
+
         if named is not None:
             nexuses += self._check_unregistered(nexuses, named())
-        registration = Registration(action_key, ports is not None)
-        return ReservationChange(
-            self._next_generation(
-                registrations=self._merge_registrations(dict.fromkeys(nexuses, registration)), aptpl=aptpl
-            )
-        )
+        registration = Registration(action_key, all_target_ports=ports is not None)
+        registrations = self._merge_registrations(dict.fromkeys(nexuses, registration))
+        return ReservationChange(self._next_generation(registrations=registrations, aptpl=aptpl))
 
     def _check_unregistered(self, nexuses: Collection[ITNexus], named: Collection[ITNexus]) -> list[ITNexus]:
         """Return the nexuses that REGISTER with SPEC_I_PT adds: those in ``named`` that are not in ``nexuses``.
@@ -237,7 +241,7 @@ class PersistentReservation(Stored, frozen=True):
         """
         others = [other for other in dict.fromkeys(named) if other not in nexuses]
         if any(other in self.registrations for other in others):
-            raise _illegal_request(AscAscq.INVALID_FIELD_IN_PARAMETER_LIST, _TRANSPORT_ID_BYTE[False])
+            raise _illegal_request(AscAscq.INVALID_FIELD_IN_PARAMETER_LIST, _FIRST_TRANSPORT_ID_BYTE)
         return others
 
     def _merge_registrations(
@@ -268,12 +272,13 @@ class PersistentReservation(Stored, frozen=True):
         """
         remaining = {nexus: registration for nexus, registration in self.registrations.items() if nexus not in leaving}
         if self.reservation_type is None:
-            stays = False
+            has_holder = False
         elif self.reservation_type.is_all_registrants:
-            stays = bool(remaining)
+            has_holder = bool(remaining)
         else:
-            stays = self.holder in remaining
-        if stays:
+            has_holder = self.holder in remaining
+
+        if has_holder:
             return replace(self, registrations=remaining)
         return replace(self, registrations=remaining, reservation_type=None, holder=None)
 
@@ -320,10 +325,11 @@ class PersistentReservation(Stored, frozen=True):
         """Execute PREEMPT or the state change of PREEMPT AND ABORT (SPC-4 table 72). Raises CheckCondition.
 
         The reservation is replaced if ``action_key`` is the holder's key, or 0 for an all registrants type. Otherwise
-        only the registrations with that key are removed.
+        only the registrations with that key are removed. Returns None for RESERVATION CONFLICT.
         """
         if not self.is_registered_with(nexus, key):
             return None
+
         if self.reservation_type is not None:
             if self.reservation_type.is_all_registrants:
                 if not action_key:
@@ -332,6 +338,7 @@ class PersistentReservation(Stored, frozen=True):
                 raise _illegal_request(AscAscq.INVALID_FIELD_IN_PARAMETER_LIST, _ACTION_KEY_BYTE)
             elif action_key == self.holder_key:
                 return self._replace_reservation(nexus, action_key, scope, type_code)
+
         lost = self._nexuses_with_key(action_key)
         if not lost:
             return None
@@ -353,9 +360,11 @@ class PersistentReservation(Stored, frozen=True):
             for other, registration in self.registrations.items()
             if other == nexus or other not in preempted
         }
+
         attentions = _unit_attentions(preempted, nexus, AscAscq.REGISTRATIONS_PREEMPTED)
         if reservation_type is not self.reservation_type:
             attentions += _unit_attentions(remaining, nexus, AscAscq.RESERVATIONS_RELEASED)
+
         state = self._next_generation(registrations=remaining)._with_holder(nexus, reservation_type)
         return ReservationChange(state, attentions, preempted)
 
@@ -364,7 +373,7 @@ class PersistentReservation(Stored, frozen=True):
     ) -> ReservationChange | None:
         """Execute REGISTER AND MOVE (SPC-4 5.13.8, table 70). ``named`` returns the single destination nexus.
 
-        Raises CheckCondition.
+        Returns None for RESERVATION CONFLICT. Raises CheckCondition.
         """
         if not self.is_registered_with(nexus, key):
             return None
@@ -372,14 +381,15 @@ class PersistentReservation(Stored, frozen=True):
             raise _illegal_request(AscAscq.INVALID_FIELD_IN_CDB, _SERVICE_ACTION_BYTE, 4, in_list=False)
         if self.holder != nexus:
             return None  # includes all registrants types, which cannot be moved
+
         if not action_key:
             raise _illegal_request(AscAscq.INVALID_FIELD_IN_PARAMETER_LIST, _ACTION_KEY_BYTE)
         (destination,) = named()
         if (destination.initiator_name, destination.isid) == (nexus.initiator_name, nexus.isid):
-            raise _illegal_request(AscAscq.INVALID_FIELD_IN_PARAMETER_LIST, _TRANSPORT_ID_BYTE[True])
-        registrations = self._merge_registrations(
-            {destination: Registration(action_key)}, (nexus,) if unregister else ()
-        )
+            raise _illegal_request(AscAscq.INVALID_FIELD_IN_PARAMETER_LIST, _MOVE_TRANSPORT_ID_BYTE)
+
+        leaving = (nexus,) if unregister else ()
+        registrations = self._merge_registrations({destination: Registration(action_key)}, leaving)
         return ReservationChange(self._next_generation(registrations=registrations, holder=destination, aptpl=aptpl))
 
     def scsi2_reserve(self, nexus: ITNexus) -> ReservationChange | None:
@@ -407,12 +417,15 @@ class PersistentReservation(Stored, frozen=True):
             raise ValueError(f"{len(self.registrations)} registrations exceed the limit of {MAXIMUM_REGISTRATIONS}")
         if not all(0 < registration.key < 1 << 64 for registration in self.registrations.values()):
             raise ValueError("invalid registration: its reservation key must be nonzero and fit in eight bytes")
+
         if self.scsi2_holder is not None:
             if self.registrations:
                 raise ValueError("a SCSI-2 reservation cannot coexist with registrations")
             return
-        single = self.reservation_type is not None and not self.reservation_type.is_all_registrants
-        if single is (self.holder is None) or (single and self.holder not in self.registrations):
+
+        needs_holder = self.reservation_type is not None and not self.reservation_type.is_all_registrants
+        is_holder_valid = self.holder in self.registrations if needs_holder else self.holder is None
+        if not is_holder_valid:
             raise ValueError(
                 "invalid persistent reservation: the holder is not registered or does not match the reservation type"
             )

@@ -93,6 +93,7 @@ def translate_ports(state: PersistentReservation, port_offset: int) -> Persisten
     """
     if not port_offset:
         return state
+
     return replace(
         state,
         registrations={
@@ -116,9 +117,11 @@ def infer_unit_attentions(
     """
     lost = frozenset(old.registrations.keys() - new.registrations.keys())
     attentions = [(nexus, AscAscq.REGISTRATIONS_PREEMPTED) for nexus in lost]
+
     if old.scsi2_holder not in (None, new.scsi2_holder):
         lost |= {old.scsi2_holder}
         attentions.append((old.scsi2_holder, AscAscq.RESERVATIONS_PREEMPTED))
+
     if old.reservation_type not in (None, new.reservation_type):
         remaining = old.registrations.keys() & new.registrations.keys()
         attentions += [(nexus, AscAscq.RESERVATIONS_RELEASED) for nexus in remaining if not new.is_holder(nexus)]

@@ -90,12 +90,15 @@ class PrOutRequest(Stored, frozen=True):
         """
         if isinstance(self.service_action, Scsi2Action):
             return self._apply_scsi2, 0
+
         data = self.parameter_list
         length = len(self.parameter_list)
         if length > MAXIMUM_LIST_LENGTH:
             raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.PARAMETER_LIST_LENGTH_ERROR)
+
         if self.service_action is _Action.REGISTER_AND_MOVE:
             return partial(self._apply_move, isids, MoveParameters.decode(data)), _MOVE_FLAGS_BYTE
+
         parameters = BasicParameters.decode(data)
         if self.service_action is _Action.REGISTER and parameters.spec_i_pt and length < _FIRST_TRANSPORT_ID_BYTE:
             raise CheckCondition(SenseKey.ILLEGAL_REQUEST, AscAscq.PARAMETER_LIST_LENGTH_ERROR)
@@ -113,12 +116,15 @@ class PrOutRequest(Stored, frozen=True):
     def _apply_basic(
         self, isids: IsidLookup, parameters: BasicParameters, state: PersistentReservation
     ) -> ReservationChange | None:
+        """Apply a PR OUT service action other than REGISTER AND MOVE. Return None for RESERVATION CONFLICT."""
         nexus = self.requester
         action = self.service_action
         scope = self.scope_and_type >> 4
         type_code = self.scope_and_type & 0x0F
+
         if action in (_Action.REGISTER, _Action.REGISTER_AND_IGNORE_EXISTING_KEY):
             ports = self.target_ports if parameters.all_tg_pt else None
+            resolve_named = partial(self._resolve_transport_ids, isids, parameters.transport_ids, ports)
             return state.register(
                 nexus,
                 parameters.key,
@@ -126,14 +132,15 @@ class PrOutRequest(Stored, frozen=True):
                 aptpl=parameters.aptpl,
                 ignore_key=action is _Action.REGISTER_AND_IGNORE_EXISTING_KEY,
                 ports=None if ports is None else [self.port_offset ^ port for port in ports],
-                named=partial(self._resolve_transport_ids, isids, parameters.transport_ids, ports)
-                if parameters.spec_i_pt
-                else None,
+                named=resolve_named if parameters.spec_i_pt else None,
             )
+
+        # Each action checks the key too, but RESERVATION CONFLICT must take precedence over a misplaced SPEC_I_PT.
         if not state.is_registered_with(nexus, parameters.key):
             return None
         if parameters.spec_i_pt:
             raise _invalid_parameter(_FLAGS_BYTE)  # SPC-4 6.16.3
+
         match action:
             case _Action.RESERVE:
                 return state.reserve(nexus, parameters.key, scope, type_code)

@@ -83,8 +83,9 @@ def decode_binary(text: str) -> bytes:
         raise ValueError("neither 0x with hexadecimal digits nor 0b with base64")
     if len(digits) > 2 * MAX_BINARY_BYTES:
         raise ValueError(_TOO_LONG)
+
     value = _decode_hexadecimal(digits) if prefix in ("0x", "0X") else _decode_base64(digits)
-    if len(value) > MAX_BINARY_BYTES:
+    if len(value) > MAX_BINARY_BYTES:  # base64 is denser than the limit on the digits assumes
         raise ValueError(_TOO_LONG)
     return value
 

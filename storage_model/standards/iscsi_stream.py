@@ -115,6 +115,8 @@ class PduStream:
         """
         pdus: list[RawPdu] = []
         if not isinstance(data, bytes):
+            # The caller may reuse its buffer, so the data is copied. The start of one long PDU goes directly to that
+            # PDU's own buffer, which saves a second copy.
             if (
                 len(data) >= _LONG_RECEIVE_BYTES
                 and self._segment is None
@@ -123,22 +125,27 @@ class PduStream:
             ):
                 return pdus
             data = bytes(data)
+
+        # Continue the PDU that an earlier call has left incomplete.
         position = 0
         end = len(data)
         if self._segment is not None:
             position = self._fill_segment(memoryview(data), pdus)
         elif self._head:
             position = self._fill_head(memoryview(data), pdus)
-        bare = not self.header_digest
+
+        has_no_digest = not self.header_digest
         while end - position >= BHS_LENGTH:
-            if bare and data[position + 4 : position + 8] == _NO_LENGTHS:  # most commands consist of a BHS only
+            # Most commands consist of a BHS only: TotalAHSLength and DataSegmentLength are 0.
+            if has_no_digest and data[position + 4 : position + 8] == _NO_LENGTHS:
                 pdus.append(RawPdu(data[position : position + BHS_LENGTH], b"", _NO_DATA))
                 position += BHS_LENGTH
                 continue
             used = self._parse_pdu(data, position, end, pdus)
-            if not used:
+            if not used:  # the PDU is incomplete, and _parse_pdu has kept its start
                 return pdus
             position += used
+
         if position < end:
             self._head += data[position:]
         return pdus
@@ -156,10 +163,12 @@ class PduStream:
         header_length = self._header_length(view[4])
         if len(view) < header_length:
             return False
+
         bhs = bytes(view[:BHS_LENGTH])
         length, tail_length = self._segment_lengths(bhs)
         if len(view) >= header_length + length + tail_length:
             return False
+
         ahs = self._check_header(bhs, bytes(view[BHS_LENGTH:header_length]))
         self._begin_segment(bhs, ahs, length, tail_length)
         self._fill_segment(view[header_length:], [])
@@ -203,23 +212,26 @@ class PduStream:
         if end < segment_start:
             self._head += data[start:]
             return 0
+
         bhs = data[start : start + BHS_LENGTH]
         ahs = b""
-        if segment_start - start > BHS_LENGTH:
+        if segment_start - start > BHS_LENGTH:  # an AHS or a header digest follows the BHS
             ahs = self._check_header(bhs, data[start + BHS_LENGTH : segment_start])
-        length, tail_length = self._segment_lengths(bhs)
+
+        length, tail_length = self._segment_lengths(bhs)  # the tail is the padding and the data digest
         segment_end = segment_start + length
         if end < segment_end + tail_length:
             self._begin_segment(bhs, ahs, length, tail_length)
             self._fill_segment(memoryview(data)[segment_start:], pdus)
             return 0
+
         segment = memoryview(data)[segment_start:segment_end] if length else _NO_DATA
-        failed = (
+        has_digest_error = (
             length > 0
             and self.data_digest
             and self._has_digest_error(segment, data[segment_end : segment_end + tail_length])
         )
-        pdus.append(RawPdu(bhs, ahs, segment, failed))
+        pdus.append(RawPdu(bhs, ahs, segment, has_digest_error))
         return segment_end + tail_length - start
 
     def _check_header(self, bhs: bytes, rest: bytes) -> bytes:
@@ -238,14 +250,18 @@ class PduStream:
         position = self._extend_head(view, 0, BHS_LENGTH)
         if len(self._head) < BHS_LENGTH:
             return position
+
+        # The length of the whole header depends on TotalAHSLength, which is byte 4 of the BHS.
         header_length = self._header_length(self._head[4])
         position = self._extend_head(view, position, header_length)
         if len(self._head) < header_length:
             return position
+
         head = bytes(self._head)
         self._head.clear()
         bhs = head[:BHS_LENGTH]
         ahs = self._check_header(bhs, head[BHS_LENGTH:])
+
         length, tail_length = self._segment_lengths(bhs)
         if not length:
             pdus.append(RawPdu(bhs, ahs, _NO_DATA))

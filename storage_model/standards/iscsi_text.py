@@ -120,6 +120,7 @@ def parse_pairs(data: Buffer, max_pairs: int = MAX_PAIRS) -> list[tuple[str, str
     raw = bytes(data)
     if not raw.strip(b"\0"):
         return []
+
     try:
         text = raw.decode()  # all at once: NUL and "=" are bytes of their own in UTF-8
     except UnicodeDecodeError:
@@ -127,6 +128,7 @@ def parse_pairs(data: Buffer, max_pairs: int = MAX_PAIRS) -> list[tuple[str, str
     items = [item for item in text.split("\0", max_pairs + 1) if item]
     if len(items) > max_pairs:
         raise _initiator_error(f"more than {max_pairs} keys in one text")
+
     pairs: list[tuple[str, str]] = []
     for item in items:
         key, equals, value = item.partition("=")
@@ -190,18 +192,24 @@ def negotiate(key: str, offered: str, own: str) -> str:
     kind = KEYS[key].kind
     if kind is _OBSOLETE:
         return REJECT
+
     if kind is _LIST:
         supported = own.split(",")
         return next((value for value in offered.split(",") if value in supported), REJECT)
+
     if kind is _AND or kind is _OR:
         if offered not in (YES, NO):
             return REJECT
         both = (offered, own)
-        return (NO if NO in both else YES) if kind is _AND else (YES if YES in both else NO)
+        if kind is _AND:
+            return NO if NO in both else YES
+        return YES if YES in both else NO
+
     number = parse_in_range(key, offered)
     if number is None:
         return REJECT
-    return str((min if kind is _MINIMUM else max)(number, int(own)))
+    choose = min if kind is _MINIMUM else max
+    return str(choose(number, int(own)))
 
 
 def parse_in_range(key: str, text: str) -> int | None:

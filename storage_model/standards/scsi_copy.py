@@ -188,26 +188,29 @@ def parse_copy_request(data: bytes) -> CopyRequest:
     if len(data) < HEADER_LENGTH:
         raise _illegal(AscAscq.PARAMETER_LIST_LENGTH_ERROR)
     header = _HEADER.parse(data)
-    lists = header.cscd_list_length + header.segment_list_length
-    if HEADER_LENGTH + lists + header.inline_data_length > len(data):
+    lists_length = header.cscd_list_length + header.segment_list_length
+    if HEADER_LENGTH + lists_length + header.inline_data_length > len(data):
         raise _illegal(AscAscq.PARAMETER_LIST_LENGTH_ERROR)
     if header.inline_data_length:
         raise _illegal(AscAscq.INLINE_DATA_LENGTH_EXCEEDED)
+
     usage = header.flags >> 3 & 0x03
     if usage not in list(ListIdUsage):
-        raise _illegal(AscAscq.INVALID_FIELD_IN_PARAMETER_LIST, 1)
+        raise _illegal(AscAscq.INVALID_FIELD_IN_PARAMETER_LIST, byte=1)
     if usage == ListIdUsage.NO_LIST_ID and header.list_identifier:
-        raise _illegal(AscAscq.INVALID_FIELD_IN_PARAMETER_LIST, 0)
+        raise _illegal(AscAscq.INVALID_FIELD_IN_PARAMETER_LIST, byte=0)
+
     segments_at = HEADER_LENGTH + header.cscd_list_length
     return CopyRequest(
         _parse_cscds(data[:segments_at]),
-        _parse_segments(data[: HEADER_LENGTH + lists], segments_at),
+        _parse_segments(data[: HEADER_LENGTH + lists_length], segments_at),
         header.list_identifier,
         ListIdUsage(usage),
     )
 
 
 def _parse_cscds(data: bytes) -> tuple[Cscd, ...]:
+    """Parse the CSCD descriptors of an EXTENDED COPY parameter list that ends after them. Raises CheckCondition."""
     cscds: list[Cscd] = []
     for offset in range(HEADER_LENGTH, len(data), _CSCD_DESCRIPTOR_LENGTH):
         if len(cscds) == MAXIMUM_CSCD_DESCRIPTORS:
@@ -215,13 +218,15 @@ def _parse_cscds(data: bytes) -> tuple[Cscd, ...]:
         if data[offset] != IDENTIFICATION_CSCD:
             raise _illegal(AscAscq.UNSUPPORTED_TARGET_DESCRIPTOR_TYPE_CODE, offset)
         if offset + _CSCD_DESCRIPTOR_LENGTH > len(data):  # CSCD DESCRIPTOR LIST LENGTH cuts it off
-            raise _illegal(AscAscq.INVALID_FIELD_IN_PARAMETER_LIST, 2)
+            raise _illegal(AscAscq.INVALID_FIELD_IN_PARAMETER_LIST, byte=2)
+
         fields = _CSCD.parse(data[offset:])  # LU ID TYPE is ignored in this descriptor type
         association = fields.designator_type >> 4 & 0x03
         if association:  # the designator does not name a logical unit
-            raise _illegal(AscAscq.INVALID_FIELD_IN_PARAMETER_LIST, offset + 5)
+            raise _illegal(AscAscq.INVALID_FIELD_IN_PARAMETER_LIST, byte=offset + 5)
         if fields.designator_length > len(fields.designator):
-            raise _illegal(AscAscq.INVALID_FIELD_IN_PARAMETER_LIST, offset + 7)
+            raise _illegal(AscAscq.INVALID_FIELD_IN_PARAMETER_LIST, byte=offset + 7)
+
         value = bytes(fields.designator[: fields.designator_length])
         designator = Designator(fields.designator_type & 0x0F, value, association)
         cscds.append(Cscd(designator, fields.block_length, bool(fields.device & _NUL), fields.device & 0x1F))
@@ -229,6 +234,7 @@ def _parse_cscds(data: bytes) -> tuple[Cscd, ...]:
 
 
 def _parse_segments(data: bytes, offset: int) -> tuple[Segment, ...]:
+    """Parse the segment descriptors from ``offset`` of an EXTENDED COPY parameter list. Raises CheckCondition."""
     segments: list[Segment] = []
     for at in range(offset, len(data), _SEGMENT_DESCRIPTOR_LENGTH):
         if len(segments) == MAXIMUM_SEGMENT_DESCRIPTORS:
@@ -236,10 +242,12 @@ def _parse_segments(data: bytes, offset: int) -> tuple[Segment, ...]:
         if data[at] != BLOCK_TO_BLOCK_SEGMENT:
             raise _illegal(AscAscq.UNSUPPORTED_SEGMENT_DESCRIPTOR_TYPE_CODE, at)
         if at + _SEGMENT_DESCRIPTOR_LENGTH > len(data):  # SEGMENT DESCRIPTOR LIST LENGTH cuts it off
-            raise _illegal(AscAscq.INVALID_FIELD_IN_PARAMETER_LIST, 8)
+            raise _illegal(AscAscq.INVALID_FIELD_IN_PARAMETER_LIST, byte=8)
+
         fields = _SEGMENT.parse(data[at:])
         if fields.descriptor_length != _SEGMENT_DESCRIPTOR_LENGTH - 4:
-            raise _illegal(AscAscq.INVALID_FIELD_IN_PARAMETER_LIST, at + 2)
+            raise _illegal(AscAscq.INVALID_FIELD_IN_PARAMETER_LIST, byte=at + 2)
+
         segments.append(
             Segment(
                 fields.source_cscd,
@@ -370,19 +378,22 @@ def third_party_copy_page(commands: Sequence[tuple[int, Sequence[int]]], block_l
         + MAXIMUM_DESCRIPTOR_LIST_LENGTH.to_bytes(4, "big")
         + bytes(4 + 12)  # no inline data
     )
-    general = (
-        MAXIMUM_CONCURRENT_COPIES.to_bytes(4, "big") * 2
+    supported_descriptors = bytes((len(IMPLEMENTED_DESCRIPTORS),)) + IMPLEMENTED_DESCRIPTORS
+    supported_cscd_ids = (2).to_bytes(2, "big") + THIS_UNIT_CSCD_ID.to_bytes(2, "big")
+    general_copy_operations = (
+        MAXIMUM_CONCURRENT_COPIES.to_bytes(4, "big") * 2  # in total, and with a list identifier
         + MAXIMUM_SEGMENT_BYTES.to_bytes(4, "big")
         + bytes((granularity, 0))
         + bytes(18)
     )
+
     return b"".join(
         (
             _descriptor(0x0001, _supported_commands(commands)),
             _descriptor(0x0004, parameter_data),
-            _descriptor(0x0008, bytes((len(IMPLEMENTED_DESCRIPTORS),)) + IMPLEMENTED_DESCRIPTORS),
-            _descriptor(0x000C, (2).to_bytes(2, "big") + THIS_UNIT_CSCD_ID.to_bytes(2, "big")),
-            _descriptor(0x8001, general),
+            _descriptor(0x0008, supported_descriptors),
+            _descriptor(0x000C, supported_cscd_ids),
+            _descriptor(0x8001, general_copy_operations),
             _descriptor(0xC001, bytes(28)),  # held data: none
         )
     )

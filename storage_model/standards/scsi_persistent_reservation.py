@@ -158,12 +158,14 @@ def _decode_transport_id(data: bytes, offset: int) -> TransportId:
         text = raw.decode()
     except UnicodeDecodeError:
         raise _invalid_parameter(offset + _HEADER_LENGTH) from None
+
     isid = None
     if format_code == _INITIATOR_PORT:
         text, separator, digits = text.rpartition(_SEPARATOR)
         if not separator or not _ISID.fullmatch(digits):
             raise _invalid_parameter(offset + _HEADER_LENGTH)
         isid = int(digits, 16).to_bytes(6, "big")
+
     if not is_valid_name_length(text) or not text.isprintable() or not _ISCSI_NAME.fullmatch(text):
         raise _invalid_parameter(offset + _HEADER_LENGTH)
     return TransportId(text, isid)
@@ -298,10 +300,10 @@ def encode_full_status(generation: int, descriptors: Sequence[FullStatus]) -> by
 
 def decode_full_status(data: bytes) -> list[FullStatus]:
     """Decode the descriptors of complete, untruncated READ FULL STATUS data."""
-    found = []
+    descriptors = []
     for fields in c.GreedyRange(_FULL_STATUS).parse(_REPORT.parse(data).descriptors):
         (transport_id,) = decode_transport_ids(fields.transport_id, 0)
-        found.append(
+        descriptors.append(
             FullStatus(
                 fields.key,
                 transport_id,
@@ -311,7 +313,7 @@ def decode_full_status(data: bytes) -> list[FullStatus]:
                 fields.flags.all_tg_pt,
             )
         )
-    return found
+    return descriptors
 
 
 def _report(generation: int, descriptors: bytes) -> bytes:

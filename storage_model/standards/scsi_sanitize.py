@@ -64,11 +64,11 @@ def parse_overwrite(data: bytes, block_length: int) -> Overwrite:
     flags = data[0]
     pattern_length = data[2] << 8 | data[3]
     if flags & _TEST:
-        raise _invalid_parameter(0, 6)
+        raise _invalid_parameter(byte=0, bit=6)
     if not flags & _OVERWRITE_COUNT:
-        raise _invalid_parameter(0, 4)
+        raise _invalid_parameter(byte=0, bit=4)
     if not 0 < pattern_length <= block_length:
-        raise _invalid_parameter(2)
+        raise _invalid_parameter(byte=2)
     if pattern_length > len(data) - 4:
         raise _length_error()
     return Overwrite(data[4 : 4 + pattern_length], flags & _OVERWRITE_COUNT, bool(flags & _INVERT))
@@ -114,15 +114,18 @@ def parse_format(data: bytes, block_length: int, *, long_list: bool) -> Format:
     size = layout.sizeof()
     if len(data) < size:
         raise _length_error()
+
     header = layout.parse(data)
     if header.protection:
-        raise _invalid_parameter(0)
-    if header.flags & _OBSOLETE or (header.flags & _OPTIONS and not header.flags & _FOV):
-        raise _invalid_parameter(1)
+        raise _invalid_parameter(byte=0)
+    has_options_without_fov = header.flags & _OPTIONS and not header.flags & _FOV
+    if header.flags & _OBSOLETE or has_options_without_fov:
+        raise _invalid_parameter(byte=1)
     if long_list and header.interval:
-        raise _invalid_parameter(3)
+        raise _invalid_parameter(byte=3)
     if header.defect_list_length:
-        raise _invalid_parameter(4 if long_list else 2)
+        raise _invalid_parameter(byte=4 if long_list else 2)
+
     pattern = _parse_pattern(data, size, block_length) if header.flags & _IP else b""
     return Format(bool(header.flags & _IMMED), pattern)
 
@@ -131,14 +134,17 @@ def _parse_pattern(data: bytes, at: int, block_length: int) -> bytes:
     """Parse the initialization pattern descriptor and return the pattern (SBC-3 5.3.2.3)."""
     if len(data) < at + 4:
         raise _length_error()
+
     descriptor = _INITIALIZATION_PATTERN.parse(data[at:])
     if descriptor.flags:  # IP MODIFIER and SI are obsolete or unsupported
-        raise _invalid_parameter(at)
+        raise _invalid_parameter(byte=at)
     if descriptor.type not in (_DEFAULT_PATTERN, _REPEATED_PATTERN):
-        raise _invalid_parameter(at + 1)
+        raise _invalid_parameter(byte=at + 1)
+    # A repeated pattern must have a length, and the default pattern must not.
     repeated = descriptor.type == _REPEATED_PATTERN
     if repeated != bool(descriptor.length) or descriptor.length > block_length:
-        raise _invalid_parameter(at + 2)
+        raise _invalid_parameter(byte=at + 2)
+
     if len(data) < at + 4 + descriptor.length:
         raise _length_error()
     return data[at + 4 : at + 4 + descriptor.length]

@@ -4,6 +4,7 @@ ASC and ASCQ are handled as one 16-bit number with the ASC in the high byte. The
 ``scsi_sense_codes`` and re-exported here.
 """
 
+from dataclasses import replace
 from struct import Struct
 
 from storage_model.errors import CheckCondition
@@ -23,6 +24,12 @@ _SENSE_KEY_SPECIFIC_DESCRIPTOR = 0x02
 _FORWARDED_SENSE_DESCRIPTOR = 0x0C
 _SENSE_DATA_SOURCE = (1, 2)
 """SENSE DATA SOURCE values for the source and the destination of a copy (SPC-4 table 42)."""
+_VALID = 0x80
+"""The INFORMATION field is valid."""
+_SKSV = 0x80
+"""The sense-key-specific field is valid."""
+_COMMAND_DATA = 0x40
+"""The C/D bit: the field pointer refers to the CDB, and not to the parameter list."""
 _BPV = 0x08
 """Bit pointer valid: the low three bits name the leftmost bit of the field in error."""
 
@@ -157,7 +164,7 @@ def decode_sense(data: bytes) -> SenseData:
 def _field_pointer_bytes(sense: SenseData) -> tuple[int, int]:
     """Return the flags byte and the progress or field pointer of the sense-key-specific field (SPC-4 4.5.2.4.2)."""
     if sense.progress is not None:
-        return 0x80, sense.progress
+        return _SKSV, sense.progress
     if sense.field_pointer is None:
         return 0, 0
     bit = 0 if sense.bit_pointer is None else _BPV | sense.bit_pointer
@@ -166,21 +173,29 @@ def _field_pointer_bytes(sense: SenseData) -> tuple[int, int]:
     return bit | (0x80 if sense.in_parameter_list else 0xC0), sense.field_pointer
 
 
-def _bit_pointer(specific: int, sense_key: int) -> int | None:
-    if specific & (0x80 | _BPV) != 0x80 | _BPV or sense_key != SenseKey.ILLEGAL_REQUEST:
-        return None
-    return specific & 0x07
+def _decode_specific(sense: SenseData, flags: int, value: int) -> SenseData:
+    """Return ``sense`` with its sense-key-specific field, which is a progress or a field pointer (SPC-4 4.5.2.4)."""
+    if not flags & _SKSV:
+        return sense
+    if sense.sense_key in (SenseKey.NO_SENSE, SenseKey.NOT_READY):
+        return replace(sense, progress=value)
+    if sense.sense_key == SenseKey.ILLEGAL_REQUEST:
+        bit_pointer = flags & 0x07 if flags & _BPV else None
+        return replace(sense, field_pointer=value, in_parameter_list=not flags & _COMMAND_DATA, bit_pointer=bit_pointer)
+    return sense
 
 
 def _encode_fixed(sense: SenseData) -> bytes:
+    """Encode fixed format sense data (SPC-4 4.5.3). The response of a failed copy's device follows the fixed part."""
     # An INFORMATION value that four bytes cannot hold is left out, VALID cleared (SPC-4 4.5.3).
     information = sense.information
     valid = information is not None and information <= 0xFFFFFFFF
     specific, pointer = _field_pointer_bytes(sense)
     forwarded = _encode_forwarded(sense)
+
     return (
         _FIXED.pack(
-            FIXED_CURRENT | (0x80 if valid else 0),
+            FIXED_CURRENT | (_VALID if valid else 0),
             sense.sense_key,
             information if valid and information is not None else 0,
             FIXED_LENGTH - 8 + len(forwarded),
@@ -213,71 +228,71 @@ def _command_specific(sense: SenseData) -> int:
 
 
 def _decode_fixed(data: bytes) -> SenseData:
+    """Decode fixed format sense data (SPC-4 4.5.3). Missing bytes count as zeros."""
     fields = _FIXED.unpack(bytes(data[:FIXED_LENGTH]).ljust(FIXED_LENGTH, b"\0"))
     code, key, information, length, command_specific, asc_ascq, specific, pointer = fields
+    sense_key = key & 0x0F
+
     segment = None
-    if key & 0x0F == SenseKey.COPY_ABORTED:
-        source = command_specific >> 24
-        destination = command_specific >> 16 & 0xFF
-        area = bytes(data[: 8 + length])[source or destination or len(data) :]
-        segment = SegmentError(command_specific & 0xFFFF, bool(destination), area[0] if area else None, area[1:])
-    return SenseData(
-        key & 0x0F,
-        asc_ascq,
-        information if code & 0x80 else None,
-        pointer if specific & 0x80 and key & 0x0F == SenseKey.ILLEGAL_REQUEST else None,
-        specific & 0xC0 == 0x80 and key & 0x0F == SenseKey.ILLEGAL_REQUEST,
-        _bit_pointer(specific, key & 0x0F),
-        _progress(specific, pointer, key & 0x0F),
-        segment,
-    )
+    if sense_key == SenseKey.COPY_ABORTED:
+        # These are the offsets of the failed device's status and sense data, or 0 (SPC-4 6.4.3.3).
+        source_offset = command_specific >> 24
+        destination_offset = command_specific >> 16 & 0xFF
+        offset = source_offset or destination_offset
+        forwarded = bytes(data[offset : 8 + length]) if offset else b""
+        status = forwarded[0] if forwarded else None
+        segment = SegmentError(command_specific & 0xFFFF, bool(destination_offset), status, forwarded[1:])
 
-
-def _progress(specific: int, value: int, sense_key: int) -> int | None:
-    return value if specific & 0x80 and sense_key in (SenseKey.NO_SENSE, SenseKey.NOT_READY) else None
+    information = information if code & _VALID else None
+    return _decode_specific(SenseData(sense_key, asc_ascq, information, segment=segment), specific, pointer)
 
 
 def _encode_descriptor(sense: SenseData) -> bytes:
+    """Encode descriptor format sense data (SPC-4 4.5.2). Each descriptor starts with its type and its length."""
     descriptors = b""
     if sense.information is not None:
-        descriptors += _DESCRIPTOR_INFORMATION.pack(_INFORMATION_DESCRIPTOR, 0x0A, 0x80, sense.information)
+        descriptors += _DESCRIPTOR_INFORMATION.pack(_INFORMATION_DESCRIPTOR, 0x0A, _VALID, sense.information)
     if sense.segment is not None:
         descriptors += _DESCRIPTOR_COMMAND_SPECIFIC.pack(_COMMAND_SPECIFIC_DESCRIPTOR, 0x0A, sense.segment.number)
     if sense.field_pointer is not None or sense.progress is not None:
         specific, pointer = _field_pointer_bytes(sense)
         descriptors += _DESCRIPTOR_SENSE_KEY_SPECIFIC.pack(_SENSE_KEY_SPECIFIC_DESCRIPTOR, 0x06, specific, pointer)
+
     if sense.segment is not None and sense.segment.status is not None:
-        answer = sense.segment.sense.ljust(-(-len(sense.segment.sense) // 4) * 4, b"\0")
-        by = _SENSE_DATA_SOURCE[sense.segment.at_destination]
+        forwarded = sense.segment.sense + bytes(-len(sense.segment.sense) % 4)
+        source = _SENSE_DATA_SOURCE[sense.segment.at_destination]
         status = sense.segment.status
-        descriptors += _DESCRIPTOR_FORWARDED.pack(_FORWARDED_SENSE_DESCRIPTOR, 2 + len(answer), by, status) + answer
+        descriptors += _DESCRIPTOR_FORWARDED.pack(_FORWARDED_SENSE_DESCRIPTOR, 2 + len(forwarded), source, status)
+        descriptors += forwarded
+
     header = _DESCRIPTOR_HEADER.pack(DESCRIPTOR_CURRENT, sense.sense_key, sense.asc_ascq, len(descriptors))
     return header + descriptors
 
 
 def _decode_descriptor(data: bytes) -> SenseData:
+    """Decode descriptor format sense data (SPC-4 4.5.2). Unknown descriptors are skipped."""
     _, key, asc_ascq, additional_length = _DESCRIPTOR_HEADER.unpack(bytes(data[:8]))
+    sense_key = key & 0x0F
     information: int | None = None
-    pointer: int | None = None
-    in_parameter_list = False
-    bit_pointer: int | None = None
-    progress: int | None = None
+    specific = pointer = 0
     segment: SegmentError | None = None
+
     rest = bytes(data[8 : 8 + additional_length])
     while len(rest) >= 2:
-        descriptor = rest[: 2 + rest[1]]
-        rest = rest[2 + rest[1] :]
-        if descriptor[0] == _INFORMATION_DESCRIPTOR and len(descriptor) == _DESCRIPTOR_INFORMATION.size:
+        kind = rest[0]
+        length = 2 + rest[1]
+        descriptor = rest[:length]
+        rest = rest[length:]
+
+        if kind == _INFORMATION_DESCRIPTOR and len(descriptor) == _DESCRIPTOR_INFORMATION.size:
             _, _, valid, value = _DESCRIPTOR_INFORMATION.unpack(descriptor)
-            information = value if valid & 0x80 else None
-        elif descriptor[0] == _SENSE_KEY_SPECIFIC_DESCRIPTOR and len(descriptor) == _DESCRIPTOR_SENSE_KEY_SPECIFIC.size:
-            _, _, specific, value = _DESCRIPTOR_SENSE_KEY_SPECIFIC.unpack(descriptor)
-            pointer = value if specific & 0x80 and key & 0x0F == SenseKey.ILLEGAL_REQUEST else None
-            in_parameter_list = specific & 0xC0 == 0x80 and key & 0x0F == SenseKey.ILLEGAL_REQUEST
-            bit_pointer = _bit_pointer(specific, key & 0x0F)
-            progress = _progress(specific, value, key & 0x0F)
-        elif descriptor[0] == _COMMAND_SPECIFIC_DESCRIPTOR and key & 0x0F == SenseKey.COPY_ABORTED:
+            information = value if valid & _VALID else None
+        elif kind == _SENSE_KEY_SPECIFIC_DESCRIPTOR and len(descriptor) == _DESCRIPTOR_SENSE_KEY_SPECIFIC.size:
+            _, _, specific, pointer = _DESCRIPTOR_SENSE_KEY_SPECIFIC.unpack(descriptor)
+        elif kind == _COMMAND_SPECIFIC_DESCRIPTOR and sense_key == SenseKey.COPY_ABORTED:
             segment = SegmentError(int.from_bytes(descriptor[-2:], "big"))
-        elif descriptor[0] == _FORWARDED_SENSE_DESCRIPTOR and segment is not None and len(descriptor) >= 4:
-            segment = SegmentError(segment.number, descriptor[2] & 0x0F == 2, descriptor[3], descriptor[4:])
-    return SenseData(key & 0x0F, asc_ascq, information, pointer, in_parameter_list, bit_pointer, progress, segment)
+        elif kind == _FORWARDED_SENSE_DESCRIPTOR and segment is not None and len(descriptor) >= 4:
+            at_destination = descriptor[2] & 0x0F == 2  # SENSE DATA SOURCE
+            segment = SegmentError(segment.number, at_destination, status=descriptor[3], sense=descriptor[4:])
+
+    return _decode_specific(SenseData(sense_key, asc_ascq, information, segment=segment), specific, pointer)

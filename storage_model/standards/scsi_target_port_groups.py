@@ -104,6 +104,7 @@ def encode_target_port_groups(groups: Iterable[TargetPortGroup], *, extended_hea
         )
         for group in groups
     )
+
     if extended_header:
         # IMPLICIT TRANSITION TIME is 0 (not specified).
         body = _EXTENSION.build({"format_type": _EXTENDED_FORMAT_TYPE, "implicit_transition_time": 0}) + body
@@ -117,7 +118,8 @@ def decode_target_port_groups(data: bytes, *, extended_header: bool = False) -> 
         rest = bytes(data[_HEADER.sizeof() : _HEADER.sizeof() + length])
         if extended_header:
             rest = rest[_EXTENSION.sizeof() :]
-        found = c.GreedyRange(_GROUP).parse(rest)
+
+        descriptors = c.GreedyRange(_GROUP).parse(rest)
         groups = [
             TargetPortGroup(
                 item.group,
@@ -126,12 +128,14 @@ def decode_target_port_groups(data: bytes, *, extended_header: bool = False) -> 
                 StatusCode(item.status_code),
                 bool(item.state & _PREF),
             )
-            for item in found
+            for item in descriptors
         ]
     except c.ConstructError:  # its message has several lines and is unsuitable for a log
         raise ValueError("REPORT TARGET PORT GROUPS data is truncated") from None
-    whole = sum(8 + 4 * len(group.relative_target_ports) for group in groups) == len(rest)
-    if not whole or len(data) < _HEADER.sizeof() + length:
+
+    # GreedyRange silently stops at an incomplete descriptor.
+    parsed_bytes = sum(8 + 4 * len(group.relative_target_ports) for group in groups)
+    if parsed_bytes != len(rest) or len(data) < _HEADER.sizeof() + length:
         raise ValueError("REPORT TARGET PORT GROUPS data is truncated")
     return groups
 
