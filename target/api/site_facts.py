@@ -440,12 +440,14 @@ class SiteFacts(Message, frozen=True):
         if link is not None:
             only_here = tuple(name for name in link.pairs_only_here if name in pairs)
             link = LinkFacts(link.peer_site, link.peer_serial, link.is_up, link.since, pairs_only_here=only_here)
-        witness = replace(self.witness, reason="", endpoints=(), false_key="")
+
         without_hosts = (replace(each, hosts=(), single_site_hosts=(), quorum_hosts=()) for each in volumes)
         visible = tuple(
             replace(each, cause="", cause_kind=CauseKind.OTHER, growth_problem="", image_problem="")
             for each in without_hosts
         )
+
+        witness = replace(self.witness, reason="", endpoints=(), false_key="")
         isolation = self.isolation and "its state directory has failed"
         return SiteFacts(
             self.site, self.serial, visible, link, witness, isolation=isolation, isolation_since=self.isolation_since

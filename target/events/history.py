@@ -129,11 +129,14 @@ class EventLog:
                 return
             self._events[event.id] = event
             self._unwritten += 1
+
             if len(self._events) > MAX_EVENTS:
                 events = list(self._events.values())
                 kept = thin_out(events[:-RECENT_EVENTS], OLDER_EVENTS) + events[-RECENT_EVENTS:]
                 self._events = {each.id: each for each in kept}
                 self._needs_rewrite = True
+
+            # A thread writes the file, so that no caller waits for a full or stalled disk.
             if self._path is not None and self._writer is None:
                 with suppress(RuntimeError):  # out of threads; the next event tries again
                     writer = threading.Thread(target=self._run_writer, args=(self._path,), name="events", daemon=True)
@@ -153,24 +156,32 @@ class EventLog:
         return self._writer is not None and self._writer.is_alive()
 
     def _run_writer(self, path: Path) -> None:
+        """Write new events to the file until the log is closed, and retry after errors. Runs in its own thread.
+
+        Events are appended, unless the log has been thinned out. The whole file is then replaced.
+        """
         has_failed = is_last = False
         while not is_last:
             with self._changed:
                 if has_failed:
                     self._changed.wait_for(lambda: self._is_closed, RETRY_SECONDS)
                 self._changed.wait_for(lambda: self._is_closed or self._unwritten or self._needs_rewrite)
+
                 is_last = self._is_closed
                 is_rewrite = self._needs_rewrite
                 count = self._unwritten
                 events = self.events if is_rewrite else self.list_latest(count)
                 self._needs_rewrite = False
                 self._unwritten = 0
+
+            # The lock is not held during I/O, because add() would then wait for the disk.
             try:
                 if events:
-                    (_replace_file if is_rewrite else _append_to_file)(path, events)
+                    write = _replace_file if is_rewrite else _append_to_file
+                    write(path, events)
                 has_failed = False
             except OSError as error:
-                with self._changed:
+                with self._changed:  # return the work for the next attempt
                     self._needs_rewrite |= is_rewrite
                     self._unwritten += count
                 if not (has_failed or is_last):
@@ -256,10 +267,12 @@ class EventHistory:
         """
         if not _handler.detach(self):
             return
+
         if start_error is not None:
             self._record_lifecycle(logging.ERROR, _START_FAILED, str(start_error) or type(start_error).__name__)
         elif not has_crashed:
             self._record_lifecycle(logging.INFO, _STOPPED, "clean shutdown")
+
         self.local.close()
         self.peer_copy.close()
         deadline = time.monotonic() + CLOSE_TIMEOUT_SECONDS

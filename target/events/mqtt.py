@@ -72,6 +72,7 @@ class EventBus:
             "link_up": StatusFlag.LINK_UP in status.flags,
             "time": round(time.time(), 3),
         }
+
         topic = f"pairvol/{self._serial}/pair/{status.pair_name}"
         self._latest[topic] = self._unpublished[topic] = json.dumps(message)
         assert len(self._latest) <= MAX_PAIR_STATES, "there is one state per pair, and at most one pair per volume"
@@ -93,6 +94,7 @@ class EventBus:
         """Publish until the connection fails. Also read, because an idle client detects a disconnect only that way."""
         deletions = {topic: text for topic, text in self._unpublished.items() if text == _TOMBSTONE}
         self._unpublished = deletions | self._latest  # a restarted broker may have lost its retained messages
+
         tasks = {asyncio.create_task(self._publish_loop(client)), asyncio.create_task(_discard_messages(client))}
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -102,7 +104,7 @@ class EventBus:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-            if is_cancelled():
+            if is_cancelled():  # after a clean disconnect, the broker does not publish the last will
                 await client.publish(self._presence_topic, _presence_payload(False), qos=1, retain=True)
 
     async def _publish_loop(self, client: aiomqtt.Client) -> None:

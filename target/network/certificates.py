@@ -46,6 +46,7 @@ def generate_self_signed(purpose: str, subject: "GeneralName") -> KeyPair:
     key = ec.generate_private_key(ec.SECP256R1())
     # OpenSSL finds trusted certificates by subject, and the old and the new one are both trusted during a rotation.
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, f"pairvol {purpose} {secrets.token_hex(8)}")])
+
     certificate = (
         x509.CertificateBuilder()
         .subject_name(name)
@@ -60,6 +61,7 @@ def generate_self_signed(purpose: str, subject: "GeneralName") -> KeyPair:
         .add_extension(x509.SubjectAlternativeName([subject]), critical=False)
         .sign(key, hashes.SHA256())
     )
+
     return KeyPair(
         certificate.public_bytes(Encoding.PEM).decode(),
         key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()).decode(),

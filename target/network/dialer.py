@@ -38,6 +38,8 @@ async def dial(
         reader, writer = await asyncio.open_connection(
             sock=connected, ssl=create_context(is_server=False), server_hostname="", limit=buffer_bytes
         )
+
+    # The context verifies no certificate, so the fingerprint alone identifies the server.
     try:
         session = writer.get_extra_info("ssl_object")
         if session is None:

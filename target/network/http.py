@@ -55,6 +55,7 @@ class _HttpStream:
         return bytes(body)
 
     async def _receive(self) -> h11.Event:
+        """Return the next h11 event, and read from the socket as long as h11 needs more data."""
         while True:
             try:
                 event = self._protocol.next_event()
@@ -65,6 +66,7 @@ class _HttpStream:
                 if error.error_status_hint == HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE:
                     raise _too_large("header", MAX_HEADER_BYTES, HTTPStatus(431)) from None
                 raise HttpError("not a valid HTTP/1 message") from None  # h11's message could quote a secret
+
             if isinstance(event, h11.ConnectionClosed):
                 raise EOFError
             if isinstance(event, h11.Event):

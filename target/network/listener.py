@@ -80,6 +80,7 @@ class Listener:
         self._get_context = get_context
         self._preamble = preamble
         self._buffer_bytes = buffer_bytes
+
         self._server: asyncio.Server | ListeningSocket | None = None
         self._tasks = RunningTasks()
         self._connections: set[_Connection] = set()
@@ -129,10 +130,13 @@ class Listener:
         if len(self._tasks) >= _MAX_TASKS:
             accepted.close()
             return
+
         accepted.setblocking(False)
         connection = _Connection(accepted, host)
         self._connections.add(connection)
+        # A client of the Unix socket has no host, and has already passed the permissions of the socket file.
         _add_to_pool(self._unauthenticated if host else self._authenticated, connection)
+
         task = asyncio.create_task(self._run(connection))
         task.add_done_callback(lambda _: self._release(connection))
         self._tasks.add(task)
@@ -149,13 +153,14 @@ class Listener:
         await self._tasks.stop()
 
     async def _run(self, connection: _Connection) -> None:
+        """Serve one connection, and close it. It is aborted unless the service admits the client by the deadline."""
         deadline = asyncio.get_running_loop().call_later(AUTHENTICATION_SECONDS, connection.abort)
 
         def admit() -> bool:
             if deadline.cancelled():
                 return False
             deadline.cancel()
-            if connection.host:
+            if connection.host:  # a client of the Unix socket is in that pool from the start
                 self._unauthenticated.discard(connection.host, connection)
                 _add_to_pool(self._authenticated, connection)
             return True
@@ -174,6 +179,7 @@ class Listener:
             connection.abort()  # before the writer's finalizer would warn
 
     async def _open_streams(self, connection: _Connection) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Read the preamble, perform the TLS handshake if there is a context, and return the streams."""
         loop = asyncio.get_running_loop()
         expected = self._preamble
         while expected:  # consumes exactly the preamble, so that TLS gets the rest
@@ -181,6 +187,7 @@ class Listener:
             if not data or not expected.startswith(data):
                 raise ValueError("another protocol")
             expected = expected.removeprefix(data)
+
         reader = asyncio.StreamReader(self._buffer_bytes)
         protocol = asyncio.StreamReaderProtocol(reader)
         context = self._get_context()

@@ -139,14 +139,18 @@ class ListeningSockets:
         should_accept: bool = True,
         on_bound_late: Callable[[], None] = lambda: None,
     ) -> ListeningSocket:
-        """Return a socket that is bound, or that waits for its address. Raises UserError."""
+        """Return a socket that is bound, or that is retried in the background and then calls ``on_bound_late``.
+
+        An unavailable address raises UserError instead if a reload is adding it, or if these sockets cannot wait.
+        Without ``should_accept``, the socket accepts no connection until the caller calls its ``accept``.
+        """
 
         def on_bound(notify: Callable[[], None] = lambda: None) -> None:
             if purpose in (Purpose.PORTAL, Purpose.LINK):
                 self.has_address.set()
             notify()
 
-        is_new = asyncio.current_task() is self._reload and (purpose, address) not in self._before_reload
+        is_added_by_reload = asyncio.current_task() is self._reload and (purpose, address) not in self._before_reload
         opened = ListeningSocket(purpose, address, new_protocol)
         if should_accept:
             await opened.accept()
@@ -156,16 +160,17 @@ class ListeningSockets:
         except asyncio.CancelledError:
             opened.close()
             raise
+
         if error is None:
             on_bound()
         else:
             problem = f"{purpose} {address}: cannot listen: {describe_listen_error(error)}"
-            if is_new or not self._can_wait:
+            if is_added_by_reload or not self._can_wait:
                 raise UserError(problem, fix=fix_for_listening(error))
             log.error("%s; retrying, see pairvol health", problem)
             opened.keep_trying(lambda: on_bound(on_bound_late))
 
-        self._sockets = [*self, opened]
+        self._sockets = [*self, opened]  # iteration omits the closed sockets
         return opened
 
 

@@ -21,10 +21,11 @@ def create_context(*, is_server: bool, own: KeyPair | None = None, trusted: str 
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    context.check_hostname = False
+    context.check_hostname = False  # an address may change or be translated
     context.verify_mode = ssl.CERT_NONE if trusted is None else ssl.CERT_REQUIRED
     if is_server:
         context.num_tickets = 0  # no session resumption: every connection is fully authenticated
+
     if own is not None:
         load_key_pair(context, own)
     if trusted is not None:

@@ -35,10 +35,11 @@ class Batcher(Generic[Item, Result]):
         self._limit = limit
         self._concurrency = concurrency
         self._is_urgent = is_urgent
+
         self._items: list[Item] = []  # those whose batch has not started
         self._waiting: list[EagerFuture[Result]] = []  # their results
         self._running: list[list[EagerFuture[Result]]] = []  # the results of each batch; empty while it collects items
-        self._was_alone = False
+        self._was_alone = False  # the last batch had a single item
         self._tasks = RunningTasks()
 
     def submit(self, item: Item) -> "Future[Result]":

@@ -37,6 +37,7 @@ class EagerFuture(Future[T]):
         """
         if self.done():
             return
+
         if isinstance(result, BaseException):
             self.set_exception(result)
             self.exception()  # mark it as retrieved, because the caller may fail before it awaits this
@@ -71,7 +72,7 @@ def run(
     """Run a coroutine eagerly, and without a Task for as long as it awaits only ``EagerFuture`` objects.
 
     ``done`` gets the result or exception, from a later callback and outside any task. It is not called if the Task is
-    cancelled. Without ``done``, the coroutine must handle its exceptions.
+    cancelled. Without ``done``, the coroutine must handle its exceptions. Only this function passes ``is_resumed``.
     """
     result: T | Exception
     try:
@@ -83,11 +84,14 @@ def run(
             raise
         result = error
     else:
+        # The coroutine has suspended. An EagerFuture resumes it directly, and anything else needs a Task.
         if type(awaited) is EagerFuture:
             awaited.resume = partial(run, coroutine, owner, done, True)
         else:
             owner.add(create_task(report(_SuspendedCoroutine(coroutine, awaited), done)))
         return
+
+    # The coroutine has ended. If it never suspended, its caller is still on the stack, so ``done`` must wait.
     if done is None:
         return
     if is_resumed:
@@ -120,6 +124,7 @@ class _SuspendedCoroutine(Generic[T]):
         self._waits_for = waits_for
 
     def __await__(self) -> Generator[Any, Any, T]:
+        """Relay between the Task and the coroutine as ``yield from`` does (PEP 380), but omit the first step."""
         waits_for = self._waits_for
         while True:
             try:

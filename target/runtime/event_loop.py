@@ -49,14 +49,20 @@ class BusyPoller:
         self._wait_count = 0
 
     def wait(self, timeout: float) -> list[tuple[int, int]]:
-        """Wait for events like ``Poll``, but busy-poll briefly before blocking."""
+        """Wait up to ``timeout`` seconds for epoll events, but busy-poll briefly before blocking.
+
+        Polling earns credit if it finds an event, and loses credit if it does not. Without credit, only an occasional
+        wait polls, to find out whether that pays off again.
+        """
         poll = self._poll
         if not timeout:
             return poll(0)
+
         self._wait_count += 1
         started = self._clock()
         if self._credit <= 0 and self._wait_count % _PROBE_INTERVAL_WAITS:
             return self._sleep(timeout, started)
+
         if ready := poll(0):
             return ready
         elapsed = 0.0
@@ -64,6 +70,7 @@ class BusyPoller:
             os.sched_yield()
             ready = poll(0)
             elapsed = self._clock() - started
+
         if elapsed >= _PREEMPTED_SECONDS:  # under CPU contention, a sleeper is scheduled sooner than a yielder
             self._credit = -_MAX_CREDIT
         elif ready:
@@ -71,6 +78,7 @@ class BusyPoller:
         else:  # a failed long poll is expensive, so it costs more credit
             cost = 1 if self._poll_seconds <= BUSY_POLL_SECONDS else _CREDIT_PER_HIT
             self._credit = max(self._credit - cost, -_MAX_CREDIT)
+
         if ready:
             return ready
         return self._sleep(max(timeout - elapsed, 0), started)

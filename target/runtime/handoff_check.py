@@ -24,11 +24,13 @@ def find_handoff_obstacle() -> str:
         return f"it has not been tested with {sys.implementation.name} {major}.{minor}"
     if "t" in sys.abiflags:
         return "it does not support free-threaded Python"
+
     with closing(asyncio.SelectorEventLoop()) as loop:
         if loop.get_debug():
             return "it does not support asyncio's debug mode"
         if missing := _find_missing_names(loop):
             return f"asyncio has no {', '.join(missing)}"
+
     # The threads of the check inherit this mask, so that none of them can receive the array's signals.
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     try:
@@ -73,6 +75,7 @@ class _SelfCheckLoop(HandoffLoop):
         """
         threading.Thread(target=self._run_loop, name="handoff-check", daemon=True).start()
         try:
+            # The loop reports twice: when its first task blocks, and when that task has ended.
             if failure := self._failures.get(timeout=_SELF_CHECK_TIMEOUT_SECONDS):
                 return failure
             self.handoff.hand_off(self._call)

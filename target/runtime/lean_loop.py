@@ -75,10 +75,14 @@ class LeanLoop(asyncio.SelectorEventLoop):
         clock = self.time
         if self._timer_cancelled_count > _MIN_CANCELLED_TIMERS or (timers and timers[0]._cancelled):
             self._drop_cancelled_timers()
+
         if ready or self._stopping:
             timeout = 0.0
+        elif timers:
+            timeout = max(0.0, min(timers[0]._when - clock(), _MAX_WAIT_SECONDS))
         else:
-            timeout = max(0.0, min(timers[0]._when - clock(), _MAX_WAIT_SECONDS)) if timers else _MAX_WAIT_SECONDS
+            timeout = _MAX_WAIT_SECONDS
+
         for descriptor, events in self._poll(timeout):
             if key := self._keys.get(descriptor):
                 reader, writer = key.data
@@ -86,16 +90,19 @@ class LeanLoop(asyncio.SelectorEventLoop):
                     ready.append(reader)
                 if writer is not None and events & _WRITE_EVENTS:
                     ready.append(writer)
+
         now = clock()
         while timers and timers[0]._when <= now:
             ready.append(self._pop_timer())
+
+        # Callbacks that these callbacks schedule wait for the next iteration, so that they cannot starve I/O.
         for _ in range(len(ready)):
             if not ready:  # other threads have run the rest while this iteration was suspended
                 return
             handle = ready.popleft()
             if handle._cancelled:
                 continue
-            if self._suspended_callbacks:
+            if self._suspended_callbacks:  # each is blocked in another thread, and still occupies its context
                 _copy_context_if_entered(handle)
             try:
                 handle._context.run(handle._callback, *handle._args)

@@ -87,6 +87,7 @@ class Handoff:
 
         A callback that adds an entry to :attr:`blocking_calls` must then call :meth:`wake_monitor`.
         """
+
         self._loop = loop
         self._handed_off: dict[BlockingCall, asyncio.Task[Any] | None] = {}  # the task of each blocked callback
         self._spare_threads: list[_ParkedThread] = []
@@ -119,6 +120,7 @@ class Handoff:
                 self.reacquire_loop(call)
 
     def _run_monitor(self) -> None:
+        """Poll the blocking calls, and hand the loop off if one lasts too long. Sleep while there are none."""
         idle_polls = _MAX_IDLE_POLLS
         while True:
             if idle_polls == _MAX_IDLE_POLLS:
@@ -128,11 +130,13 @@ class Handoff:
                 self._monitor_wakeup.clear()
                 self.is_monitor_idle = False
                 idle_polls = 0
+
             time.sleep(HANDOFF_AFTER_SECONDS)
             idle_polls += 1
             for call in list(self.blocking_calls):
                 idle_polls = 0
-                if time.monotonic() - call[1] > HANDOFF_AFTER_SECONDS:
+                _, started_at = call
+                if time.monotonic() - started_at > HANDOFF_AFTER_SECONDS:
                     self.hand_off(call)
 
     def hand_off(self, call: BlockingCall) -> None:
@@ -140,6 +144,8 @@ class Handoff:
 
         Does nothing if the call has already returned.
         """
+        # This thread and the blocked one race to remove the call from the list. If this one wins, the other looks up
+        # its task in reacquire_loop, so the task must be stored first.
         task = asyncio.current_task(self._loop) if _CURRENT_TASK_IS_PER_LOOP else None
         self._handed_off[call] = task
         try:
@@ -147,10 +153,12 @@ class Handoff:
         except ValueError:  # the call has returned
             del self._handed_off[call]
             return
+
         # No thread runs the loop at this point.
         if task is not None:  # asyncio refuses to enter another task while this one is current
             asyncio.tasks._leave_task(self._loop, task)
         self._loop.prepare_handoff()
+
         if self._spare_threads:
             self._spare_threads.pop().wake()
         else:

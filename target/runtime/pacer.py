@@ -84,6 +84,7 @@ class PacedJob:
         self._has_busy_peer = has_busy_peer
         self._is_urgent = is_urgent
         self._get_priority = get_priority
+
         self._queue = Lock()  # bounded by the job's own limit on concurrent steps
         self._cost_seconds = INITIAL_COST_SECONDS
         self._last_start = 0.0

@@ -34,6 +34,7 @@ def handle_signals(
     arguments = loop, handlers, can_force_exit
     signal_thread = threading.Thread(target=_wait_for_signals, args=arguments, name="signals", daemon=True)
     signal_thread.start()
+
     try:
         yield
     finally:

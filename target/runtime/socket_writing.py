@@ -45,6 +45,7 @@ def _send_with_ranges(sock: TransportSocket, descriptor: int, buffers: Sequence[
 
 
 def _send_in_order(descriptor: int, buffers: Sequence[Sendable]) -> Sequence[Sendable]:
+    """Send file ranges with sendfile, and the buffers between them with writev. Return the unsent remainder."""
     index = 0
     count = len(buffers)
     while index < count:
@@ -56,11 +57,12 @@ def _send_in_order(descriptor: int, buffers: Sequence[Sendable]) -> Sequence[Sen
                 if not sent:
                     raise FileRangeUnreadable(f"the volume's file ends before byte {first.offset_bytes}")
             else:
-                end = next((i for i in range(index, count) if isinstance(buffers[i], FileRange)), count)
-                end = min(end, index + _IOV_MAX)
+                next_range = next((i for i in range(index, count) if isinstance(buffers[i], FileRange)), count)
+                end = min(next_range, index + _IOV_MAX)
                 sent = os.writev(descriptor, cast("list[Buffer]", buffers[index:end]))
         except OSError:  # buffer full or connection lost
             return buffers[index:]
+
         if sent < sum(map(len, buffers[index:end])):
             return _skip_bytes(buffers[index:], sent)
         index = end

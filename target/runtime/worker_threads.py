@@ -58,13 +58,15 @@ class WorkerThreads:
         future: EagerFuture[_T] = EagerFuture(loop=loop)
         pool = self._pool
         call = (self, work, future, loop)
+
         with pool.lock:
             if self._is_closed:
                 raise OSError(errno.EBADF, os.strerror(errno.EBADF))
+
             if self._unfinished >= self._limit:
-                self._backlog.append(call)
+                self._backlog.append(call)  # a worker queues it when one of this user's calls ends
             else:
-                if pool.load >= len(pool.threads) < pool.limit:
+                if pool.load >= len(pool.threads) < pool.limit:  # all threads are busy, and the pool may grow
                     pool.start_thread()
                 pool.load += 1
                 pool.queue.put(call)
@@ -126,31 +128,40 @@ class _Pool:
             self.queue = SimpleQueue()
 
     def _run_worker(self, queue: "SimpleQueue[_Call | None]", threads: list[threading.Thread]) -> None:
+        """Execute queued calls, and send their results to the event loop, until this thread is idle or receives None.
+
+        ``queue`` and ``threads`` are arguments because :meth:`stop_if_idle` gives the pool new ones.
+        """
         while True:
             try:
                 call = queue.get(timeout=_IDLE_SECONDS)
             except Empty:
                 with self.lock:
+                    # A call may have been queued since the timeout, so end only if the other threads suffice.
                     if threads is self.threads and self.load < len(threads):
                         threads.remove(threading.current_thread())
                         return
                 continue
             if call is None:
                 return
+
             user, work, future, loop = call
             try:
                 result = work()
             except BaseException as error:  # pass every exception on to the waiter
                 result = error
+
             with self.lock:  # before the result, so that a call that follows it starts no second thread
                 self.load -= 1
             try:  # noqa: SIM105  # suppress() would add three Python calls to every flush
                 loop.call_soon_threadsafe(future.complete, result)
             except RuntimeError:  # the loop is closed
                 pass
+
             with self.lock:  # after the result, so that the results of a user with a limit of one arrive in order
                 user._unfinished -= 1
                 if user._backlog:
+                    # The user's next call goes to the end of the queue, so that the users of a disk take turns.
                     if self.load >= len(self.threads) < self.limit:
                         self.start_thread()
                     self.load += 1

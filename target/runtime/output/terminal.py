@@ -163,6 +163,7 @@ def _fit_columns(table: Table, width: int) -> dict[int, int]:
     """Return the widths of the columns that stay in the rows, by their index."""
     columns = [set(map(str, column)) for column in zip(table.heading, *table.rows, strict=True)]
     full = [max(map(cell_len, column)) for column in columns]
+    # Start with the least width at which neither a short cell wraps nor a word is split.
     widths = {
         index: max(min(full[index], _MIN_WRAPPED_WIDTH), *map(_measure_longest_word, column))
         for index, column in enumerate(columns)
@@ -178,12 +179,14 @@ def _fit_columns(table: Table, width: int) -> dict[int, int]:
     while count_free() < 0 and len(widths) > 1:
         del widths[max(list(widths)[1:], key=lambda index: (index not in states, widths[index]))]
 
+    # Share out the remaining space, narrow columns first, so that few columns wrap.
     for index in sorted(widths, key=full.__getitem__):
         widths[index] = min(full[index], widths[index] + count_free())
     return widths
 
 
 def _draw_table(table: Table, width: int) -> Iterator[RenderableType]:
+    """Draw a table row by row. The cells of the columns that do not fit in ``width`` go below their row."""
     widths = _fit_columns(table, width)
 
     def draw_row(row: Sequence[Cell]) -> rich.table.Table:
