@@ -61,10 +61,12 @@ class DiskIdentity:
         """The WWID as ``multipath -ll`` shows it, or "" if the disk has no identifier."""
         model = f"{_format_text(self.model[:8])}_{_format_text(self.model[8:])}_"
         names = [f"S{model}{serial}"] if (serial := _format_text(self.serial)) else []
-        for each in self.designators:
-            start = model if each.designator_type == DesignatorType.VENDOR_SPECIFIC else ""
-            if value := _format_text(each.value) if each.is_text else each.value.hex():
-                names.append(f"{each.designator_type:x}{start}{value}")
+        for designator in self.designators:
+            start = model if designator.designator_type == DesignatorType.VENDOR_SPECIFIC else ""
+            value = _format_text(designator.value) if designator.is_text else designator.value.hex()
+            if value:
+                names.append(f"{designator.designator_type:x}{start}{value}")
+
         return next((name for start in _WWID_ORDER for name in names if name.startswith(start)), "")
 
     @property

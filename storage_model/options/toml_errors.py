@@ -17,9 +17,12 @@ def explain_toml_error(error: Exception, text: str, source: str, fix: str) -> Us
     position = re.search(r"\(at line ([0-9]+),", str(error))
     lines = text.split("\n")
     line = lines[min(int(position[1]), len(lines)) - 1].strip() if position else ""
+
     is_statement = len(line) <= _MAX_QUOTED_CHARACTERS and line.isprintable() and _STATEMENT.fullmatch(line)
     is_quotable = is_statement and not (_SECRET.search(line) or _LONG_WORD.search(line))
+    quotation = f": {line!r}" if is_quotable else ""
+
     is_bad_value = str(error).startswith(("Invalid value", "Expected newline"))
     if is_bad_value and (unquoted := _UNQUOTED_VALUE.fullmatch(line[:_MAX_QUOTED_CHARACTERS])):
         fix = "put the value in quotes" + (f': {unquoted[1]} = "{unquoted[2]}"' if is_quotable else "")
-    return UserError(f"{source}: not TOML: {error}{f': {line!r}' if is_quotable else ''}", fix=fix)
+    return UserError(f"{source}: not TOML: {error}{quotation}", fix=fix)

@@ -89,10 +89,12 @@ def encode_holes(holes: Extents, end: int) -> bytes:
 def decode_holes(payload: Buffer, start: int, limit: int) -> tuple[Extents, int]:
     """Return the holes and the end of a range that must lie from ``start`` to ``limit``. Raises RemoteProtocolError.
 
-    The request has one: the end of the range, which may be too long for the header's length field. The answer has the
-    start and the end of each hole, and then the offset up to which the volume was examined.
+    The payload is a list of 8-byte offsets. The request has one: the end of the range, which may be too long for the
+    header's length field. The answer has the start and the end of each hole, and then the offset up to which the volume
+    was examined.
     """
-    offsets: Sequence[int] = struct.unpack(f"!{len(payload) // 8}Q", payload) if len(payload) % 16 == 8 else ()
+    has_odd_count = len(payload) % 16 == 8
+    offsets: Sequence[int] = struct.unpack(f"!{len(payload) // 8}Q", payload) if has_odd_count else ()
     if not offsets or offsets[-1] <= start or any(low > high for low, high in pairwise([start, *offsets, limit])):
         raise RemoteProtocolError(f"HOLES: the offsets do not ascend from {start} to at most {limit}", 0)
     return merge_extents(zip(offsets[:-1:2], offsets[1::2], strict=True)), offsets[-1]

@@ -101,8 +101,8 @@ class ForwardedCommand:
                 f"FORWARD with a payload of {len(payload)} bytes is truncated: expected at least {_COMMAND.size} bytes",
                 0,
             )
-        cdb, table = _COMMAND.unpack_from(payload)
-        return cls(cdb, memoryview(payload)[_COMMAND.size :], data_in_length, table)
+        cdb, reservation_version = _COMMAND.unpack_from(payload)
+        return cls(cdb, memoryview(payload)[_COMMAND.size :], data_in_length, reservation_version)
 
 
 @dataclass(frozen=True, slots=True)

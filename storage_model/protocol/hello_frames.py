@@ -125,6 +125,7 @@ class Hello(Payload, frozen=True):
         try:
             return super().decode(text)
         except RemoteProtocolError:
+            # If the cause is an incompatible release, raise that error instead, because it names the fix.
             negotiate_version(VERSIONS, _AnyHello.decode(text).versions)
             raise
 

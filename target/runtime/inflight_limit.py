@@ -33,13 +33,14 @@ class InflightLimit:
         """Acquire like :meth:`acquire`, but return None if another task sets ``wakeup`` first. Use each event once."""
         if (taken := self.try_acquire(size_bytes)) is not None:
             return taken
+
         size = min(size_bytes, self._max_bytes)
         waiter = size, wakeup
         self._waiters.append(waiter)
         try:
             await wakeup.wait()
         except BaseException:
-            if not self._withdraw(waiter):
+            if not self._withdraw(waiter):  # it got a slot before the cancellation arrived
                 self.release(size)
             raise
         return None if self._withdraw(waiter) else size
