@@ -385,6 +385,13 @@ class UnavailableAddress(Message, frozen=True):
     """True for a portal if the array has no other that works."""
 
 
+def _hide_hosts_and_paths(volume: VolumeFacts) -> VolumeFacts:
+    """Return ``volume`` without its lists of hosts, and without error texts, which can contain paths and addresses."""
+    point = volume.unfinished_point and replace(volume.unfinished_point, problem="see pairvol health at the array")
+    volume = replace(volume, hosts=(), single_site_hosts=(), quorum_hosts=(), unfinished_point=point)
+    return replace(volume, cause="", cause_kind=CauseKind.OTHER, growth_problem="", image_problem="")
+
+
 class SiteFacts(Message, frozen=True):
     """One array. ``site`` is its configured name, or "". ``link`` is None if the array has no peer."""
 
@@ -433,7 +440,8 @@ class SiteFacts(Message, frozen=True):
     def restrict_to(self, volumes: Collection[VolumeFacts]) -> "SiteFacts":
         """Return the facts that an initiator may see if LUN masking limits it to ``volumes``.
 
-        They contain no path, no address, and no name of another volume or of a host.
+        They contain no path, no address and no name of another volume. The only hosts that they name are the stale
+        hosts of ``volumes``, because the initiator may be one of those, and needs the fix.
         """
         pairs = {volume.pair for volume in volumes}
         link = self.link
@@ -441,12 +449,7 @@ class SiteFacts(Message, frozen=True):
             only_here = tuple(name for name in link.pairs_only_here if name in pairs)
             link = LinkFacts(link.peer_site, link.peer_serial, link.is_up, link.since, pairs_only_here=only_here)
 
-        without_hosts = (replace(each, hosts=(), single_site_hosts=(), quorum_hosts=()) for each in volumes)
-        visible = tuple(
-            replace(each, cause="", cause_kind=CauseKind.OTHER, growth_problem="", image_problem="")
-            for each in without_hosts
-        )
-
+        visible = tuple(map(_hide_hosts_and_paths, volumes))
         witness = replace(self.witness, reason="", endpoints=(), false_key="")
         isolation = self.isolation and "its state directory has failed"
         return SiteFacts(

@@ -18,6 +18,7 @@ from target.api.site_facts import (
     LinkFacts,
     Service,
     SiteFacts,
+    UnfinishedPoint,
     VolumeFacts,
     WitnessFacts,
 )
@@ -368,7 +369,10 @@ def test_slow_disk_and_stale_lun_sessions_of_the_peer_are_reported() -> None:
 def test_restricted_facts_have_no_path_no_address_and_no_other_volume() -> None:
     paris = replace(
         PARIS,
-        volumes=(replace(DB, cause="/secret/db.vol"), VolumeFacts("secret", 1, GIB, "secret")),
+        volumes=(
+            replace(DB, cause="/secret/db.vol", unfinished_point=UnfinishedPoint("db", "/secret is full", False)),
+            VolumeFacts("secret", 1, GIB, "secret"),
+        ),
         link=replace(LINK, down_reason="secret", pairs_only_here=("secret",), pairs_only_at_peer=("secret",)),
         file_systems=(FileSystemFacts("/secret", 1, 1),),
         isolation="/secret is full",
