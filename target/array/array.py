@@ -75,10 +75,13 @@ class Array:
         self.storage = storage
         self.secrets = secrets
         """The secrets and certificates in effect."""
+
         self.history = EventHistory()
         self.sites = config.site_names
         self.command_log = CommandLog(self.sites)
         self.events = _create_event_bus(config)
+
+        # The device server and the portal are built before the objects that their lambdas use.
         visible_units: dict[int, LogicalUnit] = {}
         self.server: DeviceServer = DeviceServer(
             visible_units,
@@ -89,20 +92,24 @@ class Array:
             audit_pair_control=lambda *command: self.command_log.begin_pair_control(self.portal, *command),
             list_allowed_hosts=lambda lun, known: self.portal.access.list_hosts(lun, known),
         )
+
         groups = all_portal_groups(config.portals, config.portal_groups)
         self.server.port_groups.replace({group.tag: group.access_state for group in groups})
         self.volumes = ServedVolumes(config, storage, self.server, visible_units, self._publish_pair_status)
         self.restores = Restores(self.volumes)
+
         self.sockets = ListeningSockets(can_wait=storage.is_durable)
         self.remote = RemoteSites(self.volumes, storage.metadata, self.server, self._execute_call, self.sockets)
         if config.remote_copy is not None:
             self.remote.create_peer(config.remote_copy, secrets.link)
             if witness is not None:
                 self.remote.set_witness(witness, config.witness)
+
         attachments = self.server.attachments
         self._attachment_store = AttachmentStore(storage.metadata, attachments) if storage.is_durable else None
         if self._attachment_store is not None:
             self.server.flush_attachments = self._attachment_store.flush
+
         access = AccessControl(random_bytes=os.urandom)
         access.rules = secrets.access_rules
         access.discovery = secrets.discovery_rule
@@ -118,6 +125,7 @@ class Array:
         )
         self.portal.peer_portals = self.server.peer_portals
         self.server.transports.append(self.portal)
+
         self._health: HealthSource = create_health(self)
         self._verify_schedule = VerifySchedule(self.volumes, storage.verifications, self._health)
         self._management: RpcHandler = reject_call
@@ -211,10 +219,12 @@ class Array:
             if self.peer is not None:
                 await self.peer.prepare()
                 await self.peer.start()
+
             for volume in self.volumes.values():
                 self.storage.sanitize.resume(volume.unit)
             self.restores.resume()
             await self.volumes.snapshot_services.revoke_exports(self.portal.access.rules)
+
             await self._listen()
             self._health.start()
             self._verify_schedule.start()
@@ -277,23 +287,32 @@ class Array:
         await self._health.stop()
         await self._verify_schedule.stop()
         await self.restores.stop()
+
         await self.portal.stop(gracefully=gracefully)
         for volume in list(self.volumes.values()):
             await self.storage.sanitize.detach(volume.unit)
+
         if self.peer is not None:
             # Flush while the link is still up, so that the peer learns of any disk failure.
             flushes = [partial(local_disk.flush, replica) for replica in self.peer.replicas]
             await flush_all(flushes, STOP_FLUSH_TIMEOUT_SECONDS)
-            await run_unless_stalled(self.peer.stop(), lambda: any(each.is_stalled for each in self.volumes.values()))
+            await run_unless_stalled(self.peer.stop(), self._has_stalled_volume)
+
         await self.remote.witness.close()
         if self.events is not None:
             await self.events.stop()
-        if await self.volumes.close(has_crashed=self._has_crashed) and not self._has_crashed:
+
+        are_all_closed = await self.volumes.close(has_crashed=self._has_crashed)
+        if are_all_closed and not self._has_crashed:
             self.metadata.record_clean_shutdown()
+
         if self._attachment_store is not None:
             await self._attachment_store.stop()
         await self.history.close()
         self.storage.close()
+
+    def _has_stalled_volume(self) -> bool:
+        return any(volume.is_stalled for volume in self.volumes.values())
 
     async def _execute_call(self, connection: RpcConnection, method: str, message: JsonObject) -> JsonObject:
         return await self._management(connection, method, message)

@@ -98,6 +98,7 @@ async def open_backend(
         raise UserError(
             f"{array.source}: {config.remote_url} is used twice", fix="give each volume its own image or export"
         )
+
     if config.rbd is not None:
         return await _open_image(config, array)
     if config.nbd is not None:
@@ -108,6 +109,7 @@ async def open_backend(
         memory = MemoryVolume(config.size_bytes, config.block_length)
         key = MemoryKey() if config.encrypted else None
         return Backend(memory, generate_volume_id(), is_persistent=False, key=key)
+
     path = base_directory(array) / config.file
     backend = await access_store(
         path,
@@ -157,17 +159,20 @@ async def measure_backend(config: VolumeConfig, array: ArrayConfig) -> int:
 
         size_bytes = await measure_image(_name_image(config, array))
         return size_bytes - size_bytes % config.block_length
+
     if config.nbd is not None:
         export = await NbdVolume.open(config.nbd, config.block_length, array.serial, read_only=config.write_protected)
         with suppress(VolumeError):  # nothing was written
             await export.close()
         return export.size_bytes
+
     assert config.file is not None
     path = base_directory(array) / config.file
-    options = {"read_only": config.write_protected, "is_thin": True}
-    return (await access_store(path, partial(probe_file, path, None, config.block_length, **options, is_served=True)))[
-        1
-    ]
+    probe = partial(
+        probe_file, path, None, config.block_length, read_only=config.write_protected, is_thin=True, is_served=True
+    )
+    _, size_bytes = await access_store(path, probe)
+    return size_bytes
 
 
 def _check_encryption(config: VolumeConfig, path: Path) -> None:
@@ -201,6 +206,7 @@ def _open_file(config: VolumeConfig, path: Path, size_bytes: int | None, free_sp
         is_thin=config.is_thin,
         free_space=free_space,
     )
+
     regular_file = None if store.is_device else path
     return Backend(store, store.volume_id, path=path, regular_file=regular_file, key=key, marker=PairMarker(path))
 
@@ -221,9 +227,9 @@ async def _open_image(config: VolumeConfig, array: ArrayConfig) -> Backend:
         "write_protected": config.write_protected,
         "physical": config.physical_block_length or config.block_length,
     }
-    member = GatewayMember(
-        array.serial, [group.tag for group in all_portal_groups(array.portals, array.portal_groups)], settings
-    )
+    tags = [group.tag for group in all_portal_groups(array.portals, array.portal_groups)]
+    member = GatewayMember(array.serial, tags, settings)
+
     is_shared = array.is_shared_image(config)
     gateway = await Gateway.open(_name_image(config, array), member, config.block_length, is_exclusive=not is_shared)
     return Backend(gateway.volume, gateway.volume.volume_id, gateway=gateway if is_shared else None)

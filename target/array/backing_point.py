@@ -26,8 +26,10 @@ async def open_backed_volume(storage: Storage, config: VolumeConfig, backend: Ba
     space = backend.side_files if is_limited else None
     is_new = config.pending is Pending.RESTORE
     try:
-        if (file := await storage.open_region_map(backend, measure_map(point.size_bytes), is_new=is_new)) is None:
+        file = await storage.open_region_map(backend, measure_map(point.size_bytes), is_new=is_new)
+        if file is None:
             return None
+
         identity = f"{backend.volume_id} {point.id}"
         backed = BackedVolume(backend.store, file, identity, point.size_bytes, open_point, space)
         try:

@@ -97,12 +97,13 @@ def find_offline(
     causes = {volume_of[name]: OfflineCause(error) for name, error in conflicts.items()}
     causes |= {volume: OfflineCause(error, _classify(error)) for volume, error in failures.items()}
     causes = _extend_to_groups(config, stored, volume_of, causes)
+
     configured = {volume.name for volume in config.volumes}
     return OfflineSet(
-        {volume: causes[volume.name] for volume in config.volumes if volume.name in causes},
-        {name: volume for name, volume in volume_of.items() if volume in causes},
-        {name: error for name, error in conflicts.items() if volume_of[name] not in configured},
-        [member for member in config.list_members() if member.volume in causes],
+        volumes={volume: causes[volume.name] for volume in config.volumes if volume.name in causes},
+        pairs={name: volume for name, volume in volume_of.items() if volume in causes},
+        orphans={name: error for name, error in conflicts.items() if volume_of[name] not in configured},
+        members=[member for member in config.list_members() if member.volume in causes],
     )
 
 
@@ -118,6 +119,7 @@ def check_none_added(before: OfflineSet, offline: OfflineSet) -> None:
     causes = [cause for volume, cause in offline.volumes.items() if volume.name not in names]
     causes += [OfflineCause(error) for name, error in offline.orphans.items() if name not in before.pairs]
     if causes:
+        # Report a volume that has failed itself, rather than one that only follows its group.
         raise min(causes, key=lambda cause: cause.kind is CauseKind.GROUP).error
 
 
@@ -193,19 +195,16 @@ def _extend_to_groups(
     members = [(pair.group, pair.volume) for pair in config.pairs if pair.group in groups]
     members += [(pair.parameters.group, volume_of[name]) for name, pair in stored.items()]
     paired = {volume_of[name] for name in stored}
+
+    # A volume's configured and stored groups can differ, so a failure can spread from one group to the next.
     extended = dict(causes)
     while True:
         failed = {group: volume for group, volume in members if volume in extended and volume in paired}
-        added = {
-            volume: OfflineCause(
-                UserError(
-                    f"its consistency group {group} needs volume {failed[group]}", fix="bring that volume online"
-                ),
-                CauseKind.GROUP,
-            )
-            for group, volume in members
-            if group in failed and volume not in extended
-        }
+        added = {}
+        for group, volume in members:
+            if group in failed and volume not in extended:
+                problem = f"its consistency group {group} needs volume {failed[group]}"
+                added[volume] = OfflineCause(UserError(problem, fix="bring that volume online"), CauseKind.GROUP)
         if not added:
             return extended
         extended |= added
@@ -214,9 +213,11 @@ def _extend_to_groups(
 def _stored_status(
     name: str, volume: VolumeConfig, record: PairRecord, parameters: PairParameters, serial: str
 ) -> PairStatus:
+    """Return the status of an offline pair from its record. Without a bitmap, all of its data counts as differing."""
     flags = StatusFlag.CONFIGURED | (StatusFlag.QUORUM if parameters.quorum else StatusFlag.NONE)
     if serial in record.ahead or record.committed.superseded == parameters.peer_serial:
         flags |= StatusFlag.PEER_STALE
+
     return PairStatus(
         role=record.committed.role_at(serial),
         state=PairState.PSUE if record.state in MIRRORED_STATES else record.state,

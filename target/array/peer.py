@@ -122,6 +122,7 @@ class Peer:
         self._rpc_handler = rpc_handler
         self._on_rpc_opened = on_rpc_opened
         self._on_rolled_back = on_rolled_back
+
         self.controls: dict[str, PairControl] = {}
         self._by_ldev: dict[int, PairControl] = {}
         self._config = config
@@ -129,6 +130,7 @@ class Peer:
         self._peer_identity = store.load_peer_identity(config.peer_serial)
         self._peer_pairs: Mapping[str, AdvertisedPair] | None = None
         """The pairs that the peer advertises, by name; None while the link is down or before the handshakes start."""
+
         self._barrier = EventBarrier()
         self.shared_target = shared_target
         save_release = partial(store.save_peer_release, config.peer_serial)
@@ -136,20 +138,24 @@ class Peer:
         """The release that the peer last announced, which a newly installed version checks."""
         self.link = self._create_link(tls, sockets)
         self.replacement = Replacement(self, store, sites, time.monotonic, asyncio.sleep)
+
         self.offline_pairs: Collection[str] = ()
         """The names of the stored pairs that have no replica because their volumes are offline."""
         self.first_contact = FirstContact(witness, sites, store.identity, asyncio.sleep, on_hold_changed)
         self.greeting: GreetingFacts | None = None
         """The reason why the peer does not connect although it is running, if the management service has found one."""
+
         self._has_crashed = False
         self._delayed_start: asyncio.Task[None] | None = None
         self._intent_timer: asyncio.Task[None] | None = None
         self._refusal_task: asyncio.Task[None] | None = None
+
         self.received_facts = b""
         """The payload of the peer's latest HEALTH frame on this connection."""
         self._published_facts = b""
         self._generations = GenerationExchange(store, (sites.serial, config.peer_serial), self.link, asyncio.sleep)
         self._alua_sync = AluaSync(ports, peer_ports, self.link.send)
+
         self._witness_timer = PollTimer()
         self.witness = SignedStore(witness, store.signer, self._peer_identity or "")
         self._has_witness = False
@@ -159,6 +165,7 @@ class Peer:
         self._registers = WitnessRegisters(
             self.witness, store, self, sites, lambda: uuid.uuid4().hex, self._witness_timer.sleep
         )
+
         self._self_fencing = SelfFencing(
             store.watchdog, store.probe, self.link, self.controls, sites, asyncio.sleep, self._registers.read
         )
@@ -175,6 +182,7 @@ class Peer:
         )
 
     def _create_link(self, tls: LinkTls | None, sockets: ListeningSockets) -> LinkTransport:
+        """Return the replication link, not yet started, with its events connected to this object."""
         hello = Hello(self.sites.serial, self._config.peer_serial, (), VERSIONS, self._store.identity, release=VERSION)
         return LinkTransport(
             replace(hello, target_name=self.shared_target.name),
@@ -294,6 +302,7 @@ class Peer:
         changed = {*changed, *(replica.identity.name for replica in replicas if not replica.is_connected)}
         if any(replica.identity.needs_arbiter for replica in self.replicas):
             self.first_contact.use_witness()
+
         self.link.advertise_pairs(changed)
         if self._peer_pairs is not None:
             for group in self._groups_containing(changed):
@@ -343,7 +352,11 @@ class Peer:
         self._is_running = True
         self._follow_witness_use()
         self._intent_timer = asyncio.create_task(self._time_intent_periods())
-        if any(each.role is PairRole.P_VOL and each.current.arbiter is Arbiter.WITNESS for each in self.replicas):
+
+        is_primary_with_witness = any(
+            replica.role is PairRole.P_VOL and replica.current.arbiter is Arbiter.WITNESS for replica in self.replicas
+        )
+        if is_primary_with_witness:
             self._delayed_start = asyncio.create_task(self._start_link(RESTART_LINK_DELAY_SECONDS))
         else:
             await self._start_link(0.0)
@@ -421,6 +434,7 @@ class Peer:
             with suppress(StoreUnreachable):
                 if await self._registers.check_own_state():
                     self.first_contact.on_outdated(_WITNESS)
+
         if self.first_contact.hold is Hold.RESTARTING and self._has_witness:
             suspended = [each for each in self.replicas if each.state in SUSPENDED_STATES]
             await asyncio.gather(*(poll_takeover_logs(each, self._registers.read_untrusted) for each in suspended))
@@ -462,6 +476,7 @@ class Peer:
                 return False
         if self.link.is_up:
             return False
+
         await self._save_rollback(frozenset({self.sites.serial}))
         self.first_contact.on_rollback_saved()
         return True
@@ -495,16 +510,20 @@ class Peer:
         await self._failover.stop(() if self._has_crashed else self.groups)
         self._is_running = False
         self._stop_witness_polls()
+
+        # Clear the write-intent logs, so that the next resync need not copy the recently written regions.
         if self._intent_timer is not None:
             self._intent_timer.cancel()
             controls = () if self._has_crashed else self.controls.values()
             clearing = [control.pair.intent_cleaner.start_final_cleaning() for control in controls]
             await asyncio.wait([self._intent_timer, *clearing], timeout=STOP_CHECKPOINT_TIMEOUT_SECONDS)
+
         await self.link.stop()
         for group in self.groups:
             await group.stop()
         for control in self.controls.values():
             await control.stop()
+
         await self._barrier.reset()
         await self.release.stop()
         await self.shared_target.stop()
@@ -538,18 +557,20 @@ class Peer:
         return self._peer_identity if paired or self.offline_pairs else None
 
     def _add_history(self, hello: Hello) -> Hello:
-        names = (name for name, control in self.controls.items() if control.replica.record.committed.wwid)
-        settings = (
-            each for replica in self.replicas for each in (replica.record.settings, replica.record.prepared_settings)
-        )
+        """Return ``hello`` with the stored facts from which the peer decides whether to accept this array."""
+        created = (name for name, control in self.controls.items() if control.replica.record.committed.wwid)
+
+        settings = [replica.record.settings for replica in self.replicas]
+        settings += [replica.record.prepared_settings for replica in self.replicas]
         features = {
             AUTO_FAILOVER_FEATURE: any(each is not None and each.has_auto_failover for each in settings),
             DISK_IDENTITY_FEATURE: any(replica.wwid.startswith(MIGRATED_PREFIX) for replica in self.replicas),
         }
+
         return replace(
             hello,
             required_features=tuple(name for name, is_used in features.items() if is_used),
-            created_pairs=(*names, *self.offline_pairs),
+            created_pairs=(*created, *self.offline_pairs),
             is_blank=not self.offline_pairs and all(replica.record.is_blank for replica in self.replicas),
             retired_peers=self.replacement.retired_peers,
         )
@@ -604,6 +625,7 @@ class Peer:
         self._start_handshakes(hello)
 
     async def _save_rollback(self, serials: frozenset[str]) -> None:
+        """Durably quarantine the replicas of the arrays ``serials``, whose state is older than before."""
         serial = self.sites.serial
         replicas = [replica for replica in self.replicas if replica.role is not PairRole.SMPL]
         if replicas:
@@ -613,13 +635,15 @@ class Peer:
                 " and ".join(map(self.sites.of, sorted(serials))),
                 ", ".join(replica.identity.name for replica in replicas),
             )
-        if serial in serials:
+
+        is_local = serial in serials
+        if is_local:
             await self._on_rolled_back()
         for replica in replicas:
-            if serial in serials:
+            if is_local:
                 await record_changes.save_state_rollback(replica)
             await record_changes.save_quarantined(replica, serials)
-        if serial in serials and self.offline_pairs:  # the peer marks its own offline replicas
+        if is_local and self.offline_pairs:  # the peer marks its own offline replicas
             records = {name: self._store.load_pair(name) for name in self.offline_pairs}
             await self._store.save_pairs({name: with_quarantined(record, serial) for name, record in records.items()})
 
@@ -628,9 +652,11 @@ class Peer:
         self.first_contact.on_contact()
         self.rpc = RpcConnection(self.link.send, self._rpc_handler)
         self._on_rpc_opened()
+
         self._peer_pairs = {pair.name: pair for pair in hello.pairs}
         for group in self.groups:
             group.on_link_up(self._peer_pairs)
+
         self._alua_sync.send_states()
         self.shared_target.on_link_up(hello, self.link.send)
         self._failover.send_heartbeat()
@@ -642,6 +668,7 @@ class Peer:
         before = self._peer_pairs or {}
         self._peer_pairs = pairs
         self._barrier.run_first(self._restart_handshakes(changed))
+
         for name, control in self.controls.items():
             if name in changed or name not in pairs or pairs[name] == before.get(name):
                 continue
@@ -684,7 +711,9 @@ class Peer:
             control.pair.s_vol.on_write_stalled()
 
     async def _on_frame(self, frame: Frame) -> None:
+        """Dispatch a frame of the peer. The types listed here concern the whole array, and all others one pair."""
         await self._barrier.admit()
+
         if frame.type is FrameType.PORT_GROUPS:
             self._alua_sync.receive(frame)
         elif frame.type is FrameType.PORTALS:

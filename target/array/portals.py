@@ -41,16 +41,16 @@ def _find_link_host(array: _Array) -> str:
 
 def _resolve_portals(array: _Array, own_host: str) -> dict[str, int]:
     """Return the group tag by address. A wildcard is replaced with ``own_host`` if it covers that, or else omitted."""
-    found: dict[str, int] = {}
+    tags: dict[str, int] = {}
     configured = array.config.tagged_portals
     for tag, group in sorted(array.portal.groups.items()):
         awaited = [str(address) for address, its_tag in configured if its_tag == tag]
         for address in map(split_address, group.advertised or group.addresses or awaited):
             if not is_wildcard_address(address.host):
-                found.setdefault(str(address), tag)
+                tags.setdefault(str(address), tag)
             elif own_host and _covers(address.host, own_host):
-                found.setdefault(str(Address(own_host, address.port)), tag)
-    return found
+                tags.setdefault(str(Address(own_host, address.port)), tag)
+    return tags
 
 
 def _covers(wildcard: str, host: str) -> bool:

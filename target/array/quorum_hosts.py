@@ -14,10 +14,14 @@ def list_quorum_hosts(portal: IscsiPortal, lun: int) -> tuple[QuorumHost, ...]:
     rules = [(normalise_name(rule.initiator), rule.mask or NO_RULES) for rule in portal.access.rules or (ALLOW_ALL,)]
     logged_in = {name for name, _ in sessions}
     relayed = {name for name, mask in sessions if mask.is_relayed}
+
+    # The first mask of an initiator counts, so its own rule takes precedence over its sessions.
     masks: dict[str, LunMask] = {}
     for name, mask in (*rules, *sessions):
-        if is_host_name(name) and not mask.read_only and (mask.luns is None or lun in mask.luns):
+        can_write = not mask.read_only and (mask.luns is None or lun in mask.luns)
+        if is_host_name(name) and can_write:
             masks.setdefault(name, mask)
+
     return tuple(
         QuorumHost(
             name,

@@ -94,6 +94,7 @@ class Reloader:
         self._threads = WorkerThreads(1, "pairvol-config")
         self._followers: list[Follower] = []
         self._config = array.config
+
         self._files: SiteFiles | None = None
         self.sources = Sources(read_file())
         """The inputs of the configuration in effect. The stored catalog may be newer."""
@@ -177,7 +178,8 @@ class Reloader:
         for volume in (each for each in failed if each.rbd is None and (each.file or each.nbd)):
             with suppress(UserError, VolumeError, OSError):
                 found = await volumes.make_store_identity(volume, self.config).examine(volume)
-                if found.verdict is not StoreVerdict.NEW or not found.evidence.is_expected:  # or a copy has just begun
+                # A known volume whose store counts as new is not ready: a copy to it may have just begun.
+                if found.verdict is not StoreVerdict.NEW or not found.evidence.is_expected:
                     return True
 
         clusters = {volume.ceph_conf: volume for volume in failed if volume.rbd is not None}
@@ -224,10 +226,16 @@ class Reloader:
         *,
         is_reload: bool = False,
     ) -> list[str]:
+        """Put the result of ``change`` into effect, and return one line for each difference. Raises UserError.
+
+        ``prepare`` and ``undo`` are as for :meth:`change_record`. ``is_reload`` distinguishes a reload as such from a
+        step of another command, whose error should not mention a reload.
+        """
         async with self._lock:
             before = self.config
             digests = self._array.secrets.digests
             was_offline = self._array.volumes.offline.volume_names
+
             try:
                 sources = await self._threads.run(partial(change, self.sources))
                 with self._array.sockets.reloading():
@@ -240,11 +248,12 @@ class Reloader:
                 log.debug("reload", exc_info=error)
                 failure = f"configuration not reloaded: internal error: {type(error).__name__}: {error}"
                 raise UserError(failure, fix="report this bug") from None
-            reread = [
-                f"{key}: the contents have changed" for key in changed_secrets(digests, self._array.secrets.digests)
-            ]
-            lines = await self._threads.run(partial(describe_changes, before, self.config)) + reread
+
+            reread = changed_secrets(digests, self._array.secrets.digests)
+            lines = await self._threads.run(partial(describe_changes, before, self.config))
+            lines += [f"{key}: the contents have changed" for key in reread]
             lines += [f"volume {name}: offline -> online" for name in self._array.volumes if name in was_offline]
+
             logged = lines if len(lines) <= MAX_LOGGED_CHANGES else [*lines[:MAX_LOGGED_CHANGES], "and more"]
             log.info("configuration reloaded%s", f": {'; '.join(logged)}" if logged else "")
             return lines
@@ -252,6 +261,7 @@ class Reloader:
     async def _replace_sources(
         self, new: Sources, prepare: Preparation | None, undo: Undoing | None, *, should_retry_ceph: bool
     ) -> None:
+        """Build, store and apply the configuration of ``new``, or else return to the old one. The lock is held."""
         old = self.sources
         config = await self._threads.run(partial(self._build_config, new))
         if (peer := self._array.peer) is not None and new.file != old.file:  # commands check their own changes
@@ -260,24 +270,31 @@ class Reloader:
             check_supports_pairs(peer.sites.peer, peer.release.latest, changed)
         if prepare is not None:
             await prepare(config)
-        sizes = {name: volume.size_bytes for name, volume in self._array.volumes.items()}
+
+        # A volume that moves takes two passes: the first removes it, and the second adds it at its new place.
         without_moved = config if new.record == old.record else omit_moved_volumes(self._array.config, config)
+        has_moves = without_moved is not config
+
+        old_sizes = {name: volume.size_bytes for name, volume in self._array.volumes.items()}
         new = _note_access_rules(new, config)
+
         try:
+            # The record comes first, so that a restart after a crash completes the change.
             await self._save_record(new.record, old.record)
             await self._notify_followers(config)
-            if without_moved is not config:
+            if has_moves:
                 await _reload_array(self._array, without_moved)
             await _reload_array(self._array, config, should_retry_ceph=should_retry_ceph)
         except Exception:
-            self.sources = replace(old, record=self._keep_grown_volumes(old.record, new.record, sizes))
+            self.sources = replace(old, record=self._keep_grown_volumes(old.record, new.record, old_sizes))
             await self._save_record(self.record, new.record)
             await self._notify_followers(self._config)
-            if without_moved is not config:
+            if has_moves:
                 await _reload_array(self._array, self._config)
             if undo is not None:
                 await undo()
             raise
+
         was_closed = is_closed(self._config)
         self.sources = new
         self._config = config
@@ -362,6 +379,8 @@ async def _reload_array(array: Array, config: ArrayConfig, *, should_retry_ceph:
     old = array.config
     volumes = array.volumes
     old_rules = array.portal.access.rules
+
+    # Validate, and compute the differences. An offline volume that opens again counts as added.
     config = replace(config, iqn=config.iqn or old.iqn, serial=config.serial or old.serial)
     config = await keep_equivalent_paths(old, config)
     volumes.exports.check_luns_free(config.volumes)
@@ -371,10 +390,14 @@ async def _reload_array(array: Array, config: ArrayConfig, *, should_retry_ceph:
     changes = volume_changes(old, config)
     sizes = await volumes.find_new_sizes(changes.retained, config.source)
     pairs = pair_changes(old, config)
+
+    # Take the steps that can be refused. On failure, the context managers close what they have opened.
     for existing in volumes.values():
         existing.predates_pair |= existing.pair is None and not existing.config.is_managed
     async with _changing_connections(array, config, secrets), volumes.staging(config, changes.added, sizes, offline):
         await _change_pairs(array, config, pairs, sizes)
+
+    # The new configuration is in effect. Remove LUNs first, because a new volume may reuse one.
     for removed in changes.removed:
         await volumes.remove(volumes[removed.name])
     volumes.set_offline(offline, array.peer)
@@ -384,6 +407,7 @@ async def _reload_array(array: Array, config: ArrayConfig, *, should_retry_ceph:
         volumes.add(volume)
     for retained in changes.retained:
         volumes.update_visibility(retained)
+
     for pair in config.pairs:
         if (served := volumes[pair.volume].pair) is not None:
             await served.configure(pair)
@@ -402,6 +426,7 @@ def _apply_settings(array: Array, old: ArrayConfig, retained_luns: set[int]) -> 
     portal.access.discovery = array.secrets.discovery_rule
     portal.recheck_access(retained_luns)
     array.server.set_access_states(access_state_changes(old, config))
+
     array.volumes.copy_throttle.bytes_per_second = config.copy_rate
     array.volumes.pacer.priority = config.copy_priority
     for volume in array.volumes.values():
@@ -410,6 +435,7 @@ def _apply_settings(array: Array, old: ArrayConfig, retained_luns: set[int]) -> 
     for pair in config.pairs:
         if pair.name in rates:
             array.volumes[pair.volume].set_copy_rate(rates[pair.name])
+
     array.configure_portal_groups(all_portal_groups(old.portals, old.portal_groups))
     array.announce_portals()
 
@@ -428,6 +454,7 @@ async def _change_pairs(array: Array, new: ArrayConfig, pairs: PairChanges, size
     changed = [volumes[name] for name in dict.fromkeys(pair.volume for pair in changed_pairs)]
     retired: list[PairControl] = []
     attached: Sequence[PairConfig] = ()
+
     for volume in changed:
         volume.is_reloading = True
         volume.unit.tasks.close()
@@ -436,6 +463,7 @@ async def _change_pairs(array: Array, new: ArrayConfig, pairs: PairChanges, size
         _check_pairs_can_change(volumes, pairs, new.source)
         retired = volumes.list_controls({pair.volume for pair in pairs.removed})
         await _retire(retired)
+
         for pair in pairs.removed:
             volumes[pair.volume].detach_pair()
             if array.events is not None:
@@ -451,6 +479,7 @@ async def _change_pairs(array: Array, new: ArrayConfig, pairs: PairChanges, size
             attached = _restore_pairs(array, old, pairs.removed)
             raise
     finally:
+        # After a failure, these are the restored old pairs.
         await volumes.start_pairs(attached, peer)
         for control in retired:
             if peer is not None and (successor := peer.controls.get(control.replica.identity.name)):
@@ -499,6 +528,7 @@ def _check_pairs_can_change(volumes: ServedVolumes, pairs: PairChanges, source: 
                 f"{source}: pair {pair.name} has a state change in progress or in doubt",
                 fix=f"reload again when it has completed and {replica.sites.peer} is connected",
             )
+
     for pair in (*pairs.removed, *pairs.added):
         if volumes[pair.volume].unit.reservation.is_in_use:
             raise UserError(
@@ -506,6 +536,7 @@ def _check_pairs_can_change(volumes: ServedVolumes, pairs: PairChanges, source: 
                 " registered with it",
                 fix="release the reservation and unregister the hosts first",
             )
+
     if stalled := [pair.volume for pair in pairs.removed if volumes[pair.volume].is_stalled]:
         raise UserError(f"{source}: volume {stalled[0]}: disk I/O is stalled", fix="reload again when it has recovered")
 
@@ -542,6 +573,7 @@ async def _changing_connections(array: Array, config: ArrayConfig, secrets: Secr
     """
     changed = changed_secrets(array.secrets.digests, secrets.digests)
     witness = await _load_changed_witness(array.config, config, changed)
+
     async with AsyncExitStack() as stack:
         await stack.enter_async_context(_changing_portals(array, config))
         await stack.enter_async_context(_changing_link(array, config, secrets.link, changed))
@@ -574,9 +606,11 @@ async def _load_changed_witness(old: ArrayConfig, new: ArrayConfig, changed: Col
 async def _changing_link(
     array: Array, config: ArrayConfig, tls: LinkTls | None, changed: Collection[str]
 ) -> AsyncIterator[None]:
+    """Remove, add or reconfigure the replication link, unless the body raises. ``changed`` has secrets' keys."""
     old = array.config.remote_copy
     new = config.remote_copy
     if new is None:
+        # The body removes the pairs, which still need the peer.
         yield
         await array.remote.remove_peer()
     elif array.peer is None:

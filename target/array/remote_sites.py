@@ -44,6 +44,7 @@ class RemoteSites:
         self._metadata = metadata
         self._server = server
         self._execute_call = execute_call
+
         self.peer: Peer | None = None
         """None unless the configuration has a ``[remote_copy]`` section."""
         self.witness = ReplaceableWitness(sockets.has_address.is_set)
@@ -55,6 +56,7 @@ class RemoteSites:
         """The latest stored catalog, which may not be in effect yet."""
         self._conflicts: tuple[object, tuple[Conflict, ...]] | None = None
         self.schedules: tuple[ScheduleStatus, ...] = ()
+
         """The state of the scheduled snapshots and backups, at most a second old."""
         self.vault: VaultFacts | None = None
         """None unless the array is a vault."""
@@ -92,9 +94,11 @@ class RemoteSites:
         ports = self._server.port_groups, self._server.peer_port_groups
         sites = self._server.sites
         metadata = self._metadata
-        # a reload sets them only at its end
+
+        # A reload would set these only at its end, but the peer needs them now.
         sites.peer_serial = config.peer_serial
         sites.peer_site = config.peer_site
+
         target = SharedTarget(self._server.target_iqn, config.peer_serial, metadata, self._server.peer_portals)
         self.peer = Peer(
             sites,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -48,49 +48,53 @@ def build_array_report(
     visible = server.visible_units(nexus)
     if luns is not None:
         visible = {lun: visible[lun] for lun in luns if lun in visible}
+
     sees_all_luns = not server.has_lun_list(nexus)
     is_host = not server.permits(nexus, Privilege.MONITOR)
     sees_all_sessions = sees_all_luns and not is_host
+
+    health = get_health(luns if sees_all_sessions else visible.keys())
+    summaries = tuple(replace(summary, used_bytes=get_used_bytes(summary.name)) for summary in health.volumes)
+
     volumes = {volume.lun: volume for volume in config.volumes if volume.lun in visible}
     base = base_directory(config)
-    locations: Mapping[int, str] = {
-        lun: volume.remote_url or "memory" if volume.file is None else str(base / volume.file)
-        for lun, volume in volumes.items()
-    }
-    health = get_health(luns if sees_all_sessions else visible.keys())
-    summaries = tuple(replace(each, used_bytes=get_used_bytes(each.name)) for each in health.volumes)
+    units = []
+    for lun, volume in sorted(volumes.items()):
+        location = (volume.remote_url or "memory") if volume.file is None else str(base / volume.file)
+        shown = "hidden" if is_host else location
+        units.append(_build_unit_report(visible[lun], volume.name, shown, server.faults, get_used_bytes))
+
+    sessions = _report_sessions(portal, None if sees_all_sessions else nexus.initiator_name)
     return ArrayReport(
         config.iqn,
         config.serial,
         VERSION,
         since,
         time.time(),
-        tuple(
-            _build_unit_report(
-                unit, volumes[lun].name, "hidden" if is_host else locations[lun], server.faults, get_used_bytes
-            )
-            for lun, unit in sorted(visible.items())
-            if lun in volumes
-        ),
-        tuple(
-            SessionReport(
-                host.initiator_name,
-                host.isid.hex(),
-                connection.peer,
-                connection.portal_group_tag,
-                connection.login_time,
-                is_host_name(host.initiator_name),
-            )
-            for connection in portal.logged_in
-            if (host := connection.nexus) is not None
-            and (sees_all_sessions or host.initiator_name == nexus.initiator_name)
-        ),
+        tuple(units),
+        tuple(sessions),
         health.list_causes() if sees_all_luns else (),
         peer.link.is_up if peer is not None and sees_all_luns else None,
         peer.missing_pairs if peer is not None and sees_all_luns else (),
         replace(health, volumes=summaries),
         state_dir="" if is_host or config.state_dir is None else os.path.abspath(config.state_dir),
     )
+
+
+def _report_sessions(portal: IscsiPortal, initiator: str | None) -> list[SessionReport]:
+    """Return the sessions of ``initiator``, or those of all initiators for None."""
+    return [
+        SessionReport(
+            nexus.initiator_name,
+            nexus.isid.hex(),
+            connection.peer,
+            connection.portal_group_tag,
+            connection.login_time,
+            is_host_name(nexus.initiator_name),
+        )
+        for connection in portal.logged_in
+        if (nexus := connection.nexus) is not None and initiator in (None, nexus.initiator_name)
+    ]
 
 
 def enable_statistics(unit: LogicalUnit) -> IoStatistics:
@@ -103,11 +107,13 @@ def enable_statistics(unit: LogicalUnit) -> IoStatistics:
 def _build_unit_report(
     unit: LogicalUnit, name: str, location: str, faults: FaultHooks, get_used_bytes: Callable[[str], int | None]
 ) -> UnitReport:
+    """Return the report of one LU. The first report starts its I/O counters."""
     statistics = enable_statistics(unit)
     reservation = unit.reservation
     reserved = str(reservation.persistent) if reservation.persistent.is_in_use else ""
     if reservation.holder is not None:
         reserved = f"RESERVE by {reservation.holder.initiator_name}"
+
     return UnitReport(
         unit.lun,
         name,

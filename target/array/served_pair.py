@@ -76,6 +76,7 @@ def _may_have_lost_writes(replica: Replica) -> bool:
 def _make_identity(
     array: ArrayConfig, config: VolumeConfig, pair: PairConfig, wwid: str, volume: Volume, sites: SiteNames
 ) -> PairIdentity:
+    """Collect the settings of the array, the volume and the pair that describe the local replica."""
     assert array.remote_copy is not None
     return PairIdentity(
         pair.name,
@@ -100,6 +101,7 @@ def _make_identity(
 def make_assembly(
     storage: Storage, server: DeviceServer, snapshots: ArraySnapshots, pacer: Pacer, peer: Peer
 ) -> PairAssembly:
+    """Return the factory of pairs, with the real clock and threads that the replication code may not import."""
     return PairAssembly(
         store=storage.metadata,
         server=server,
@@ -147,11 +149,13 @@ class ServedPair:
         self._store = backend.store
         self._on_changed = on_changed
         self._marker = backend.marker
+
         identity = _make_identity(array, volume_config, config, unit.identity.serial, volume, peer.sites)
         record = self._load_record(storage.metadata, identity, backend, volume_config)
         parameters = configured_parameters(
             array, config, volume_config, backend.persistent_id, backend.store.size_bytes
         )
+
         self._bitmap_file = storage.open_bitmap(config.name)
         try:
             bitmap = self._load_bitmap(record, volume.size_bytes)
@@ -170,6 +174,7 @@ class ServedPair:
         except BaseException:
             self.close()
             raise
+
         set_paired(self._store, True)
         peer.add(self.control)
 
@@ -180,6 +185,7 @@ class ServedPair:
         name = identity.name
         serial = identity.serial
         record = _reset_if_other_volume(metadata.load_pair(name), serial, identity.volume_id)
+
         stored = metadata.load_known_pairs(name).get(name)
         is_replaced = stored is not None and stored.parameters.volume not in ("", backend.persistent_id)
         if is_replaced and serial not in record.quarantined:
@@ -190,10 +196,13 @@ class ServedPair:
                 name,
                 volume.remote_url or backend.path,
             )
+
+        # The marker stays with the store, so it reveals a state directory that has lost the pair's record.
         if self._marker is not None and self._marker.is_set and record.is_blank:
             evidence = f"{backend.path} is marked as a replica"
             log.error("pair %s: %s", name, describe_lost_record(evidence, identity.peer_name))
             record = with_quarantined(record, serial)
+
         self._update_marker(record)
         return record
 
@@ -228,6 +237,7 @@ class ServedPair:
         is_exempt = was_served and hold in (Hold.STARTING, Hold.REQUIRED)
         if hold is Hold.NONE or not is_affected or replica.is_quarantined or is_exempt:
             return None
+
         if hold.is_brief:
             return Offline(AscAscq.LOGICAL_UNIT_NOT_READY_OPERATION_IN_PROGRESS, wait=contact.started.wait)
         return Offline(AscAscq.LOGICAL_UNIT_NOT_READY_MANUAL_INTERVENTION_REQUIRED)
@@ -241,6 +251,7 @@ class ServedPair:
             return
         control.settings.configure(config.settings)
         await self.peer.enable_failover()
+
         is_unpaired = control.replica.role is PairRole.SMPL
         if is_unpaired:  # its handshake depends on the settings
             await control.settings.wait_for_move()

@@ -69,6 +69,7 @@ class Storage:
         self.incarnations = Incarnations(metadata)
         self.point_restores = PointRestores(metadata)
         self.verifications = Verifications(metadata)
+
         self.lost_writes = LostWrites(metadata)
         for pair in metadata.load_known_pairs().values():  # its record says whether the replica has lost writes
             self.lost_writes.forget(pair.parameters.volume)
@@ -84,11 +85,13 @@ class Storage:
             directory = None if config.state_dir is None else StateDirectory(Path(config.state_dir))
             if directory is not None:
                 opened.callback(directory.close)
+
             path = None if directory is None else directory.path / METADATA_FILE
             with nullcontext() if directory is None else lending_reserve(directory.path):
                 metadata = opened.enter_context(MetadataStore(path, choose_serial(config), given=bool(config.serial)))
             if directory is not None:
                 directory.record_config_file(config.source)
+
             storage = cls(config, metadata, directory)
             opened.pop_all()
         return storage
@@ -106,12 +109,16 @@ class Storage:
         if config.rbd is not None and config.size_bytes is not None and not (served and served.is_configured):
             await create_image(config, array)  # but never again, because hosts would read zeros instead of their data
         backend = await open_backend(config, array, old_size_bytes, free_space)
-        if config.nbd is not None or backend.path != backend.regular_file:
+
+        is_device = backend.path != backend.regular_file
+        if config.nbd is not None or is_device:  # their IDs follow from their names, which can change
             backend = replace(backend, volume_id=self.served_files.resolve_id(backend.volume_id))
+
         if isinstance(backend.store, FileVolume) and not config.write_protected:
             unflushed = backend.store.unflushed
             unflushed.on_lost_changed = partial(self.lost_writes.update, backend.volume_id)
             unflushed.set_lost(merge_ranges([*unflushed.lost_ranges, *self.lost_writes.get(backend.volume_id)]))
+
         has_other_writers = config.write_protected or backend.gateway is not None
         is_sampled = self.is_durable and backend.persistent_id and not has_other_writers
         return replace(backend, content=ContentRecord()) if is_sampled else backend

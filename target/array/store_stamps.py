@@ -37,9 +37,8 @@ class StoreStamps:
 
     async def stamp(self, names: Iterable[str]) -> None:
         """Renew the samples and stamps of volumes that have just been flushed. Waits briefly."""
-        if tasks := [
-            self._start_stamp(self._volumes[name], should_flush=False) for name in names if name in self._volumes
-        ]:
+        served = [self._volumes[name] for name in names if name in self._volumes]
+        if tasks := [self._start_stamp(volume, should_flush=False) for volume in served]:
             await asyncio.wait(tasks, timeout=START_FLUSH_TIMEOUT_SECONDS)
 
     def _start_stamp(self, volume: ServedVolume, *, should_flush: bool) -> asyncio.Task[None]:
@@ -47,7 +46,8 @@ class StoreStamps:
             with suppress(VolumeError):  # the flush logs it, and that of a replica notifies the peer
                 await volume.flush_and_stamp(should_flush=should_flush)
 
-        self._tasks.add(task := asyncio.create_task(run()))
+        task = asyncio.create_task(run())
+        self._tasks.add(task)
         return task
 
     async def _stamp_written_stores(self) -> None:

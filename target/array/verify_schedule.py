@@ -71,10 +71,12 @@ class VerifySchedule:
                     await self._tick()
 
     async def _tick(self) -> None:
+        """Forget deleted pairs, record the new results of both sites, and start a verify if none is running."""
         facts = self._health.decode_peer_facts()
         at_peer = {} if facts is None else {each.pair: each.verification for each in facts.volumes}
         pairs = self._list_pairs()
         self._seen = {name: self._seen.get(name) or _Seen() for name in pairs}
+
         for name in self._records.records.keys() - pairs.keys() - self._volumes.offline.pairs.keys():
             await self._records.save(name, Verification())
         for name, control in pairs.items():
@@ -111,6 +113,7 @@ class VerifySchedule:
         """Return the record of a pair with the newest result of either site."""
         own = self._records.get(replica.identity.name)
         last = max(filter(None, (own.last, at_peer.last)), key=lambda each: (each.number, each.ended_at), default=None)
+
         following = VerifyResult(1 if last is None else last.number + 1, time.time(), Outcome.COPIED)
         if (verify := self._take_ended_verify(replica)) is not None:
             outcome = _classify(verify)
@@ -118,6 +121,7 @@ class VerifySchedule:
             last = replace(following, outcome=outcome, problem=problem, doubts=_list_doubts(own, at_peer))
         elif _can_verify(replica) and (self._take_full_copy(replica) or last is None):
             last = replace(following, doubts=() if last is None else last.ended_doubts)
+
         is_compared = last is not None and own.doubted_at in last.ended_doubts
         return Verification(last) if is_compared else replace(own, last=last)
 

@@ -88,8 +88,8 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         on_pair_changed: Callable[[Replica], None],
     ) -> None:
         self.config = config
-        self._groups: tuple[ArrayConfig, OfflineSet, Groups] | None = None
         """The configuration in effect. After :meth:`start`, it lacks the offline volumes and their pairs."""
+        self._groups: tuple[ArrayConfig, OfflineSet, Groups] | None = None
         self._login_keys = config.login  # a reload does not change them
         self.offline = OfflineSet()
         self.verifications = storage.verifications
@@ -98,12 +98,14 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         self._served: dict[str, ServedVolume] = {}
         self._visible_units = visible_units
         self.point_restores = storage.point_restores
+
         self.usage = DiskUsage(self._served)
         self.stamps = StoreStamps(self._served)
         tasks = BackgroundTasks("volumes")
         self.snapshot_services = SnapshotServices(self._served, self.units, visible_units, storage, server, tasks)
         self.snapshots = self.snapshot_services.snapshots
         self.exports = self.snapshot_services.exports
+
         self.copy_throttle = make_throttle(config.copy_rate)
         self.pacer = Pacer(server.host_load, time.monotonic, asyncio.sleep, config.copy_priority)
         free_space = partial(self.snapshot_services.free_volume_space, asyncio.get_running_loop())
@@ -176,9 +178,11 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             needs_commands = has_doubt or any(volume.is_managed for volume in offline.volumes)
             if offline.volumes and not (backends or offline.pairs or needs_commands):  # nothing to serve or repair
                 raise next(iter(offline.volumes.values())).error
+
             self.config = config = offline.remove_from(self.config)
             await self._check_wwids_and_sizes(config, backends, {})
             await self._create_volumes(config, backends)
+
         for pair in config.pairs:
             if self[pair.volume].unit.reservation.persistent.registrations:
                 log.warning(
@@ -186,14 +190,18 @@ class ServedVolumes(Mapping[str, ServedVolume]):
                     " it belongs to a pair",
                     pair.volume,
                 )
+
         self.attach_pairs(config.pairs, peer)
         for volume in self.values():
             self._show_to_hosts(volume)
+
+        # The fences must be durable before the pairs start, because that records the start as complete.
         has_lost_power = peer is not None and peer.has_lost_power
         await fence_offline_pairs(self._context.storage.metadata, offline, has_lost_power=has_lost_power)
         if peer is not None:
             await peer.fence_after_restart()
         self.set_offline(offline, peer)
+
         await self.record_files()
         await self.start_pairs(config.pairs, peer)
         await self.stamps.flush_after_crash(self.values())
@@ -218,6 +226,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             for volume, cause in self.offline.volumes.items()
             if isinstance(cause.error, CephUnreachable) and not should_retry_ceph
         }
+
         async with self._opening_stores(config, retried, unreachable) as (offline, _):
             check_none_added(self.offline, offline)
         return offline
@@ -242,6 +251,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
                 errors.update(dict.fromkeys(files, UserError.of(error)))
 
         await gather_all(map(measure, self.usage.group_files_by_disk().values()))
+
         sizes = {}
         for config in retained:
             name = config.name
@@ -265,15 +275,18 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         context = self._context
         backends: dict[VolumeConfig, Backend] = {}
         stored = context.storage.metadata.load_known_pairs()
+
         try:
             async with self._allowing_allocation(config, added):
                 for volume in added:
                     backends[volume] = await open_store(context, volume, whole, stored, self.config.volumes)
             sizes = await self._check_wwids_and_sizes(config, backends, retained_sizes)
+
             attached = {volume.pair.config.name for volume in self.values() if volume.pair is not None}
             for pair in config.pairs:
                 if pair.name not in attached and pair.name not in stored:
                     await context.storage.create_bitmap(pair.name, sizes[pair.volume])
+
             await self._create_volumes(config, backends)
             yield
         except Exception:  # after a cancellation, the array's shutdown closes the volumes
@@ -299,12 +312,14 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         """
         check_state_directory(config)
         context = self._context
-        backends: dict[VolumeConfig, Backend] = {}
+
         stored = context.storage.metadata.load_known_pairs()
         volume_of = {name: pair.parameters.volume_name for name, pair in stored.items()}
         volume_of |= {pair.name: pair.volume for pair in config.pairs if pair.name in stored}
         conflicts = find_conflicts(config, stored)
         contradicted = {volume_of[name] for name in conflicts}
+
+        backends: dict[VolumeConfig, Backend] = {}
         failures: dict[str, UserError] = {}
         unreachable = dict(unreachable or {})
         try:
@@ -322,7 +337,9 @@ class ServedVolumes(Mapping[str, ServedVolume]):
                         if isinstance(error, CephUnreachable):
                             unreachable[volume.ceph_conf] = error
                         failures[volume.name] = UserError.of(error)
+
             offline = find_offline(config, stored, volume_of, conflicts, failures)
+            # A store that has opened stays unused if another volume of its group has failed.
             await self._close_unused({each: backends.pop(each) for each in offline.volumes if each in backends})
             yield offline, backends
         finally:
@@ -375,11 +392,14 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             known = None if pair is None else stored.get(pair.name)
             self._served[volume.name] = await ServedVolume.create(self._context, volume, backend, pair, known)
             volume_ids[volume.name] = backends.pop(volume).volume_id
+
             content = self[volume.name].content
             if content is not None and content.record != storage.metadata.load_content(backend.volume_id):
                 contents[backend.volume_id] = content.record
             elif backend.gateway is not None:  # samples from the image's time as a replica would become wrong
                 contents[backend.volume_id] = ContentRecord()
+
+        # Both records must be durable before the first write, which a replay can be.
         await storage.metadata.save_contents(contents)
         await storage.closed_volumes.clear(volume_ids)
         for name in volume_ids:
@@ -457,11 +477,13 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             peer.offline_pairs = offline.pairs.keys()
         for problem in offline.list_problems():
             log.error("%s", problem)
+
         served_luns = {each.config.lun for each in self.values()}
         for volume in before.volumes.keys() - offline.volumes.keys():
             if volume.lun not in served_luns:
                 del self.units[volume.lun]
                 self.update_visibility(volume)
+
         for unit in make_placeholders(self._context.storage, offline):
             self.units.setdefault(unit.lun, unit)
         for volume in offline.volumes:
@@ -474,7 +496,8 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         self.exports.update()
         if self._visible_units.get(volume.lun) is not unit and volume.lun not in server.private_luns:
             self._visible_units.pop(volume.lun, None)
-            self._visible_units |= {} if unit is None else {volume.lun: unit}
+            if unit is not None:
+                self._visible_units[volume.lun] = unit
             server.on_inventory_changed(volume.lun)
 
     async def record_files(self) -> None:
@@ -504,10 +527,12 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         del self.units[lun]
         self.update_visibility(volume.config)
         server.faults.remove_faults(lun)  # or they would hit the next volume
+
         if not await volume.try_drain():
             with suppress(TimeoutError):  # a command hangs on the disk, and the store waits for it before it closes
                 async with asyncio.timeout(CLOSE_TIMEOUT_SECONDS):
                     await server.abort_all(volume.unit)
+
         await self._context.storage.sanitize.detach(volume.unit)
         await self._close(volume)
         log.info("volume %s: removed from LUN %d", volume.name, lun)
@@ -522,7 +547,8 @@ class ServedVolumes(Mapping[str, ServedVolume]):
                 log.error("volume %s: close failed during removal: %s", volume.name, error)
 
         del self._served[volume.name]
-        self._context.tasks.add(closing := asyncio.create_task(close()))
+        closing = asyncio.create_task(close())
+        self._context.tasks.add(closing)
         await asyncio.wait([closing], timeout=CLOSE_TIMEOUT_SECONDS)
 
     async def close(self, *, has_crashed: bool) -> bool:
@@ -546,13 +572,16 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         reason = "the state directory was rolled back to a backup"
         closed_volumes = self._context.storage.closed_volumes
         offline = {volume.name: volume for volume in self.offline.volumes}
+
         for name in dict.fromkeys(record.volume for record in self.snapshots.table.list_records()):
             if (volume := self.get(name)) is not None:
                 is_unpaired = volume.control is None or volume.control.replica.role is PairRole.SMPL
                 if volume.backend.is_persistent and is_unpaired:
                     await self.snapshots.on_data_lost(name, reason, is_suspected=True)
                 continue
+
             closed = closed_volumes.find_record(name)
             may_be_rbd = offline[name].rbd is not None if name in offline else closed is not None
-            if not (may_be_rbd or (closed is not None and closed.stat)):  # Ceph's snapshots do not depend on the state
+            can_be_verified = closed is not None and closed.stat
+            if not (may_be_rbd or can_be_verified):  # Ceph's snapshots do not depend on the state
                 await self.snapshots.table.abandon(self.snapshots.table.list_records(volume=name), reason)

@@ -91,13 +91,16 @@ class ConfigSource:
             document["volumes"] = [write_table(volume) for volume in self._parse_volumes(state_dir).volumes]
         if self.omits_file_rules:
             document.pop("access", None)
+
         if state_dir is not None and isinstance(document.setdefault("array", {}), dict):
             document["array"]["state_dir"] = os.path.abspath(state_dir)
+            # A volume without a lun key keeps its earlier number, and must not take that of a managed volume.
             managed = [
                 LunRecord(name, each.settings.lun, each.ldev, None) for name, each in sources.record.volumes.items()
             ]
             history = (*SiteFiles(Path(state_dir)).read_lun_history(), *managed)
             document["volumes"] = assign_numbers(document.get("volumes", []), history)
+
         credentials = os.environ.get("CREDENTIALS_DIRECTORY")
         source = self.config_file or ("command line" if self.volumes else str(state_dir))
         config = read_document(document, source, os.path.abspath(credentials) if credentials else None)

@@ -76,22 +76,28 @@ async def running_array(
     """
     if source.config_file or config.state_dir:
         import_deferred_modules()
+
     running = _open(source, config) if testbed is None else _open_on_testbed(source, config, testbed)
     management = create_management(running.array, running.reloader)
     await running.array.start(management.execute_call)
+
+    # The services stop in reverse order, so the array outlives all of its users.
     async with AsyncExitStack() as services:
         services.push_async_callback(lambda: running.array.stop(gracefully=running.stops_gracefully))
         services.callback(running.reloader.close)
         await running.reloader.record_access_rules()
+
         tasks = RunningTasks()
         services.push_async_callback(tasks.stop)
         tasks.add(asyncio.create_task(running.reloader.retry_offline_volumes()))
         await services.enter_async_context(_serve_api(running, management))
         services.push_async_callback(management.stop)
         management.start()
+
         if testbed is not None:
             services.push_async_callback(testbed.stop)
             testbed.start()
+
         await running.reloader.record_luns()
         if management.scheduler is not None:
             await management.scheduler.start()

@@ -164,6 +164,7 @@ class SnapshotExports:
                 f"the export needs {count} free LUNs up to {HIGHEST_EXPORT_LUN}, but there are {len(free)}",
                 fix="unexport another snapshot, or remove a volume",
             )
+
         known = self._server.attachments.list_known_luns(host)
         ranks = {lun: rank for rank, lun in enumerate(preferred)}
         free.sort(key=lambda lun: (lun in known, ranks.get(lun, len(ranks))))
@@ -211,18 +212,21 @@ class SnapshotExports:
                 if not self.shares_space(volume, record.volume):
                     continue
                 overlays = self._volumes[record.volume].filter.chain.overlays
-                if (overlay := overlays.get(record.number)) is not None and overlay.used_bytes:
-                    log.error(
-                        "snapshot %s of volume %s: discarding the writes to its export, because snapshots need the"
-                        " space; the export fails until pairvol snapshot unexport",
-                        record.name,
-                        record.volume,
-                    )
-                    try:
-                        await overlays.delete(record.number)
-                    finally:
-                        self.update()
-                    has_freed = True
+                overlay = overlays.get(record.number)
+                if overlay is None or not overlay.used_bytes:
+                    continue
+
+                log.error(
+                    "snapshot %s of volume %s: discarding the writes to its export, because snapshots need the"
+                    " space; the export fails until pairvol snapshot unexport",
+                    record.name,
+                    record.volume,
+                )
+                try:
+                    await overlays.delete(record.number)
+                finally:
+                    self.update()
+                has_freed = True
         return has_freed
 
     def shares_space(self, volume: str, other: str) -> bool:
@@ -265,9 +269,11 @@ class SnapshotExports:
                 yield _Source(export, volume.filter.chain), record
 
     def _serve(self, source: _Source, record: SnapshotRecord) -> None:
+        """Create the LU of an export, which only the export's host can see."""
         export, snapshots = source
         origin = self._volumes[record.volume]
         volume = ExportedVolume(record, origin.filter.block_length, snapshots, snapshots.overlays.get(record.number))
+
         self._served[source] = volume
         self._server.private_luns[export.lun] = export.host
         unit = self._units[export.lun] = LogicalUnit(
@@ -277,6 +283,7 @@ class SnapshotExports:
             write_protected=not export.is_writable,
             physical_block_length=origin.config.physical_block_length,
         )
+
         unit.is_snapshot = True
         self._server.on_inventory_changed(export.lun)
         log.info("snapshot %s of volume %s: exported to %s as LUN %d", record.name, origin.name, export.host, unit.lun)

@@ -16,9 +16,12 @@ def find_volumes(array: Array, name: str) -> list[str]:
     """
     config = array.config
     records = array.snapshots.table.list_records()
-    found = [each.volume for each in sorted(array.volumes.groups.select(name), key=lambda each: each.lun)]
-    if found := found or list(dict.fromkeys(each.volume for each in records if name in (each.scope, each.volume))):
-        return found
+    members = sorted(array.volumes.groups.select(name), key=lambda member: member.lun)
+    if members:
+        return [member.volume for member in members]
+    if former := [record.volume for record in records if name in (record.scope, record.volume)]:
+        return list(dict.fromkeys(former))
+
     hint = suggest_name(name, array.volumes.groups.names)
     if scope := next((each.scope for each in records if each.name == name), None):
         hint = f"; it is a snapshot, so put the volume or group first: {scope} {name}"
@@ -35,15 +38,18 @@ def find_snapshot(array: Array, name: str, snapshot: str, *, may_be_deleted: boo
     volumes = find_volumes(array, name)
     site = array.config.site_name
     known = [each for each in array.snapshots.table.list_records() if each.volume in volumes or each.scope == name]
+
+    # Among snapshots of the same name, prefer those that are not deleted, and then those taken of exactly ``name``.
     records = [each for each in known if each.name == snapshot]
     records = [each for each in records if not each.state.is_deleted] or (records if may_be_deleted else [])
     records = [each for each in records if each.scope == name] or records
     if not records:
-        listing = f"; see pairvol snapshot list {name}" + (
-            "" if array.peer is None else f", and if it is at {array.config.peer_site_name}, run the command there"
-        )
+        listing = f"; see pairvol snapshot list {name}"
+        if array.peer is not None:
+            listing += f", and if it is at {array.config.peer_site_name}, run the command there"
         hint = did_you_mean(snapshot, {each.name for each in known} - {snapshot}) or listing
         raise UnknownName(f"{name} has no snapshot {snapshot[:80]} at {site}{hint}", name, snapshot)
+
     if records[0].kind is SnapshotKind.TRANSFER and not records[0].state.is_deleted:
         raise UserError(f"{snapshot} belongs to a running backup, and ends with it", fix="see pairvol backup list")
     if len({each.number for each in records}) > 1:
@@ -75,6 +81,7 @@ def check_consistent(array: Array, volumes: Sequence[str]) -> None:
             raise UserError(f"volume {volume} is being restored", fix="complete that first (see pairvol health)")
         if unit.offline is not None:
             raise UserError(f"volume {volume} serves no host, and may not have its data yet", fix="see pairvol health")
+
     if controls := array.volumes.list_controls(volumes):
         from target.array.snapshots.pairs import check_snapshot_point  # see import_deferred_modules
 

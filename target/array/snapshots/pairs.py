@@ -48,6 +48,7 @@ class RestoredPairs:
         others = [each for each in group if each.replica.is_member and each not in paired]
         self.paired = paired
         self.controls = paired + others if is_active_active else paired
+
         self._armed = [each for each in self.controls if _should_arm(each.replica)]
         """The quorum disks that the resync arms again."""
         self._is_whole_group = is_active_active or not others
@@ -63,11 +64,14 @@ class RestoredPairs:
         """Move the P-VOLs to this array, and split the pairs that are mirroring. Raises UserError."""
         self.check_usable()
         self.to_resync = [each for each in self.controls if each.replica.state is not PairState.PSUS]
+
+        # Each round makes one request: an S-VOL is swapped, and a P-VOL is split. Copies must end first.
         deadline = clock() + SETTLE_SECONDS
         while control := next((each for each in self.controls if not _is_suspended_p_vol(each.replica)), None):
             replica = control.replica
             problem = ""
-            if not any(each.replica.state is PairState.COPY for each in self.controls):
+            is_copying = any(each.replica.state is PairState.COPY for each in self.controls)
+            if not is_copying:
                 _check_usable(replica, can_swap=self._is_whole_group)
                 verb = PairVerb.SPLIT if replica.role is PairRole.P_VOL else PairVerb.SWAP_RESYNC
                 states = {each.replica.state for each in self.controls}
@@ -81,6 +85,7 @@ class RestoredPairs:
                     problem = f"pair {replica.identity.name} cannot be suspended for the restore: {reason}"
                     if refused.refusal not in _TRANSIENT_REFUSALS:
                         raise UserError(problem, fix="see pairvol health") from None
+
             if clock() > deadline:
                 problem = problem or f"pair {replica.identity.name} is resyncing"
                 raise UserError(problem, fix="repeat the command when it is in sync (see pairvol status --watch)")
@@ -96,6 +101,7 @@ class RestoredPairs:
         if not self._restored:
             yield
             return
+
         names = [each.replica.identity.name for each in self._restored]
         async with self._restored[0].group.replicas.lock_and_quiesce(names):
             for name, control in zip(names, self._restored, strict=True):
@@ -117,21 +123,26 @@ class RestoredPairs:
         """
         async with self.locked():
             for control in self._restored:
-                if (replica := control.replica).role is not PairRole.SMPL:
-                    ranges = await list_changes(replica.identity.volume_name)
-                    pending = replica.record.pending_restore or PendingRestore(should_arm=control in self._armed)
-                    was_peer_stale = control.serial in replica.record.ahead
-                    await record_changes.save_pending_restore(
-                        replica, replace(pending, was_peer_stale=was_peer_stale, is_aborted=False)
-                    )
-                    await control.pair.p_vol.admit_unmirrored_write()
-                    await replica.dirty.merge(DirtyBitmap.from_ranges(replica.size_bytes, ranges))
+                replica = control.replica
+                if replica.role is PairRole.SMPL:
+                    continue
+                ranges = await list_changes(replica.identity.volume_name)
+
+                # An abort must know whether the peer was stale already, so save that before it becomes so.
+                pending = replica.record.pending_restore or PendingRestore(should_arm=control in self._armed)
+                pending = replace(pending, was_peer_stale=control.serial in replica.record.ahead, is_aborted=False)
+                await record_changes.save_pending_restore(replica, pending)
+
+                await control.pair.p_vol.admit_unmirrored_write()
+                await replica.dirty.merge(DirtyBitmap.from_ranges(replica.size_bytes, ranges))
 
     async def resync(self, controls: Sequence[PairControl], sleep: Callable[[float], Awaitable[None]]) -> None:
         """Resync ``controls`` as soon as the peer is connected, except those that an operator changes until then."""
         split = {each: each.replica.record.committed.epoch for each in controls if _is_split_p_vol(each.replica)}
         if any(each.replica.state is PairState.PSUE for each in controls):
             self.controls[0].group.start_auto_resync()  # it was refused during the restore
+
+        # Any new epoch ends a pair's turn, whether this resync or an operator has caused it.
         while due := [each for each, epoch in split.items() if each.replica.record.committed.epoch == epoch]:
             try:
                 if due[0].replica.is_connected and not any(each.replica.hooks.is_busy() for each in due):
@@ -184,22 +195,22 @@ class RestoredPairs:
             while replica.is_quarantined and replica.is_connected:
                 is_p_vol = replica.role is PairRole.P_VOL
                 epoch = replica.record.committed.epoch
-                moves = is_p_vol and is_whole and replica.identity.is_active_active
+                should_swap = is_p_vol and is_whole and replica.identity.is_active_active
                 request = PairRequest(
-                    PairVerb.SWAP_RECOVER if moves else PairVerb.RECOVER,
-                    replica.identity.peer_serial if moves else control.serial,
+                    PairVerb.SWAP_RECOVER if should_swap else PairVerb.RECOVER,
+                    replica.identity.peer_serial if should_swap else control.serial,
                     epoch,
                     good_side=Side.S_VOL if is_p_vol else Side.P_VOL,
                     group=is_whole,
                 )
+
                 try:
                     await control.request(request)
                 except PairRefused as refused:
                     if refused.refusal not in _TRANSIENT_REFUSALS or replica.peer.clock() > deadline:
-                        problem = f"pair {replica.identity.name}: the resync did not start"
-                        raise UserError(
-                            f"{problem}: {refused.describe(replica.sites)}", fix="see pairvol health"
-                        ) from None
+                        reason = refused.describe(replica.sites)
+                        problem = f"pair {replica.identity.name}: the resync did not start: {reason}"
+                        raise UserError(problem, fix="see pairvol health") from None
                     await sleep(POLL_SECONDS)
 
     def send_status(self) -> None:
@@ -232,16 +243,15 @@ def _check_usable(replica: Replica, *, can_swap: bool) -> None:
     peer = replica.sites.peer
     case = classify_access(replica)
     if replica.state is PairState.COPY:
-        return
-    is_swappable = replica.state is PairState.PAIR or (
-        quorum_state.is_armed(replica) and divergence.can_verify(replica)
-    )
-    if replica.role is PairRole.S_VOL and not is_swappable:
-        raise UserError(
-            f"pair {name} is suspended, and this site has its secondary",
-            fix=f"first resync it (see pairvol health) or, if {peer} is lost, run pairvol pair takeover {name}",
-        )
+        return  # RestoredPairs.suspend waits for the copy, and checks again
+
     if replica.role is PairRole.S_VOL:
+        is_armed_in_sync = quorum_state.is_armed(replica) and divergence.can_verify(replica)
+        if replica.state is not PairState.PAIR and not is_armed_in_sync:
+            raise UserError(
+                f"pair {name} is suspended, and this site has its secondary",
+                fix=f"first resync it (see pairvol health) or, if {peer} is lost, run pairvol pair takeover {name}",
+            )
         if not can_swap:
             raise UserError(
                 f"this site has the secondary of pair {name}", fix=f"first run pairvol pair swap {name} here"
@@ -276,6 +286,7 @@ def check_snapshot_point(replicas: Sequence[Replica]) -> None:
                 f"the replica of pair {replica.identity.name} at this site is inconsistent: {reason}",
                 fix="restore or accept it (see pairvol health)" if divergence.is_half_copied(replica) else wait,
             )
+
     # A quorum disk is armed without its group, and no data volume depends on the order of its writes.
     replicas = [each for each in replicas if not build_pair_status(each).is_armed]
     if first := next(filter(is_left_behind, replicas), None):

@@ -82,6 +82,13 @@ class Restore(RestoreProgress):
         self.task.result()
 
 
+async def _try_stop(restore: Restore) -> bool:
+    """Make ``restore`` end after its I/O in flight. Return False if that exceeds ``STOP_TIMEOUT_SECONDS``."""
+    restore.is_aborted = True
+    ended, _ = await asyncio.wait([restore.task], timeout=STOP_TIMEOUT_SECONDS)
+    return bool(ended)
+
+
 class Restores:
     """The restores of one array. Each runs as a task, and starts the resync of its pairs when it has ended."""
 
@@ -119,11 +126,14 @@ class Restores:
         await self._stop_others(source)
         if not may_lapse:
             await self.find_pairs(source.volumes).suspend(asyncio.sleep, asyncio.get_running_loop().time)
+
         earlier = {name: find_unfinished(self._volumes, name) for name in source.volumes}
         try:
             await source.hold([name for name in may_lapse if earlier[name] is None])
         finally:
             self._update_readiness(source.volumes)
+
+        # A snapshot's restore ends only now, so that a crash cannot leave half-restored volumes ready.
         for other in earlier.values():
             if isinstance(other, SnapshotSource):
                 await other.end()
@@ -139,11 +149,10 @@ class Restores:
     async def _stop_others(self, source: RestoreSource) -> None:
         """Stop the running restores that ``source`` replaces. Their volumes stay as they are. Raises UserError."""
         for other in list(self.running.values()):
-            if other.subject.key != source.key and not set(other.volumes).isdisjoint(source.volumes):
-                other.is_aborted = True
-                if not (await asyncio.wait([other.task], timeout=STOP_TIMEOUT_SECONDS))[0]:
-                    problem = f"the restore of {other.label} still waits for a disk"
-                    raise UserError(problem, fix="repeat the command when that responds, or restart the array")
+            is_replaced = other.subject.key != source.key and not set(other.volumes).isdisjoint(source.volumes)
+            if is_replaced and not await _try_stop(other):
+                problem = f"the restore of {other.label} still waits for a disk"
+                raise UserError(problem, fix="repeat the command when that responds, or restart the array")
 
     def open_snapshot(self, records: Sequence[SnapshotRecord]) -> SnapshotSource:
         """Return the snapshot that has ``records`` as the source of a restore."""
@@ -164,6 +173,8 @@ class Restores:
                 except UserError as error:
                     names = ", ".join(source.volumes)
                     log.error("volume %s: not ready, because its restore is unfinished: %s", names, error)
+
+        # A volume that is ready, but whose pair has a pending restore, lacks only the resync.
         by_group: dict[tuple[str, bool], list[str]] = {}
         for volume in self._volumes.values():
             if volume.control and volume.control.replica.record.pending_restore and not volume.unit.is_restoring:
@@ -187,8 +198,7 @@ class Restores:
         served half restored, under a new WWID.
         """
         if (restore := self.running.get(key)) is not None:
-            restore.is_aborted = True
-            if not (await asyncio.wait([restore.task], timeout=STOP_TIMEOUT_SECONDS))[0]:
+            if not await _try_stop(restore):
                 raise UserError(
                     f"{restore.label}: the restore still waits for the disk, and stops when that responds",
                     fix="repeat the command then, or see pairvol health for the replacement of a replica's disk",
@@ -197,6 +207,8 @@ class Restores:
                 raise UserError(
                     f"{restore.label}: the restore has just finished", fix="to undo it, restore another snapshot"
                 )
+
+        # Only a restore that is stored can have changed the volumes.
         if subject := next((each for each in list_unfinished(self._volumes) if each.key == key), None):
             restore = Restore(subject, is_aborted=True)
             if key in self.running:
@@ -210,20 +222,22 @@ class Restores:
         I/O that hangs on the old store is left behind. Raises UserError or VolumeError.
         """
         for restore in [each for each in self.running.values() if volume in each.volumes]:
-            restore.is_aborted = True
-            if (await asyncio.wait([restore.task], timeout=STOP_TIMEOUT_SECONDS))[0]:
+            if await _try_stop(restore):
                 continue
+
             for other in restore.volumes:
                 if other != volume and self._volumes.require(other).is_stalled:  # a late write would damage it
                     raise UserError(
                         f"volume {volume} has its new store, but its restore still waits for the disk of {other}",
                         fix="replace that one next, or repeat the command when it responds",
                     )
+
             restore.abandoned.set_result(None)
             restore.task.cancel()  # a blocking write delays this until the old disk responds
             self.running.pop(restore.subject.key, None)
             if await self._is_unchanged(restore):
                 self._update_readiness(restore.volumes)
+
         if (subject := find_unfinished(self._volumes, volume)) is not None:
             await self.abort(subject.key)
 
@@ -285,6 +299,8 @@ class Restores:
             cause = UserError.of(error)
             if any(unit.is_restoring for unit in units) and not await self._is_unchanged(restore):
                 raise restore.subject.report_failure(cause) from None
+
+            # No data has changed, so hosts and pairs continue as before.
             self._update_readiness(restore.volumes)
             self._start_resync(pairs, pairs.to_resync)
             fix = cause.fix or "see pairvol snapshot list and pairvol health"
@@ -359,6 +375,8 @@ class Restores:
         prepare: Callable[[], Awaitable[None]],
         keeps_wwids: bool,
     ) -> None:
+        """Suspend the pairs, end all host I/O, and store the restore. The volumes' data is not changed yet."""
+
         async def mark_changes(list_changes: ListChanges) -> None:
             restore.check_wanted()
             await pairs.mark_changes(list_changes)
@@ -368,12 +386,15 @@ class Restores:
             volumes = [self._volumes.require(name) for name in restore.volumes]
             for volume in volumes:
                 volume.unit.is_restoring = True
+
+        # The LUs now reject new commands, but earlier ones may still write.
         for volume in volumes:
             if not await volume.try_drain():
                 raise UserError(
                     f"volume {volume.name}: timed out waiting for commands in flight", fix="repeat the command"
                 )
             await volume.unit.volume.flush()  # an emulated write cache must not undo older writes later
+
         await prepare()
         self._volumes.check_no_operation(restore.volumes)
         wwids = {} if keeps_wwids else {name: make_restored_wwid(generate_volume_id()) for name in restore.volumes}

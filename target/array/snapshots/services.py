@@ -47,6 +47,7 @@ class SnapshotServices:
         self._volumes = volumes
         self._tasks = tasks
         self._point_restores = storage.point_restores
+
         self.snapshots = ArraySnapshots(
             storage.metadata,
             time.time,
@@ -77,7 +78,8 @@ class SnapshotServices:
         hosts = {record.export.host for record in self.snapshots.table.list_records() if record.export is not None}
         admitted = {host for host in hosts - removed if not rules or any(rule.matches_name(host) for rule in rules)}
         if revoked := hosts - admitted:
-            self._tasks.add(task := asyncio.create_task(self.exports.revoke(revoked)))
+            task = asyncio.create_task(self.exports.revoke(revoked))
+            self._tasks.add(task)
             await asyncio.wait([task], timeout=REVOCATION_WAIT_SECONDS)
 
     async def unexport(self, record: SnapshotRecord) -> None:
@@ -85,8 +87,10 @@ class SnapshotServices:
 
         If the disk of an overlay is stalled, its deletion continues in the background.
         """
-        self._unexports.add(task := asyncio.create_task(self.exports.unexport(record)))
-        if (await asyncio.wait([task], timeout=UNEXPORT_WAIT_SECONDS))[0]:
+        task = asyncio.create_task(self.exports.unexport(record))
+        self._unexports.add(task)
+        ended, _ = await asyncio.wait([task], timeout=UNEXPORT_WAIT_SECONDS)
+        if ended:
             task.result()
         elif any(each.export for each in self.snapshots.table.list_records(number=record.number)):
             raise UserError(
@@ -152,12 +156,14 @@ class SnapshotServices:
         records = self.snapshots.table.list_records()
         restoring = {each.volume for each in records if each.state is SnapshotState.RESTORING}
         manual = [each for each in records if each.kind is SnapshotKind.USER and each.is_usable]
+
         for image in records:
             if any(each.volume == image.volume and each.number < image.number for each in manual):
                 continue
             volume = self._volumes.get(image.volume)
             if volume is None or volume.side_files is None or volume.side_files.device != device:
                 continue
+
             is_image = image.kind.is_temporary and image.state is SnapshotState.VALID
             if is_image and volume.name not in restoring and not volume.filter.chain.is_pinned:
                 loop.call_soon_threadsafe(self._start_invalidation, volume.name, image.number)

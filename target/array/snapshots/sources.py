@@ -126,6 +126,7 @@ class SnapshotSource(RestoreSource):
                 f"{first.name} is a resync image, which only pairvol pair takeover restores",
                 fix="choose another snapshot from pairvol snapshot list",
             )
+
         for record in self.records:
             if record.state is SnapshotState.INVALID:
                 release = f"to release the half-restored volumes, run pairvol snapshot delete {names}"
