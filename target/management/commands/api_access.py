@@ -54,9 +54,11 @@ async def add_token(context: Context, request: TokenAddRequest) -> TokenAddResul
         check_change(change.catalog, inventory, change.catalog.with_token(name, ApiToken("")), inventory)
         if old is not None and not is_new and is_read_only != old.is_read_only:
             raise UserError(f"token {name} is an administrator's", fix="to replace it, add --new-secret")
+
         sites = await _list_listeners(change)
         action = f"{'add' if old is None else 'replace'} the {'read-only' if is_read_only else 'administrator'} token"
         await context.present(Plan((f"{action} {name}",) if is_new else ()))
+
         secret = None
         if is_new:
             secret = API_TOKEN_PREFIX + secrets.token_hex(_TOKEN_BYTES)
@@ -125,8 +127,10 @@ async def _plan_listener(context: Context, text: str) -> ApiListener:
     address = _parse_address(text)
     listen = address if setup is None else setup.localize(address)
     if is_wildcard_address(address.host):
+        # Clients and the certificate need a specific address, so use that of the first portal.
         listen = address
         address = Address(split_address(list_portals(context.array)[0].address).host, address.port)
+
     await probe_listener("--api", listen, () if old is None else (old.listen,))
     if old is not None and old.address.host == address.host:
         return ApiListener(address, listen, old.key_pair)

@@ -129,6 +129,7 @@ async def _execute(
     """Execute ``command`` as PAIR CONTROL OUT does for an administrator. Raises VolumeError."""
     if unit.offline is not None and unit.pair is None:
         return Rejection(Refusal.OFFLINE)
+
     try:
         match command.service_action:
             case PairOut.ACTIVATE if unit.gateway is not None:
@@ -215,26 +216,29 @@ async def read_usage(context: Context, request: UsageRequest) -> dict[str, Repli
     usage = {}
     rooms = await _measure_image_rooms(context, request.pairs)
     for volume in context.array.volumes.values():
-        if (control := volume.control) is not None and (name := control.replica.identity.name) in request.pairs:
-            status = control.status()
-            is_served = status.host_service is not HostService.NONE
-            hosts = set(context.array.list_initiators(volume.unit.lun) if is_served else ())
-            sources = tuple(
-                side for side in (Side.P_VOL, Side.S_VOL) if divergence.needs_new_wwid(control.replica, side)
-            )
-            is_won_by_claim = control.replica.identity.is_won_by_claim
-            usage[name] = ReplicaUsage(
-                tuple(sorted(hosts)),
-                divergence.may_lose_writes(control.replica),
-                sources,
-                quorum_hosts=list_quorum_hosts(context.array.portal, volume.unit.lun) if is_won_by_claim else (),
-                has_registrations=bool(volume.unit.reservation.persistent.registrations),
-                needs_resync_image=status.image is not None and status.image.state.is_restore_due,
-                out_of_sync_bytes=len(control.replica.dirty) * REGION_BYTES,
-                image_room_bytes=rooms.get(name),
-                has_lost_power=control.replica.record.restart is Restart.LOST_POWER,
-                has_taken_over=StatusFlag.PEER_SUPERSEDED in status.flags,
-                wwid=volume.unit.identity.linux_wwid,
-                stale_hosts=tuple(context.array.server.attachments.list_stale_hosts(volume.unit)),
-            )
+        control = volume.control
+        if control is None or control.replica.identity.name not in request.pairs:
+            continue
+
+        replica = control.replica
+        unit = volume.unit
+        status = control.status()
+        is_served = status.host_service is not HostService.NONE
+        hosts = set(context.array.list_initiators(unit.lun) if is_served else ())
+        new_wwid_sources = tuple(side for side in (Side.P_VOL, Side.S_VOL) if divergence.needs_new_wwid(replica, side))
+
+        usage[replica.identity.name] = ReplicaUsage(
+            tuple(sorted(hosts)),
+            divergence.may_lose_writes(replica),
+            new_wwid_sources,
+            quorum_hosts=list_quorum_hosts(context.array.portal, unit.lun) if replica.identity.is_won_by_claim else (),
+            has_registrations=bool(unit.reservation.persistent.registrations),
+            needs_resync_image=status.image is not None and status.image.state.is_restore_due,
+            out_of_sync_bytes=len(replica.dirty) * REGION_BYTES,
+            image_room_bytes=rooms.get(replica.identity.name),
+            has_lost_power=replica.record.restart is Restart.LOST_POWER,
+            has_taken_over=StatusFlag.PEER_SUPERSEDED in status.flags,
+            wwid=unit.identity.linux_wwid,
+            stale_hosts=tuple(context.array.server.attachments.list_stale_hosts(unit)),
+        )
     return usage

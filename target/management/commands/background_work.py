@@ -28,6 +28,7 @@ def list_background_work(context: Context) -> Iterator[Work]:
 
 
 def _list_work_of_pair(control: PairControl) -> Iterator[Work]:
+    """Yield the restore, copy or verify of a pair, and its growth. Only a verify can be cancelled."""
     replica = control.replica
     status = control.status()
     name = status.volume_name
@@ -44,6 +45,7 @@ def _list_work_of_pair(control: PairControl) -> Iterator[Work]:
     elif is_verifying(status) and (verify := replica.copy.verify_progress) is not None:
         started_at = to_unix_time(verify.started_at)
         yield Work(f"verify {name}", measure_progress([status]), control.stop_verify, started_at, verify.started_at)
+
     if (size_bytes := control.growth.target_bytes) > replica.size_bytes:
         done_bytes = max(0, control.growth.copied_to - replica.size_bytes)
         progress = Progress(f"growing {name}", done_bytes, size_bytes - replica.size_bytes)

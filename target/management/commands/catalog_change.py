@@ -114,10 +114,10 @@ class CatalogChange:
     def _find_busy_site(self, subjects: tuple[str, ...]) -> str:
         """Return a site that has not applied ``subjects`` yet, or "". Raises the errors of :meth:`commit`."""
         shared = self.context.catalog
-        busy = ""
-        progress: list[PassResult | None] = [
-            shared.progress if shared.progress.digest == shared.version.digest else None
-        ]
+
+        # A site has None until its reconciler has made a pass over the latest catalog.
+        is_current = shared.progress.digest == shared.version.digest
+        progress: list[PassResult | None] = [shared.progress if is_current else None]
         if self.peer is not None:
             if self.peer.is_closed:
                 raise Unfinished(
@@ -125,11 +125,13 @@ class CatalogChange:
                     fix="the command completes by itself when the link is up; see pairvol health",
                 )
             progress.append(shared.peer_progress)
-        for site, each in zip(self.sites, progress, strict=True):
+
+        busy = ""
+        for site, result in zip(self.sites, progress, strict=True):
             for subject in subjects:
-                if each is not None and subject in each.problems:
-                    raise each.problems[subject].to_error().within(f"{subject} at {site.site}")
-            if each is None or any(subject in each.waiting for subject in subjects):
+                if result is not None and subject in result.problems:
+                    raise result.problems[subject].to_error().within(f"{subject} at {site.site}")
+            if result is None or any(subject in result.waiting for subject in subjects):
                 busy = site.site
         return busy
 
@@ -146,15 +148,16 @@ async def changing_catalog(
     shared = context.catalog
     async with AsyncExitStack() as locks:
         peer: PeerSession | None = None
-        with suppress(*(() if needs_peer else (PeerUnavailable,))):
+        tolerated = () if needs_peer else (PeerUnavailable,)
+        with suppress(*tolerated):
             peer = None if is_alone else await _lock_and_merge(context, locks, is_optional=not needs_peer)
         if peer is None:
-            await locks.aclose()
+            await locks.aclose()  # a failed merge still holds the locks of both sites
             await locks.enter_async_context(context.this_site())
+
         record = context.record
-        if not shared.version.history and (
-            record.has_had_hosts or any(each.origin for each in record.volumes.values())
-        ):
+        has_had_catalog = record.has_had_hosts or any(volume.origin for volume in record.volumes.values())
+        if has_had_catalog and not shared.version.history:
             raise UserError(
                 "the catalog of this site is missing, so a change would forget its hosts and replicated volumes",
                 fix=f"connect the other site, or restore {SECRETS_DIRECTORY}/{CATALOG_FILE} from a backup",

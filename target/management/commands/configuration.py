@@ -57,6 +57,7 @@ async def reload(context: Context, request: Request) -> ReloadResult:
 
 
 async def _plan_reload(context: Context, new: ArrayConfig) -> Plan:
+    """Return the plan of a reload to ``new``. Each host that uses a removed volume is a loss."""
     array = context.array
     old = context.reloader.config
     new = replace(new, iqn=new.iqn or old.iqn, serial=new.serial or old.serial)
@@ -70,6 +71,7 @@ async def _plan_reload(context: Context, new: ArrayConfig) -> Plan:
         for volume in removed
         for host in sorted(set(array.list_initiators(volume.lun)))
     )
+
     changes = await asyncio.to_thread(describe_changes, old, new)
     secrets = await asyncio.to_thread(load_secrets, new)
     actions = [f"apply: {change}" for change in changes]
@@ -96,22 +98,26 @@ async def set_portals(context: Context, request: PortalSetRequest) -> PortalSetR
     """Make ``addresses`` the portals of this site."""
     _parse(request.addresses, default_port=0)  # do not refer the user to a site that would refuse them too
     check_is_this_site(context, request.site)
+
     async with context.this_site():
         if (old := context.record.setup) is None:
             problem = f"the portals are set in {context.reloader.config.source}"
             raise UserError(problem, fix="edit them there, and run pairvol config reload")
+
         new = replace(old, portals=_parse(request.addresses, old.portals[0].port))
         config = await context.reloader.preview(lambda record: replace(record, setup=new))
         if set(_list_groups(config)[new.portal_group_tag]) != set(map(new.localize, new.portals)):
             problem = "the array runs with --portal, which overrides the portals"
             raise UserError(problem, fix="restart it without that option")
         await _probe_portals(context, old, new)
+
         removed = tuple(str(address) for address in old.portals if address not in new.portals)
         actions = [f"accept logins at {address}" for address in new.portals if address not in old.portals]
         actions += [f"stop accepting logins at {address}; its sessions stay open" for address in removed]
         if not actions and new.portals != old.portals:
             actions = [f"list the portals in the order {', '.join(map(str, new.portals))}"]
         await context.present(Plan(tuple(actions), _list_portal_losses(context, old, new)))
+
         await context.change_record(lambda record: replace(record, setup=new))
     return PortalSetResult(context.site, tuple(map(str, new.portals)), removed)
 
@@ -123,6 +129,7 @@ def _list_portal_losses(context: Context, old: Setup, new: Setup) -> tuple[Loss,
     """
     unavailable = context.array.sockets.list_unavailable(Purpose.PORTAL)  # their sessions only wait for a timeout
     removed = [each for each in old.portals if each not in new.portals and old.localize(each) not in unavailable]
+
     losses = []
     for host, connections in sorted(list_sessions(context).items()):
         used = {split_address(connection.local_address) for connection in connections}
@@ -155,6 +162,7 @@ async def set_web_ui(context: Context, request: WebSetRequest) -> WebSetResult:
     """Serve this site's web UI at ``address``, or stop serving it."""
     check_is_this_site(context, request.site)
     address = None if request.address is None else parse_address(request.address, "--http")
+
     async with context.this_site():
         directory = SiteDirectory(context.reloader.files.state_dir)
         config = await context.reloader.preview(lambda record: replace(record, web_address=address))
@@ -164,10 +172,12 @@ async def set_web_ui(context: Context, request: WebSetRequest) -> WebSetResult:
         if address is not None:
             served = context.reloader.config.http.listen
             await probe_listener("--http", address, () if served is None else (served,))
+
         action = "stop the web UI" if address is None else f"serve the web UI at {address}"
         await context.present(Plan(() if address == context.record.web_address else (action,)))
         await asyncio.to_thread(directory.provide_web_password, address)
         await context.change_record(lambda record: replace(record, web_address=address))
+
     if address is None:
         return WebSetResult(context.site, url=None, password_file=None)
     return WebSetResult(context.site, f"http://{address}/", config.http.token_file)
@@ -179,12 +189,14 @@ async def set_default_store(context: Context, request: StoreSetRequest) -> Store
     check_is_this_site(context, request.site)
     context.require_local("--store")
     store = parse_default_store(request.store, request.ceph_conf, request.ceph_user)
+
     async with context.this_site():
         state_dir = context.reloader.files.state_dir
         check = partial(check_default_store, store)
         await (asyncio.to_thread(check) if store.pool else access_store(Path(store.directory), check))
         if store.directory == str(state_dir):
             store = DefaultStore()
+
         action = f"create the volumes of {context.site} in {store.describe()}"
         await context.present(Plan(() if store == context.record.default_store else (action,)))
         await context.change_record(lambda record: replace(record, default_store=store))

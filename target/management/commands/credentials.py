@@ -37,15 +37,16 @@ from target.network.certificates import is_self_signed, list_expiry_dates
 @handles(CREDENTIAL_LIST)
 async def list_credentials(context: Context, request: Request) -> CredentialListResult:
     """Return the credentials of both sites. One that is equal at both has one entry."""
-    found = {context.site: await context.run(read_credentials, request)}
+    by_site = {context.site: await context.run(read_credentials, request)}
     missing_site = None
     if context.array.peer is not None:
         try:
-            found[context.peer.site] = await context.peer.run(read_credentials, request)
+            by_site[context.peer.site] = await context.peer.run(read_credentials, request)
         except PeerUnavailable:
             missing_site = context.array.config.peer_site_name
+
     sites: dict[Credential, list[str]] = {}
-    for site, credentials in found.items():
+    for site, credentials in by_site.items():
         for credential in dict.fromkeys(credentials):
             sites.setdefault(credential, []).append(site)
     ordered = sorted(sites, key=lambda credential: (list(CredentialKind).index(credential.kind), credential.name))
@@ -70,6 +71,7 @@ async def _list_tokens(context: Context) -> list[Credential]:
     if config.state_dir is None:
         return []
     record = await asyncio.to_thread(SiteDirectory(Path(config.state_dir)).load_joins)
+
     credentials = []
     for token in record.issued:
         is_open = token.outage is None if peer is None else not token.has_outage_ended(peer.generation.own)
@@ -124,6 +126,7 @@ def _list_accounts(context: Context) -> Iterator[Credential]:
             yield Credential(CredentialKind.HOST, rule.initiator, detail)
     if not config.access:
         yield Credential(CredentialKind.HOST, "*", "no access rules, so every initiator is admitted")
+
     if config.discovery.chap is not None:
         yield Credential(CredentialKind.HOST, "discovery", f"CHAP user {config.discovery.chap.user}")
     if config.web is not None and config.web.token is not None:
@@ -197,6 +200,7 @@ async def revoke(context: Context, request: CredentialRevokeRequest) -> Credenti
                 fix="pairvol site list --credentials shows the command that revokes each credential",
                 code=ErrorCode.NOT_FOUND,
             )
+
         await context.present(Plan((f"revoke the token {request.name}",)))
         directory = SiteDirectory(context.reloader.files.state_dir)
         record = await asyncio.to_thread(directory.load_joins)

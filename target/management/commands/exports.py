@@ -59,11 +59,13 @@ async def _plan_export(context: Context, request: ExportRequest) -> Plan:
     exports = _choose_exports(context, request, records, preferred)
     if records[0].export is not None:
         return Plan()
+
     host = exports[records[0].volume].host
     actions = tuple(
         f"export snapshot {each.name} of {each.volume} to {host} as LUN {export.lun} at {context.site}"
         for each, export in zip(records, exports.values(), strict=True)
     )
+
     # Without access rules, every initiator could see the live volumes, but only one that has found them is at risk.
     known = context.array.server.attachments.list_known_luns(host)
     has_rules = bool(context.array.portal.access.rules)
@@ -84,6 +86,7 @@ async def _export(context: Context, request: ExportRequest) -> ExportResult:
     warnings = []
     host = exports[first.volume].host
     is_writable = exports[first.volume].is_writable
+
     if first.export is None:
         known = array.server.attachments.list_known_luns(host)
         if reused := ", ".join(str(each.lun) for each in exports.values() if each.lun in known):
@@ -94,11 +97,13 @@ async def _export(context: Context, request: ExportRequest) -> ExportResult:
         except VolumeError as error:
             problem = f"snapshot {first.name} was not exported: {error}"
             raise UserError(problem, fix="a --read-only export needs no space" if is_writable else "") from None
+
     if live := _find_live_volumes(context, host, records):
         warnings.append(
             f"{host} also sees the live {', '.join(live)}, with the same file system and LVM UUIDs; on that host, do"
             " not mount by UUID or label, and do not activate volume groups"
         )
+
     luns = _describe_luns(context, array.snapshots.table.list_records(number=first.number))
     return ExportResult(context.site, first.scope, first.name, luns, host, is_writable, "; ".join(warnings) or None)
 
@@ -125,6 +130,7 @@ def _choose_exports(
     is_read_only_host = (_find_rule(context, host).mask or NO_RULES).read_only
     quota_bytes = None if request.quota is None else max(REGION_BYTES, parse_size(request.quota, "--quota"))
     is_writable = request.writable if quota_bytes is None else True
+
     if first.kind is SnapshotKind.RESYNC:
         raise UserError(
             "a resync image cannot be exported, because it ends with the resync", fix="create a snapshot later"
@@ -133,14 +139,16 @@ def _choose_exports(
         raise UserError("a read-only export has no quota", fix="omit --quota, which limits only writes")
     if is_writable and is_read_only_host:
         raise UserError(f"the access rule of {host} is read-only", fix="omit --writable and --quota")
+
+    # A repeated command returns the existing export. An option that is omitted (None) matches any value.
     if (old := first.export) is not None:
         is_same = old.host == host and is_writable in (None, old.is_writable) and quota_bytes in (None, old.quota_bytes)
         if not (is_same and all(map(array.volumes.exports.is_served, records))):
-            problem = (
-                f"snapshot {first.name} has a {'writable' if old.is_writable else 'read-only'} export to {old.host}"
-            )
+            access = "writable" if old.is_writable else "read-only"
+            problem = f"snapshot {first.name} has a {access} export to {old.host}"
             raise SnapshotExported(problem, first.scope, first.name, request.site)
         return {each.volume: each.export for each in records if each.export is not None}
+
     array.snapshots.table.require_state(first.number, SnapshotState.VALID)
     luns = array.volumes.exports.choose_luns(len(records), host, preferred)
     exports = {}
@@ -160,6 +168,7 @@ def _find_host(context: Context, text: str) -> str:
         raise UserError(f"--host {name}: the name is reserved", fix="give the initiator name of the host")
     if is_full_name(name):
         return check_iqn(name, "--host")
+
     in_rules = (normalise_name(rule.initiator) for rule in context.array.portal.access.rules)
     known = {each for each in in_rules if set(each).isdisjoint("*?[")} - reserved
     if host := expand_short_name(text, known):

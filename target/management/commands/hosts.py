@@ -98,6 +98,7 @@ def list_sessions(context: Context) -> dict[str, list[PortalConnection]]:
 
 @step("host.inspect", is_read_only=True)
 async def inspect_site(context: Context, request: _HostRequest) -> _SiteFacts:
+    """Return this site's volumes, portals and sessions. Raises UserError if commands cannot change its rules."""
     config = context.reloader.config
     units = context.array.units
     logged_in = tuple(sorted(list_sessions(context)))
@@ -105,18 +106,20 @@ async def inspect_site(context: Context, request: _HostRequest) -> _SiteFacts:
         raise UserError(
             "the array's --access options replace all other rules", fix="move them to its configuration file"
         )
+
     known = (volume for volume in config.volumes if volume.lun in units)
     passive = {pair.volume for pair in config.pairs if not pair.is_active_active}
     volumes = tuple(
         HostVolume(
-            each.name,
-            each.lun,
-            units[each.lun].identity.linux_wwid,
-            needs_shim=each.quorum and each.name in passive,
-            is_migrated=units[each.lun].identity.serial.startswith(MIGRATED_PREFIX),
+            volume.name,
+            volume.lun,
+            units[volume.lun].identity.linux_wwid,
+            needs_shim=volume.quorum and volume.name in passive,
+            is_migrated=units[volume.lun].identity.serial.startswith(MIGRATED_PREFIX),
         )
-        for each in known
+        for volume in known
     )
+
     paths = HostPaths(context.site, config.iqn, list_portals(context.array), volumes, request.name in logged_in)
     return _SiteFacts(context.array.remote.inventory, paths, len(config.access), logged_in)
 
@@ -127,6 +130,7 @@ async def list_losses(context: Context, request: _HostRequest) -> Plan:
     name = request.name
     causes = (_find_disturbance(context, request, connection) for connection in list_sessions(context).get(name, ()))
     texts = [f"{name}, which is logged in at {context.site}, {cause}" for cause in causes if cause]
+
     catalog = context.catalog.version.catalog
     granted = catalog.list_host_volumes(catalog.hosts.get(name, Host()), context.array.config.serial)
     texts += [
@@ -134,15 +138,18 @@ async def list_losses(context: Context, request: _HostRequest) -> Plan:
         for volume in (SiteVolume(context.array, context.reloader, each) for each in granted)
         if volume.name not in request.volumes and volume.config and name in volume.list_reserving_hosts()
     ]
+
     texts += [
         f"{name} loses the export of snapshot {record.name} of {record.scope} at {context.site}"
         for record in context.array.snapshots.table.list_records()
         if request.host is None and record.export is not None and record.export.host == name
     ]
+    # The addition removes duplicates, such as those of a host's several sessions.
     return Plan() + Plan(losses=tuple(Loss(LossKind.HOST_DISK, name, text) for text in texts))
 
 
 def _find_disturbance(context: Context, request: _HostRequest, connection: PortalConnection) -> str:
+    """Return the effect of the requested settings on one session, as the predicate of a sentence, or ""."""
     host = request.host
     mask = connection.mask
     if host is None:
@@ -165,20 +172,24 @@ async def _inspect(change: CatalogChange, name: str) -> list[_SiteFacts]:
 async def _plan_host(change: CatalogChange, sites: Sequence[_SiteFacts], name: str, host: Host | None) -> Plan:
     """Return the plan for giving the initiator ``name`` the settings ``host``, or for removing it."""
     catalog = change.catalog
-    plan = Plan()
-    before = change.catalog.hosts.get(name)
+    before = catalog.hosts.get(name)
     if host == before:
-        return plan
+        return Plan()
+
     old = before or Host()
-    public = host and replace(host, chap=None, mutual=None)
+    without_secrets = host and replace(host, chap=None, mutual=None)
     has_new_account = bool(host and host.chap and (host.chap, host.mutual) != (old.chap, old.mutual))
+
+    plan = Plan()
     for site, facts in zip(change.sites, sites, strict=True):
         volumes = () if host is None else tuple(catalog.list_host_volumes(host, facts.serial))
         action = f"remove {name}" if host is None else f"give {name} {', '.join(volumes) or 'no volume'}"
         plan += Plan((f"{action} at {site.site}",))
-        plan += await site.run(list_losses, _HostRequest(name, public, volumes, has_new_account))
+        plan += await site.run(list_losses, _HostRequest(name, without_secrets, volumes, has_new_account))
+
     if host is not None:
         plan += Plan(tuple(_describe_access(name, old, host)), tuple(_list_chap_losses(name, old, host)))
+
     if (absent := change.absent_site) and before is not None and before.loses_access(host):
         text = f"{name} may be using {absent}, which is not connected, and applies the change when it learns of it"
         plan += Plan(losses=(Loss(LossKind.HOST_DISK, name, text),))
@@ -256,20 +267,26 @@ def _select_volumes(
     """Yield the named volumes and their replicas. A name that both sites have means this site's. Raises UserError."""
     indexes = {site.serial: Groups(site.inventory.members) for site in sites}
     everything = Groups(member for site in sites for member in site.inventory.members)
+
+    # The name of a group is accepted in place of a volume.
     groups = [*groups, *filter(everything.find_group, volumes)]
     volumes = [name for name in volumes if not everything.find_group(name)]
 
     selected: list[tuple[str, Member]] = []
     for name in groups:
-        if (serial := next((key for key, each in indexes.items() if name in each.by_name), None)) is None:
+        serial = next((serial for serial, index in indexes.items() if name in index.by_name), None)
+        if serial is None:
             known = {group for each in indexes.values() for group in each.by_name}
             raise UserError(f"--group {name}: no such group{suggest_name(name, known)}")
         selected += ((serial, member) for member in indexes[serial].by_name[name].members)
+
     for name in volumes:
-        if (site := next((site for site in sites if name in site.volumes), None)) is None:
+        site = next((site for site in sites if name in site.volumes), None)
+        if site is None:
             known = {volume for site in sites for volume in site.volumes}
             raise UserError(f"--volume {name}: no such volume{suggest_name(name, known)}")
         selected.append((site.serial, indexes[site.serial].members[name]))
+
     for serial, member in selected:
         yield VolumeMapping(serial, member.volume)
         if not member.pair:
@@ -285,10 +302,15 @@ def _merge_settings(context: Context, before: Host | None, name: str, request: H
     """Return the existing host, or a new one, with the options of ``request``. Raises UserError."""
     host = before or Host()
     config = context.array.config
-    uses_chap = (before is None or bool(host.chap or request.chap_account)) if request.chap is None else request.chap
-    is_mutual = (
-        bool(request.mutual_account or (uses_chap and host.mutual)) if request.mutual is None else request.mutual
-    )
+
+    # An omitted option keeps the host's setting, unless an account implies it. A new host gets CHAP.
+    uses_chap = request.chap
+    if uses_chap is None:
+        uses_chap = before is None or bool(host.chap or request.chap_account)
+    is_mutual = request.mutual
+    if is_mutual is None:
+        is_mutual = bool(request.mutual_account or (uses_chap and host.mutual))
+
     if not uses_chap and (is_mutual or request.chap_account or request.new_secret):
         raise UserError("--mutual, --new-secret and --chap-user require CHAP", fix="add --chap")
     if request.mutual_account and not is_mutual:
@@ -316,6 +338,7 @@ def _keep_bystanders(sites: Sequence[_SiteFacts], name: str) -> tuple[dict[str, 
     """Return a rule for each other initiator that is logged in to a site without rules, which admits everyone."""
     open_sites = [site for site in sites if not site.rule_count]
     everything = frozenset(VolumeMapping(site.serial, volume) for site in open_sites for volume in site.volumes)
+
     hosts = {}
     plan = Plan()
     for other in sorted({each for site in open_sites for each in site.logged_in} - {name}):
@@ -369,18 +392,23 @@ async def add_host(context: Context, request: HostAddRequest) -> HostAddResult:
         catalog = change.catalog
         if request.must_exist and name not in catalog.hosts:
             raise _explain_unknown_host(name, catalog.hosts)
+
         before = catalog.hosts.get(name)
         host = _merge_settings(context, before, name, request)
         added = frozenset(_select_volumes(context, sites, request.volumes, request.groups))
         host = replace(host, mappings=host.mappings | added)
         paths = {site.serial: _select_paths(catalog, host, site) for site in sites}
         shim = _plan_shim(context, name, host, paths)
+
+        # The first rule closes an open site, which would lock out the other initiators that use it.
         bystanders, plan = _keep_bystanders(sites, name)
         hosts = {**bystanders, name: host}
         for site in sites:
             check_change(catalog, site.inventory, catalog.with_hosts(hosts), site.inventory)
+
         await context.present(await _plan_host(change, sites, name, host) + plan)
         await change.commit_hosts(hosts)
+
     near = context.array.sites.of(host.near) if host.near else None
     return HostAddResult(
         name,
@@ -411,25 +439,30 @@ async def remove_host(context: Context, request: HostRemoveRequest) -> HostRemov
     async with changing_catalog(context, needs_peer=False) as change:
         sites = await _inspect(change, name)
         before = change.catalog.hosts.get(name)
-        host = None
         if before is None and any(normalise_name(rule.initiator) == name for rule in config.access):
             raise UserError(
                 f"the rule for {name} is hand-written", fix=f"edit {config.source}, then run pairvol config reload"
             )
         if before is None and not _has_existed(context, name):  # an interrupted removal can be repeated
             raise _explain_unknown_host(name, change.catalog.hosts)
+
+        # A mapping can be removed even if no connected site has its volume.
         mappings = frozenset() if before is None else before.mappings
         missing = {each.volume for each in mappings}.difference(*(site.volumes for site in sites))
         lost = set(_select_volumes(context, sites, set(request.volumes) - missing))
+        host = None  # which removes it
         if before is not None and request.volumes:
             kept = (each for each in mappings - lost if each.volume not in request.volumes)
             host = replace(before, mappings=frozenset(kept))
+
         await context.present(await _plan_host(change, sites, name, host))
         await change.commit_hosts({name: host})
+
+    # A hand-written rule, such as a pattern, may still admit the removed host.
     rules = () if request.volumes else context.array.portal.access.rules
-    other = next((rule.initiator for rule in rules if rule.matches_name(name)), None)
+    other_rule = next((rule.initiator for rule in rules if rule.matches_name(name)), None)
     changed = () if host == before else tuple(site.site for site in change.sites)
-    return HostRemoveResult(name, request.volumes, changed, other, change.absent_site)
+    return HostRemoveResult(name, request.volumes, changed, other_rule, change.absent_site)
 
 
 @step("host.list", is_read_only=True)
@@ -443,6 +476,7 @@ async def list_rules(context: Context, request: Request) -> SiteHosts:
         for connection in connections
     )
     in_use = Counter((rule.initiator, rule.addresses) for rule in matched if rule is not None)
+
     managed = set() if config.state_dir is None else set(context.catalog.version.catalog.hosts)
     hosts = []
     for rule in (rule for rule in config.access if rule.initiator != NOBODY):

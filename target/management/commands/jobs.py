@@ -44,6 +44,7 @@ async def cancel_job(context: Context, request: CancelRequest) -> CancelResult:
             fix="pairvol job list shows the running jobs and their IDs",
             code=ErrorCode.NOT_FOUND,
         )
+
     info = context.jobs.describe(request.id)
     await context.present(Plan((f"cancel job {request.id}, {job.command}; its changes so far stay",)))
     job.cancel(context.origin)

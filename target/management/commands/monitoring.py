@@ -30,17 +30,20 @@ async def list_events(context: Context, request: EventsRequest) -> EventsResult:
             await copy_peer_events(context)
         except UserError:
             notes.append(f"{config.peer_site_name} is not connected; its events since the last contact are missing")
+
     after = request.after
     local = history.local.list_after(after.local or "")
     remote = history.peer_copy.list_after(after.peer or "")
     cursor = Cursor(local[-1].id if local else after.local, remote[-1].id if remote else after.peer)
-    events = select_events(
-        [*local, *remote], request.since, _find_related_names(context.array.volumes.groups, request.name)
-    )
-    if request.name and not (
-        events or after.local or after.peer or select_events([*local, *remote], 0, {request.name})
-    ):
+
+    names = _find_related_names(context.array.volumes.groups, request.name)
+    events = select_events([*local, *remote], request.since, names)
+
+    # An empty first page may be a typing error, unless an older event has the name.
+    is_first_page = not (after.local or after.peer)
+    if request.name and is_first_page and not events and not select_events([*local, *remote], 0, {request.name}):
         _check_name_exists(context, request.name)
+
     if omitted := _count_excess(events):
         notes.append(f"the {omitted} oldest events are omitted; give a NAME to select fewer")
     return EventsResult(tuple(events[omitted:]), tuple(notes), cursor)

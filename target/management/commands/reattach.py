@@ -35,6 +35,7 @@ async def reattach_host(context: Context, request: HostReattachRequest) -> HostR
     if unknown := sorted(set(volumes) - known):
         problem = f"{context.site} has no volume {list_names(unknown)}"
         raise UserError(problem, fix="see pairvol volume list", code=ErrorCode.NOT_FOUND)
+
     async with AsyncExitStack() as locks:
         sites: list[Site] = [context]
         with suppress(PeerUnavailable):
@@ -42,12 +43,15 @@ async def reattach_host(context: Context, request: HostReattachRequest) -> HostR
                 sites.append(await locks.enter_async_context(context.both_sites(is_optional=True)))
         if len(sites) == 1:
             await locks.enter_async_context(context.this_site())
-        stale = [await site.run(_find_disks, HostReattachRequest(host, volumes)) for site in sites]
-        disks = tuple(disk for each in stale for disk in each)
+
+        stale_by_site = [await site.run(_find_disks, HostReattachRequest(host, volumes)) for site in sites]
+        disks = tuple(disk for stale in stale_by_site for disk in stale)
         await context.present(_plan(host, disks))
-        for site, each in zip(sites, stale, strict=True):
-            if each:
-                await site.run(_reattach, _Order(host, each))
+
+        for site, stale in zip(sites, stale_by_site, strict=True):
+            if stale:
+                await site.run(_reattach, _Order(host, stale))
+
     is_peer_absent = array.peer is not None and len(sites) == 1
     return HostReattachResult(host, disks, array.config.peer_site_name if is_peer_absent else None)
 

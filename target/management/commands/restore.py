@@ -94,6 +94,7 @@ async def restore_snapshot(context: Context, request: RestoreRequest) -> Restore
     check_names(request)
     if site is not None and not array.config.is_this_site(site):
         raise UserError(f"--site {site}: a restore runs at the snapshot's site", fix=advise_running_at(site))
+
     records = find_snapshot(array, request.name, request.snapshot)
     source = array.restores.open_snapshot(records)
     if request.abort:
@@ -101,18 +102,20 @@ async def restore_snapshot(context: Context, request: RestoreRequest) -> Restore
     else:
         plan = await _plan_restore(context, source, keeps_wwids=request.keep_wwid)
     await context.present(plan.for_group(request.name, source.volumes))
+
     outcome = RestoreOutcome(context, source.volumes, plan, is_aborted=request.abort)
     async with returning_pairs(context, array.restores.find_pairs(source.volumes), outcome.notes):
         if request.abort:
             await run_abort(context, source)
         else:
+            # Look the snapshot up again, because its state may have changed during the planning.
             source = array.restores.open_snapshot(find_snapshot(array, request.name, request.snapshot))
             outcome.restored_bytes = await run_restore(context, source, keeps_wwids=request.keep_wwid)
+
     if added := [each for each in find_volumes(array, request.name) if each not in source.volumes]:
         outcome.notes.append(f"the snapshot does not include {', '.join(added)}, which kept the present data")
-    return outcome.describe(
-        describe_snapshot(array, array.snapshots.table.list_records(number=records[0].number) or records)
-    )
+    records = array.snapshots.table.list_records(number=records[0].number) or records
+    return outcome.describe(describe_snapshot(array, records))
 
 
 class RestoreOutcome:
@@ -171,6 +174,7 @@ async def run_abort(context: Context, subject: RestoreSubject) -> None:
 
 
 async def _plan_restore(context: Context, source: SnapshotSource, *, keeps_wwids: bool) -> Plan:
+    """Plan to start, continue or wait for the restore of a snapshot. Raises UserError if it is impossible."""
     array = context.array
     pairs = array.restores.find_pairs(source.volumes)
     if source.key in array.restores.running:
@@ -180,14 +184,15 @@ async def _plan_restore(context: Context, source: SnapshotSource, *, keeps_wwids
         return Plan((f"continue the restore of {source.label}",))
     pairs.check_usable()
     await check_disks_respond(array, source.volumes)
+
     sizes = {each.volume: await SnapshotRollback(array.snapshots).measure(each) for each in source.records}
     plan = await plan_rollback(context, source.label, sizes, pairs, keeps_wwids=keeps_wwids)
     needs = {name: count_growth(array.volumes[name], size) + size.copied_bytes for name, size in sizes.items()}
+
     snapshot = f"{source.records[0].scope}/{source.records[0].name}"
     if lost := describe_lost_regions(source.records):
-        plan += Plan(
-            losses=(Loss(LossKind.DATA, snapshot, f"{lost} become zeros, because the snapshot has lost them"),)
-        )
+        text = f"{lost} become zeros, because the snapshot has lost them"
+        plan += Plan(losses=(Loss(LossKind.DATA, snapshot, text),))
     if suspicion := describe_suspicion(source.records):
         plan += Plan(losses=(Loss(LossKind.DATA, snapshot, f"the restored data may be wrong, because {suspicion}"),))
     return Plan(space=await list_space_needs(context, needs)) + plan
@@ -201,9 +206,11 @@ async def plan_rollback(
     amount = f" ({format_bytes(changed_bytes) if changed_bytes else 'none so far'})"
     if not all(each.is_compared for each in sizes.values()):
         amount = " (if there were any)"
+
     hosts = _find_hosts(context, list(sizes))
     peer = await _query_peer(context, pairs, sizes)
     array = context.array
+
     names = ", ".join(sizes)
     first = min(sizes)  # the caller names the losses after the group
     rescan = "" if keeps_wwids else ", and the WWIDs change, so hosts must add the disks again"
@@ -212,6 +219,7 @@ async def plan_rollback(
         actions.append(f"split and resync {', '.join(each.replica.identity.name for each in pairs.controls)}")
     losses = [Loss(LossKind.DATA, first, f"all writes to {names} since {label} are lost{amount}{rescan}")]
     losses += _list_torn_groups(array.volumes.groups, sizes)
+
     logged_in = hosts.logged_in + (peer.hosts.logged_in if peer else ())
     if keeps_wwids:
         _require_none(logged_in)
@@ -221,6 +229,7 @@ async def plan_rollback(
     if users:
         effect = f"corrupt {names} if still attached" if keeps_wwids else f"lose {names} until you reattach them"
         losses.append(Loss(LossKind.HOST_DISK, first, f"these hosts {effect}: {_format_hosts(users)}"))
+
     host_steps = () if keeps_wwids else _list_host_steps(array, sizes)
     return Plan(tuple(actions), tuple(losses), peer.space if peer else (), host_steps)
 
@@ -271,6 +280,7 @@ async def _find_peer_effects(context: Context, request: _PairsRequest) -> _PeerE
             kinds = {each.kind for each in array.snapshots.table.list_records(volume=pair.volume) if not each.problem}
             copied_bytes = size.overwritten_bytes if any(not kind.is_temporary for kind in kinds) else 0
             needs[pair.volume] = count_growth(array.volumes.require(pair.volume), size) + copied_bytes
+
     space: tuple[SpaceNeed, ...] = ()
     with suppress(StoreUnresponsive):
         await check_disks_respond(array, needs)
@@ -312,6 +322,7 @@ async def run_restore(context: Context, source: RestoreSource, *, keeps_wwids: b
 
     async def prepare() -> None:
         if keeps_wwids:
+            # Check again, because a host may have logged in since the plan.
             sizes = dict.fromkeys(source.volumes, RestoreSize())
             peer = await _query_peer(context, context.array.restores.find_pairs(source.volumes), sizes)
             _require_none(_find_hosts(context, list(sizes)).logged_in + (peer.hosts.logged_in if peer else ()))
@@ -319,6 +330,7 @@ async def run_restore(context: Context, source: RestoreSource, *, keeps_wwids: b
 
     restore = context.array.restores.start(source, prepare, keeps_wwids=keeps_wwids)
     await report_while(context, restore.wait(), lambda: restore.progress)
+
     if context.array.config.state_dir is not None:
         context.scheduler.update()  # so that health no longer advises this restore
     if restore.total_bytes is None:
@@ -348,12 +360,15 @@ async def returning_pairs(context: Context, pairs: RestoredPairs, notes: list[st
     if not pairs.controls:
         yield
         return
+
+    # An interrupted command has already split and swapped the pairs, so only its intent has their original state.
     replicas = {each.replica.identity.name: each.replica for each in pairs.controls}
     subject = " ".join(sorted(replicas))
     earlier = context.find_intent(resume_restore, subject) or _Restoration(subject, {}, ())
     split_epochs = {name: _predict_split(each) for name, each in replicas.items() if each.state is not PairState.PSUS}
     borrowed = tuple(name for name, each in replicas.items() if _is_passive(each) or name in earlier.borrowed)
     restoration = _Restoration(subject, earlier.split_epochs | split_epochs, borrowed)
+
     async with context.intending(resume_restore, subject, restoration) as running:
         yield
         left = await _settle_pairs(context, pairs, restoration)
@@ -375,6 +390,7 @@ async def _settle_pairs(context: Context, pairs: RestoredPairs, restoration: _Re
     first = pairs.controls[0]
     peer = context.array.config.peer_site_name
     name = first.group_name if len(pairs.controls) > 1 else first.replica.identity.name
+
     notes = []
     if await _wait_for_resync(context, pairs):
         with suppress(UserError):
@@ -384,6 +400,7 @@ async def _settle_pairs(context: Context, pairs: RestoredPairs, restoration: _Re
         notes.append(f"{name} is still suspended; see pairvol health")
     else:
         notes.append(f"{peer} is not connected; {name} resyncs when it is. If it does not, see pairvol health")
+
     if _list_borrowed(context, restoration):
         notes.append(f"this site is now the primary; if that lasts, run pairvol pair swap {name} --to {peer}")
     return notes
@@ -397,12 +414,17 @@ async def resume_restore(context: Context, request: _Restoration) -> None:
     """
     if request.borrowed and not await _wait_for_peer(context):
         log.warning("%s: this site stays the primary after the restore, because its peer is away", request.subject)
+        # Store the decision, so that a later retry does not swap either.
         request = replace(request, borrowed=())
         async with context.intending(resume_restore, request.subject, request) as running:
             running.is_kept = True
+
     controls = _find_controls(context, (*request.split_epochs, *request.borrowed))
-    if any(each.replica.record.committed.superseded or each.replica.record.committed.empty_at for each in controls):
+    epochs = [control.replica.record.committed for control in controls]
+    if any(committed.superseded or committed.empty_at for committed in epochs):  # a takeover or a rebuild came first
         return
+
+    # An error below keeps the intent, so the reconciler calls this again.
     unsettled = []
     for control in controls:
         replica = control.replica
@@ -411,6 +433,7 @@ async def resume_restore(context: Context, request: _Restoration) -> None:
             raise UserError(f"the restore of {name} has not finished", fix="see pairvol health")
         if not replica.is_connected:
             raise UserError(f"{replica.sites.peer} is not connected", fix="see pairvol health")
+
         epoch = replica.record.committed.epoch
         is_own_split = replica.state is PairState.PSUS and epoch == request.split_epochs.get(name)
         if is_own_split and replica.role is PairRole.P_VOL and replica.record.pending_restore is None:
@@ -419,6 +442,7 @@ async def resume_restore(context: Context, request: _Restoration) -> None:
             unsettled.append(name)
     if unsettled:
         raise UserError(f"{', '.join(unsettled)}: not in sync yet", fix="see pairvol health")
+
     # A pair that is neither in sync nor armed at this point was split by an operator, and keeps its roles.
     is_settled = all(build_pair_status(each.replica).is_settled for each in controls)
     if is_settled and (borrowed := _list_borrowed(context, request)):

@@ -43,21 +43,25 @@ async def replace_site(context: Context, request: SiteRequest) -> SiteReplaceRes
         if peer.link.is_up and await _is_rebuilding(context, peer):
             await context.present(Plan())
             return SiteReplaceResult(lost, context.site, "rebuilding")
+
         unusable = await check_can_rebuild(context)
         losses = tuple(
             Loss(LossKind.DATA, name, f"{lost} could no longer supply the data of {name}, whose replica here {cause}")
             for name, cause in unusable.items()
         )
         retirement = f"lock the old machine of {lost} out, and copy the replicated volumes to the new one"
+
         setup = context.record.setup
         if setup is None or peer.replacement.has_candidate:  # an empty array already has the link's credentials
             _check_array_is_waiting(peer, lost)
             await context.present(Plan((retirement,), losses))
             await accept_replacement(context)
             return SiteReplaceResult(lost, context.site, "rebuilding", vaults=_list_vaults(context))
+
         await context.present(Plan((f"issue a token, whose use will {retirement}",), losses))
         directory = SiteDirectory(context.reloader.files.state_dir)
         token = await asyncio.to_thread(directory.issue_token, setup, Outage(peer.generation.own, tuple(unusable)))
+
     paired = [volume for volume in config.volumes if volume.is_managed and config.is_paired(volume)]
     external = tuple(volume.name for volume in paired if volume.file is None or PurePath(volume.file).is_absolute())
     address = config.remote_copy.peer
@@ -97,9 +101,11 @@ async def describe_site(context: Context, request: Request) -> ListedSite:
 async def remove_site(context: Context, request: SiteRequest) -> SiteRemoveResult:
     """Retire the peer, connected or not, and leave this array as it was before the join. The link is removed last."""
     async with context.this_site():
-        if context.record.setup is not None and context.array.peer is None and request.name != context.site:
+        is_already_removed = context.record.setup is not None and context.array.peer is None
+        if is_already_removed and request.name != context.site:
             await context.present(Plan())
             return SiteRemoveResult(request.name, context.site, ())
+
         config = context.reloader.config
         peer = _require_other_site(context, request.name)
         assert config.remote_copy is not None
@@ -109,9 +115,11 @@ async def remove_site(context: Context, request: SiteRequest) -> SiteRemoveResul
         if volumes := [pair.volume for pair in config.pairs]:
             fix = f"for each, at the site of its primary, first run pairvol volume set {volumes[0]} --local"
             raise UserError(f"volumes are still replicated to {name}: {list_names(volumes)}", fix=fix)
+
         text = f"no volume could be replicated until an empty site joins in place of {name}"
         losses = () if peer.replacement.retirement else (Loss(LossKind.REDUNDANCY, name, text),)
         await context.present(Plan((f"lock {name} out, and remove the link",), losses))
+
         vaults = _list_vaults(context)
         with context.job.protected():
             await asyncio.to_thread(SiteDirectory(context.reloader.files.state_dir).save_joins, Joins())  # voids tokens
@@ -155,14 +163,16 @@ async def check_can_rebuild(context: Context) -> dict[str, str]:
     await wait_until(has_settled, REPLACEMENT_WAIT_SECONDS)
     if peer.link.is_up:
         raise _connected_error(config)
+
     lost = config.peer_site_name
     refusal = f"{config.site_name} cannot rebuild {lost}"
     if peer.first_contact.hold is Hold.OUTDATED or peer.replacement.retirement:
         raise UserError(f"{refusal}, which has seen a later state of this array", fix="see pairvol health")
+
     unusable = dict.fromkeys(peer.offline_pairs, "is offline")
     for name, control in peer.controls.items():
         replica = control.replica
-        record = control.replica.record
+        record = replica.record
         takeover = f"if {lost} is lost for good, run pairvol pair takeover {control.group.name or name} first"
         if replica.is_quarantined:
             unusable[name] = "is empty or was rolled back"

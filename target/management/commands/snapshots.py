@@ -61,6 +61,7 @@ def describe_snapshot(array: Array, records: Sequence[SnapshotRecord]) -> Snapsh
         problem = f"bad blocks have cost it {lost}"
     if problem is None and (suspicion := describe_suspicion(records)):
         problem = f"it may have wrong data, because {suspicion}"
+
     return SnapshotInfo(
         site=array.config.site_name,
         name=first.scope,
@@ -133,8 +134,10 @@ async def execute_at_site(
             site = await stack.enter_async_context(context.both_sites())
             name = request.name
             request = replace(request, name=name_for_peer(array, request.name))
+            # If the snapshot exists only here, say so, instead of the peer's "no such snapshot".
             if work is not _create and await has_snapshot(context, name, request.snapshot):
                 await _require_at_peer(context, site, request)
+
         await context.present(await site.run(plan, request))
         return await report_while(context, site.run(work, request), lambda: line)
 
@@ -207,7 +210,8 @@ async def list_space_needs(
     for name, size_bytes in sizes.items():
         if size_bytes and (files := context.array.volumes[name].side_files) is not None:
             device, reserve_bytes = await files.measure_reserve()
-            reserve_bytes *= leaves_reserve
+            if not leaves_reserve:
+                reserve_bytes = 0
             need = needs.get(device) or SpaceNeed(context.site, str(files.directory), reserve_bytes, reserve_bytes)
             needs[device] = replace(need, size_bytes=need.size_bytes + size_bytes)
     return tuple(needs.values())
@@ -237,18 +241,21 @@ async def _is_absent(context: Context, request: SnapshotRequest) -> bool:
 
 @step("snapshot.plan-deletion", is_read_only=True)
 async def _plan_deletion(context: Context, request: SnapshotRequest) -> Plan:
+    """Plan the deletion of a snapshot. That also aborts its failed restore, and its merge may need space."""
     array = context.array
     label = f"snapshot {request.snapshot} of {request.name} at {context.site}"
     try:
         records = check_deletion(array, request.name, request.snapshot)
     except SnapshotExported as error:
         raise UserError(error.problem, fix=error.fix + (f" --site {request.site}" if request.site else "")) from None
+
     losses: tuple[Loss, ...] = ()
     if any(each.is_restore_failed for each in records):
         volumes = [each.volume for each in records]
         losses = Plan(losses=list_abort_losses(array, volumes)).for_group(request.name, volumes).losses
     elif all(each.state is SnapshotState.VALID for each in records):
         losses = (Loss(LossKind.SNAPSHOTS, request.name, f"{label} is lost"),)
+
     await check_disks_respond(array, (each.volume for each in records))
     chains = {each.volume: array.volumes[each.volume].filter.chain for each in records if each.volume in array.volumes}
     sizes = {volume: await chain.measure_merge(records[0].number) for volume, chain in chains.items()}
@@ -270,6 +277,7 @@ async def list_snapshots(context: Context, request: SnapshotListRequest) -> Snap
     array = context.array
     name = request.name
     here = await context.run(_list, request)
+
     there = SnapshotList((), ())
     paired = {each.volume for each in array.volumes.groups.members.values() if each.pair}
     if array.peer is not None and (name is None or not paired.isdisjoint(find_volumes(array, name))):
@@ -278,12 +286,14 @@ async def list_snapshots(context: Context, request: SnapshotListRequest) -> Snap
         except UserError as error:
             cause = "it is not reachable; see pairvol health" if isinstance(error, PeerUnavailable) else error
             there = SnapshotList((), (f"the snapshots of {array.config.peer_site_name} are not listed: {cause}",))
+
     snapshots = sorted(here.snapshots + there.snapshots, key=lambda each: each.created_at)
     return SnapshotList(tuple(snapshots), here.notes + there.notes)
 
 
 @step("snapshot.list", is_read_only=True)
 async def _list(context: Context, request: SnapshotListRequest) -> SnapshotList:
+    """Return this site's snapshots of a volume or group, or all, up to ``MAX_LISTED_SNAPSHOTS``."""
     array = context.array
     name = request.name
     wanted = None if name is None else set(find_volumes(array, name))
@@ -295,6 +305,7 @@ async def _list(context: Context, request: SnapshotListRequest) -> SnapshotList:
         for records in by_number
         if wanted is None or records[0].scope == name or any(each.volume in wanted for each in records)
     ]
+
     omitted = len(found[MAX_LISTED_SNAPSHOTS:])
     note = f"the {omitted} newest snapshots of {context.site} are omitted; give the name of a volume"
     snapshots = tuple(describe_snapshot(array, records) for records in found[:MAX_LISTED_SNAPSHOTS])

@@ -26,11 +26,13 @@ def build_status(array: Array) -> dict[str, Any]:
 
     ``link`` is null without a peer; pairs have the keys of ``pairvol --json``, and the value of their progress bar.
     """
-    pairs = [
-        {"lun": lun, **pair_as_json(status), "work_percent": status.work.percent}
-        for lun, unit in sorted(array.units.items())
-        if (status := unit.pair.status() if unit.pair is not None else unit.offline and unit.offline.status)
-    ]
+    pairs = []
+    for lun, unit in sorted(array.units.items()):
+        stored_status = None if unit.offline is None else unit.offline.status
+        status = stored_status if unit.pair is None else unit.pair.status()
+        if status is not None:
+            pairs.append({"lun": lun, **pair_as_json(status), "work_percent": status.work.percent})
+
     link = None if array.peer is None else {"peer": array.peer.link.hello.peer_serial, "up": array.peer.link.is_up}
     report = array.report(UNRESTRICTED_NEXUS)
     return {

@@ -50,6 +50,7 @@ async def set_witness(context: Context, request: WitnessSettings) -> WitnessResu
                 f"the credentials cannot be sent to {session.site}, because the replication link is not encrypted",
                 fix="edit [witness] at both sites and run pairvol config reload, or set up TLS for the link first",
             )
+
         urls = parse_witness(WITNESS_SET.name, {"endpoints": list(request.endpoints)}).urls
         request = replace(request, endpoints=tuple(urls))
         for site in change.sites:
@@ -105,7 +106,9 @@ async def remove_witness(context: Context, request: Request) -> WitnessResult:
     """Remove the witness at both arrays, and wait until no pair depends on it for its next tiebreak."""
     peer = context.array.peer
     async with changing_catalog(context, needs_peer=peer is not None) as change:
-        await context.present(plan := sum([await site.run(plan_removal, request) for site in change.sites], Plan()))
+        plans = [await site.run(plan_removal, request) for site in change.sites]
+        plan = sum(plans, Plan())
+        await context.present(plan)
         if plan.actions:
             await change.commit(lambda catalog: replace(catalog, witness=None), WITNESS)
 
@@ -150,8 +153,10 @@ async def test(context: Context, request: _TestRequest) -> list[str]:
     if (witness := derive_witness(request.settings)) is None:
         raise UserError("witness set: no endpoint is given", fix="to have no witness, run pairvol witness remove")
     witness.check()
+
     client = await asyncio.to_thread(load_witness, witness, link.peer.host)
     key = f"pairvol/test/{'-'.join(sorted((config.serial, link.peer_serial)))}"
+
     try:
         found = await client.read(key)
         if request.expect not in (None, found):
@@ -159,12 +164,14 @@ async def test(context: Context, request: _TestRequest) -> list[str]:
                 f"the endpoints lead to another etcd cluster than at {context.array.sites.peer}",
                 fix="use addresses of one cluster",
             )
+
         await client.compare_and_swap(key, found, request.write)
         for url, value in (await client.read_at_each_endpoint(key)).items():
             if value != request.write:
                 raise UserError(
                     f"{url} belongs to another etcd cluster than the rest", fix="list the members of only one"
                 )
+
         if not request.is_dry_run:
             peer.witness.clear_report()
         return [
@@ -182,14 +189,11 @@ async def test(context: Context, request: _TestRequest) -> list[str]:
 def _observe(context: Context) -> WitnessResult:
     peer = context.array.peer
     sites = context.array.sites
-    found = (
-        {}
-        if peer is None
-        else {replica.identity.name: failover_state.get_protection(replica) for replica in peer.replicas}
-    )
+    replicas = () if peer is None else peer.replicas
+    protections = {replica.identity.name: failover_state.get_protection(replica) for replica in replicas}
     without_problem = Protection.NONE, Protection.PROTECTED
     return WitnessResult(
         tuple(sorted(context.array.remote.witness.endpoints)),
-        tuple(name for name, each in found.items() if each is Protection.PROTECTED),
-        {name: each.describe(sites.peer) for name, each in found.items() if each not in without_problem},
+        tuple(name for name, each in protections.items() if each is Protection.PROTECTED),
+        {name: each.describe(sites.peer) for name, each in protections.items() if each not in without_problem},
     )

@@ -46,13 +46,13 @@ def format_cli_table(units: Sequence[PairUnit], options: str, *, local: bool) ->
     rows = [_COLUMNS]
     for unit in units:
         rows.append(_row(unit.status, "L", unit.lun, ldev_format))
-        if not local:
-            peer = unit.peer
-            rows.append(
-                _implied_peer_row(unit.status, unit.lun, ldev_format)
-                if peer is None
-                else _row(peer, "R", unit.lun, ldev_format)
-            )
+        if local:
+            continue
+        if unit.peer is None:
+            rows.append(_implied_peer_row(unit.status, unit.lun, ldev_format))
+        else:
+            rows.append(_row(unit.peer, "R", unit.lun, ldev_format))
+
     if "c" not in options:
         rows = [row[:_PERCENT_COLUMN] + row[_PERCENT_COLUMN + 1 :] for row in rows]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]

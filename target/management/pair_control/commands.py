@@ -203,18 +203,22 @@ async def resync(pairs: PairAccess, operator: Operator, request: ResyncRequest) 
     usage = await pairs.fetch_usage(units)
     _check_one_has_taken_over(units, usage, request.source)
     command = build_resync(units, request.source, is_incomplete=request.incomplete)
+
     losses = []
     if request.incomplete:
         losses.append(Loss(LossKind.DATA, name, f"{name} may lack writes, or be inconsistent, at both sites"))
     if request.source is not None and (tear := await _find_tear(pairs, units, command, request.source)):
         losses.append(tear)
-    if is_rebuild := await _is_rebuild(pairs, units[0].status, request.source):
+    is_rebuild = await _is_rebuild(pairs, units[0].status, request.source)
+    if is_rebuild:
         text = f"any data of {name} at {units[0].status.peer_name}, which has lost its state, is overwritten"
         losses.append(Loss(LossKind.DATA, name, text))
+
     if all(_is_resynced(unit.status, command, request.source) for unit in units):
         await operator.present(Plan())
     else:
         await _change(pairs, units, operator, request.name, command, Plan(losses=tuple(losses)), is_rebuild=is_rebuild)
+
     result = await _finish_resync(pairs, units, operator, should_wait=request.wait)
     return await _add_wwid_changes(pairs, units, usage, result)
 
@@ -294,21 +298,27 @@ def build_resync(units: list[PairUnit], source: str | None, *, is_incomplete: bo
     The command names its source by role, so it is conditional on the epoch in which the site has that role.
     """
     command = PairControlOut(PairOut.RESYNC)
-    first, *others = changed = [unit.status for unit in select_changed(units, command)]
+    changed = [unit.status for unit in select_changed(units, command)]
+    first, *others = changed
     is_here = source is not None and _is_this_site(first, "--from", source)
     is_primary = first.role is PairRole.P_VOL
+
     if source is None and (is_primary or any(status.state is not PairState.PSUS for status in changed)):
         return command
     if any(status.role is not first.role for status in others):
         raise UserError(f"group {first.group_name} has primaries at both sites", fix="pairvol health has the commands")
-    side = PairOption.GOOD_P_VOL if source is None or is_here is is_primary else PairOption.GOOD_S_VOL
+
+    is_from_primary = source is None or is_here is is_primary
+    side = PairOption.GOOD_P_VOL if is_from_primary else PairOption.GOOD_S_VOL
     inconsistent = {name for status in changed for flag, name in INCONSISTENT_SIDES.items() if flag in status.flags}
-    if others and not is_incomplete and inconsistent == {"p" if side is PairOption.GOOD_P_VOL else "s"}:
+    is_only_source_inconsistent = inconsistent == {"p" if is_from_primary else "s"}
+    if others and not is_incomplete and is_only_source_inconsistent:
         # The array would resume those copies from the other site, and so mix the data of both sites in the group.
         problem = (
             f"group {first.group_name} is inconsistent at {source or 'its primary site'}, after an interrupted copy"
         )
         raise UserError(problem, fix="resync it from the other site, or add --incomplete")
+
     options = side | (PairOption.FORCE if is_incomplete else PairOption.NONE)
     return replace(command, options=options, expected_epoch=first.epoch)
 
@@ -338,6 +348,7 @@ async def swap(pairs: TwoSiteAccess, operator: Operator, request: SwapRequest) -
     if (lost := _find_disconnected(units)) is not None:
         fix = "see pairvol health" if is_at_peer else f"if it is lost, run pairvol pair takeover {lost.group_name}"
         raise UserError(f"swap {name}: {lost.peer_name} is not connected", fix=fix)
+
     options = TakeoverOptions(is_single=request.single)
     async with _explaining(pairs, units, operator):
         try:
@@ -348,7 +359,9 @@ async def swap(pairs: TwoSiteAccess, operator: Operator, request: SwapRequest) -
         if request.to is None and not plan.actions:
             other = first.peer_site or first.peer_serial
             operator.note(name, f"this is the primary site already; to change that, add --to {other}")
+
         if is_at_peer:
+            # The site that becomes the primary requests the swap. This one may apply the commit a moment later.
             peer = pairs.at_peer(units)
             await take_over(peer, await refresh_status(peer, units), operator)
             await follow_progress(pairs, units, operator, _has_primary, _SETTLE_SECONDS)
@@ -369,9 +382,11 @@ async def takeover(pairs: PairAccess, operator: Operator, request: TakeoverReque
     if request.incomplete:
         check_incomplete(units)
     owner = await choose_owner(pairs, units, given_owner)
+
     options = TakeoverOptions(is_forced=True, is_incomplete=request.incomplete, is_single=request.single, owner=owner)
     group = await add_group_members(pairs, units, {unit.status.group_name for unit in units})  # it may move as a whole
     usage = await pairs.fetch_usage(group)
+
     async with _explaining(pairs, units, operator):
         try:
             plan = await plan_takeovers(pairs, units, options)
@@ -380,8 +395,12 @@ async def takeover(pairs: PairAccess, operator: Operator, request: TakeoverReque
         await operator.present(_name_losses(plan, name, units))
         if _find_disconnected(units) is None and plan.actions:
             operator.note(name, f"{units[0].status.peer_name} is connected, so this is a swap, which loses nothing")
+
+        # Force only if the operator has accepted its losses.
         await take_over_and_restore(pairs, units, replace(options, is_forced=bool(plan.losses)), operator)
-    return await _add_wwid_changes(pairs, group, usage, await _finish(pairs, units, operator))
+
+    result = await _finish(pairs, units, operator)
+    return await _add_wwid_changes(pairs, group, usage, result)
 
 
 async def throttle(pairs: TwoSiteAccess, operator: Operator, request: ThrottleRequest) -> ThrottleResult:
@@ -393,15 +412,18 @@ async def throttle(pairs: TwoSiteAccess, operator: Operator, request: ThrottleRe
         at_peer = await refresh_status(peer, units)
     except UserError:  # the peer is down, or the link is not authenticated
         at_peer = []
+
     changed = {unit.lun for unit in units + at_peer if unit.status.copy_rate != rate}
     names = (unit.status.volume_name for unit in units if unit.lun in changed)
     await operator.present(Plan(tuple(f"set the copy rate of {name} to {request.rate}" for name in names)))
+
     async with _explaining(pairs, units, operator):
         await set_copy_rate(pairs, units, rate, operator)
     try:
         await set_copy_rate(peer, at_peer, rate, operator)
     except UserError:
         at_peer = []
+
     status = units[0].status
     if not at_peer and any(unit.status.role is PairRole.S_VOL for unit in units):
         operator.note(request.name, f"no effect until a swap; set the rate at {status.peer_name}")
@@ -425,6 +447,7 @@ async def wait(pairs: PairAccess, operator: Operator, request: WaitRequest) -> P
     units = await follow_progress(pairs, units, operator, is_pending, seconds)
     if not (pending := _list_pending(units, request.state)):
         return await _finish(pairs, units, operator)
+
     states = [f"{unit.status.volume_name} is {unit.status.state_name}" for unit in pending]
     reasons = format_protection(pending) if request.state == "protected" else states
     return await _miss_goal(pairs, units, operator, name, f"timed out after {seconds:g} s; {'; '.join(reasons)}")
@@ -448,6 +471,7 @@ async def verify(pairs: TwoSiteAccess, operator: Operator, request: VerifyReques
     units = await find_selected(pairs, Selection(request.name, request.single))
     primaries = pairs.at_peer([unit for unit in units if unit.status.role is PairRole.S_VOL])
     units = await refresh_status(primaries, units)
+
     idle = [unit for unit in units if not is_verifying(unit.status)]
     check_verify(idle, operator)
     actions = (f"compare the replicas of {unit.status.volume_name}, and record the differences" for unit in idle)
@@ -471,8 +495,10 @@ async def activate(pairs: PairAccess, operator: Operator, request: ActivateReque
                 f"activate {unit.volume}: not a Ceph volume that gateways share",
                 fix=f"to serve a replicated volume here, run pairvol pair swap {unit.volume}",
             )
+
     inactive = (unit.volume for unit in units if unit.gateway_role != "active")
     await operator.present(Plan(tuple(f"make this array the active gateway of {name}" for name in inactive)))
+
     for unit in units:  # also if it is active, because the command then waits for the image's lock
         if (rejection := await pairs.send(unit.lun, PairControlOut(PairOut.ACTIVATE))) is None:
             continue

@@ -34,7 +34,8 @@ def select_by_name(units: Sequence[PairUnit], name: str, *, is_single: bool = Fa
     pair = [unit for unit in units if unit.status.pair_name == name]
     group = [unit for unit in units if unit.status.group_name == name and not is_single]
     chosen = group if all(unit in group for unit in pair) else pair
-    if not (chosen := chosen or [unit for unit in units if unit.status.volume_name == name]):
+    chosen = chosen or [unit for unit in units if unit.status.volume_name == name]
+    if not chosen:
         known = list_names(sorted(unit.status.volume_name for unit in units)) or "none"
         raise UserError(
             f"no volume or group {name} (replicated volumes: {known}){_suggest_name(units, name)}",
@@ -83,13 +84,14 @@ def format_pair_table(units: Sequence[PairUnit]) -> str:
     rows = [line for unit in units for line in (_local_line(unit), _remote_line(unit))]
     if not rows:
         return "no pairs are configured at this array\n"
-    group = max(len("Group"), *(len(row[0]) for row in rows))
-    volume = max(len("PairVol(L/R)"), *(len(row[1]) for row in rows))
-    lines = [f"{'Group':<{group}} {'PairVol(L/R)':<{volume}} {_HEADER}"]
+
+    group_width = max(len("Group"), *(len(row[0]) for row in rows))
+    volume_width = max(len("PairVol(L/R)"), *(len(row[1]) for row in rows))
+    lines = [f"{'Group':<{group_width}} {'PairVol(L/R)':<{volume_width}} {_HEADER}"]
     lines += [
-        f"{row[0]:<{group}} {row[1]:<{volume}} {row[2]}{row[3]:<5} {row[4]:>11} {row[5]:>4} {row[6]:<6},"
-        f" {row[7]:>3} {row[8]:>5} {row[9]}"
-        for row in rows
+        f"{group:<{group_width}} {volume:<{volume_width}} {port}{serial:<5} {ldev:>11} {state:>4} {fence:<6},"
+        f" {percent:>3} {partner:>5} {writable}"
+        for group, volume, port, serial, ldev, state, fence, percent, partner, writable in rows
     ]
     return "\n".join(lines) + "\n"
 
@@ -99,22 +101,24 @@ def _local_line(unit: PairUnit) -> tuple[str, ...]:
 
 
 def _remote_line(unit: PairUnit) -> tuple[str, ...]:
+    """Return the columns of the peer's replica: as it has reported them, or else inferred from the local one."""
     if unit.peer is not None:
         return _line(unit.peer, "R", unit.lun)
+
     own = unit.status
     role = {PairRole.P_VOL: PairRole.S_VOL, PairRole.S_VOL: PairRole.P_VOL}.get(own.role, PairRole.SMPL)
-    known = _is_peer_connected(own)
-    fence, percent, partner, writable = _trailing_columns(own, known and role is PairRole.S_VOL, str(own.ldev))
-    label = role.cci_label if known or own.role is not PairRole.SMPL else "----"
+    is_known = _is_peer_connected(own)
+    fence, percent, partner, writable = _trailing_columns(own, is_known and role is PairRole.S_VOL, str(own.ldev))
+    label = role.cci_label if is_known or own.role is not PairRole.SMPL else "----"
     return (
         own.group_name or "-",
         f"{own.pair_name}(R)",
         _port_column(unit.lun),
         own.peer_serial,
         f"{_peer_ldev(own)}.{label}",
-        state_label(role, own.state) if known else "----",
+        state_label(role, own.state) if is_known else "----",
         fence,
-        percent if known else "-",
+        percent if is_known else "-",
         partner,
         writable,
     )

@@ -110,6 +110,7 @@ def _format_resync(members: Sequence[PairStatus], group: Sequence[PairStatus], s
     first = members[0]
     argument = first.argument_of(_find_side(first, source))
     needs_incomplete = {each.selector: advise_resync(each)[_find_side(each, source)] for each in members}
+
     paired = _list_paired(group)
     is_uniform = all(
         each.role is first.role and (each.selector in needs_incomplete or each.replication_state in MIRRORED_STATES)
@@ -117,6 +118,7 @@ def _format_resync(members: Sequence[PairStatus], group: Sequence[PairStatus], s
     )
     if is_uniform and (paired[1:] or first.is_active_active):
         return format_resync_command(first.group_name, argument, is_incomplete=any(needs_incomplete.values()))
+
     # The members that await the choice come last, because the automatic resync of the others waits for them.
     names = (each.selector for each in sorted(members, key=awaits_choice))
     return " && ".join(format_resync_command(name, argument, is_incomplete=needs_incomplete[name]) for name in names)

@@ -107,14 +107,17 @@ def refusal_hint(verb: str, refusal: Refusal | None, status: PairStatus, name: s
         return f"; {describe_lost_record('it was created before', status.peer_name)}"
     if verb == "verify" and refusal in _NEEDS_RESYNC_SOURCE:  # the pair may resync by itself, with no data discarded
         return "; verify it when it is in sync; see pairvol health"
+
     cci_name = name or status.cci_selector
     name = name or status.selector
-    good = good_side(status)
     is_bad_source = verb == "resync" and refusal is Refusal.STALE and sides_needing_force(status)
     if refusal not in _NEEDS_RESYNC_SOURCE and not is_bad_source:
         hint = _HINTS_BY_VERB.get((verb, refusal), _DEFAULT_HINTS.get(refusal, ""))
         peer = status.peer_site or status.peer_serial
         return hint.format(peer=peer, peer_name=status.peer_name, name=name, cci_name=cci_name, group=status.group_name)
+
+    # The operator must name the source of a resync.
+    good = good_side(status)
     valid = f"; only {status.site_of(good)} is a valid source" if good else ""
     link = "" if StatusFlag.LINK_UP in status.flags else _link_down_hint(status)
     return f"{valid}; run {resync_hint(status)}{link}"
@@ -122,11 +125,9 @@ def refusal_hint(verb: str, refusal: Refusal | None, status: PairStatus, name: s
 
 def general_hint(refusal: Refusal | None) -> str:
     """Return the hint for a refusal of a command that does not concern a pair, or ""."""
-    return (
-        ""
-        if refusal is None
-        else _DEFAULT_HINTS.get(refusal, "").format(name="NAME", group="NAME", cci_name="NAME", peer_name="the peer")
-    )
+    if refusal is None:
+        return ""
+    return _DEFAULT_HINTS.get(refusal, "").format(name="NAME", group="NAME", cci_name="NAME", peer_name="the peer")
 
 
 def _link_down_hint(status: PairStatus) -> str:

@@ -46,6 +46,7 @@ def _find_host(text: str, disk: PairStatus, hosts: Sequence[QuorumHost]) -> str:
         host = next((each for each in hosts if fnmatchcase(name, each.name)), None)
     if host is not None and host.can_own:
         return name
+
     site = disk.site or disk.serial
     if host is not None:
         problem = "that host has no shim" if host.is_near is None else f"that host's shim uses {disk.peer_name}"

@@ -92,27 +92,34 @@ async def change_pairs(
     """
     group = _common_group_name(units)
     units = select_changed(units, command)
+
     # Without a link, a resync may accept a rebuilt peer, which first suspends the pairs that await a tiebreak.
     may_suspend = command.good_side is not Side.NONE and not any(map(_is_connected, units))
-    for unit in units if group and not may_suspend else ():
-        refusal = _predict_refusal(command, unit.status)
-        if refusal is not None:
-            return _report_predicted(report, units, unit.status, refusal, f"; {_NONE_CHANGED}")
+    if group and not may_suspend:
+        for unit in units:
+            refusal = _predict_refusal(command, unit.status)
+            if refusal is not None:
+                return _report_predicted(report, units, unit.status, refusal, f"; {_NONE_CHANGED}")
+
     if group and _needs_separate_deletes(command, units):
         return await _delete_one_by_one(pairs, units, command, report)
+
     addressed, *_ = units
     if group:
         command = replace(command, options=command.options | PairOption.GROUP)
-    if refused := await pairs.send(addressed.lun, command):
-        name = group or addressed.status.pair_name
-        text = _describe_refusal(refused, addressed.status, group)
-        damaged = [unit.status for unit in units if sides_needing_force(unit.status)]
-        if len({good_side(status) for status in damaged}) > 1:
-            text += "; its pairs need different resync sources; see pairvol health"
-            return report.fail(name, refusal_exit_code(refused.refusal), text)
-        status = damaged[0] if damaged else addressed.status
-        return _report_refusal(report, name, refused.refusal, text, status, is_group=bool(group))
-    return OK
+    refused = await pairs.send(addressed.lun, command)
+    if refused is None:
+        return OK
+
+    # A damaged member restricts the resync sources of the whole group, so the hint is about that one.
+    name = group or addressed.status.pair_name
+    text = _describe_refusal(refused, addressed.status, group)
+    damaged = [unit.status for unit in units if sides_needing_force(unit.status)]
+    if len({good_side(status) for status in damaged}) > 1:
+        text += "; its pairs need different resync sources; see pairvol health"
+        return report.fail(name, refusal_exit_code(refused.refusal), text)
+    status = damaged[0] if damaged else addressed.status
+    return _report_refusal(report, name, refused.refusal, text, status, is_group=bool(group))
 
 
 def check_copy_finished(units: Sequence[PairUnit], report: Reporter) -> int:
@@ -159,7 +166,7 @@ async def _delete_one_by_one(
     report: Reporter,
 ) -> int:
     """Delete each pair separately and report each result. Returns the first nonzero exit status, or 0."""
-    first = OK
+    first_failure = OK
     for unit in units:
         name = unit.status.pair_name
         sites = unit.status.sites
@@ -167,11 +174,11 @@ async def _delete_one_by_one(
             exit_code = _report_refusal(
                 report, name, refused.refusal, refused.describe(sites), unit.status, "; it was not changed"
             )
-            first = first or exit_code
+            first_failure = first_failure or exit_code
         else:
             where = _DELETED_ON_BOTH if _is_connected(unit) else _DELETED_LOCALLY.format(peer=sites.peer)
             report.note(name, f"deleted {where}")
-    return first
+    return first_failure
 
 
 def _common_group_name(units: Sequence[PairUnit]) -> str:
@@ -230,6 +237,7 @@ async def take_over(
             plans.append((unit, plan_takeover(unit.status, force=force, owner=owner)))
         except TakeoverImpossible as error:
             return {unit.status.pair_name: report.fail(unit.status.pair_name, error.exit_code, str(error))}
+
     group = _common_group_name(units)
     if group:
         return await _take_over_group(
@@ -241,6 +249,7 @@ async def take_over(
             owner=owner,
             wait_for_restore=wait_for_restore,
         )
+
     results: dict[str, int] = {}
     for unit, plan in plans:
         exit_code = await _take_over_pair(pairs, unit, plan, report, incomplete=incomplete, owner=owner)
@@ -262,15 +271,14 @@ async def _take_over_pair(
     """Execute the takeover plan of one pair. Returns 0 on success, otherwise the exit status."""
     if plan.method is TakeoverMethod.NONE:
         return 0
-    if plan.method is TakeoverMethod.FORCE:
-        options = PairOption.FORCE if incomplete else PairOption.NONE
-        exit_code = await _send_takeover_step(
-            pairs, unit, PairControlOut(PairOut.TAKEOVER, options), report, find_claim(unit.status, owner)
-        )
-        if not exit_code:
-            _warn_of_data_loss(report, unit.status)
-        return exit_code
-    return await _send_takeover_step(pairs, unit, _make_swap(unit.status), report)
+    if plan.method is TakeoverMethod.SWAP:
+        return await _send_takeover_step(pairs, unit, _make_swap(unit.status), report)
+
+    command = PairControlOut(PairOut.TAKEOVER, PairOption.FORCE if incomplete else PairOption.NONE)
+    exit_code = await _send_takeover_step(pairs, unit, command, report, find_claim(unit.status, owner))
+    if not exit_code:
+        _warn_of_data_loss(report, unit.status)
+    return exit_code
 
 
 def _make_swap(status: PairStatus, options: PairOption = PairOption.NONE) -> PairControlOut:
@@ -299,26 +307,30 @@ async def _take_over_group(
     pending = [(unit, plan) for unit, plan in plans if plan.method is not TakeoverMethod.NONE]
     if not pending:
         return results
-    forced = any(plan.method is TakeoverMethod.FORCE for _, plan in pending)
+
     # A claim applies to the addressed pair, so address the quorum pair if there is one.
     quorum = [unit for unit, _ in pending if unit.status.flags & StatusFlag.QUORUM]
-    options = PairOption.GROUP | (PairOption.FORCE if incomplete and forced else PairOption.NONE)
     addressed = (quorum or [unit for unit, _ in pending])[0]
-    command = PairControlOut(PairOut.TAKEOVER, options) if forced else _make_swap(addressed.status, options)
-    claim = find_claim(addressed.status, owner) if forced else None
+    is_forced = any(plan.method is TakeoverMethod.FORCE for _, plan in pending)
+    options = PairOption.GROUP | (PairOption.FORCE if incomplete and is_forced else PairOption.NONE)
+    command = PairControlOut(PairOut.TAKEOVER, options) if is_forced else _make_swap(addressed.status, options)
+    claim = find_claim(addressed.status, owner) if is_forced else None
+
     if exit_code := await _send_takeover_step(pairs, addressed, command, report, claim, name=group):
         return results | {unit.status.pair_name: exit_code for unit, _ in pending}
+
     for unit, plan in pending:
         status = unit.status
-        needs_claim = forced and unit is not addressed and find_claim(status, owner) is not None
+        needs_claim = is_forced and unit is not addressed and find_claim(status, owner) is not None
         if status.has_auto_failover or needs_claim:
             unit = replace(unit, status=await pairs.read_status(unit.lun))
-        if needs_claim or (status.has_auto_failover and unit.status.epoch == status.epoch):
+        was_omitted = status.has_auto_failover and unit.status.epoch == status.epoch
+        if needs_claim or was_omitted:
             if wait_for_restore is not None:
                 await wait_for_restore()
             exit_code = await _take_over_pair(pairs, unit, plan, report, incomplete=incomplete, owner=owner)
             results[status.pair_name] = exit_code or plan.result
-        elif forced:
+        elif is_forced:
             _warn_of_data_loss(report, status)
     return results
 

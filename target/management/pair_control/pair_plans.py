@@ -45,6 +45,7 @@ def plan_change(command: PairControlOut, status: PairStatus, usage: PairUsage) -
     local, peer = _list_replicas(status, usage)
     is_p_vol_remote = status.role is PairRole.S_VOL or PairOption.REMOTE_P_VOL in command.options
     p_vol, s_vol = (peer, local) if is_p_vol_remote else (local, peer)
+
     match command.service_action:
         case PairOut.CREATE:
             action = f"replicate {name} from {p_vol.site} to {s_vol.site}"
@@ -60,18 +61,31 @@ def plan_change(command: PairControlOut, status: PairStatus, usage: PairUsage) -
         case PairOut.DELETE:
             action = f"end the replication of {name}; both sites keep their data, {s_vol.site} under another WWID"
             losses = (*_list_lost_hosts(status, s_vol, p_vol), *_list_lost_images(name, p_vol, s_vol))
-            return Plan((action,), tuple(losses))
+            return Plan((action,), losses)
+    return _plan_resync(command, status, usage, p_vol, s_vol)
+
+
+def _plan_resync(
+    command: PairControlOut, status: PairStatus, usage: PairUsage, p_vol: _Replica, s_vol: _Replica
+) -> Plan:
+    """Return the effects of a resync, with or without a swap.
+
+    The P-VOL is the source, unless the command names the S-VOL, or swaps to an S-VOL that has writes of its own.
+    """
+    name = status.pair_name
     is_swap = command.service_action is PairOut.SWAP_RESYNC
     is_s_vol_kept = is_swap and command.good_side is Side.NONE and s_vol.usage.has_own_writes
     source, target = (s_vol, p_vol) if command.good_side is Side.S_VOL or is_s_vol_kept else (p_vol, s_vol)
     plan = Plan((f"resync {name} from {source.site} to {target.site}",))
     if is_swap:
         plan += _plan_swap(status, s_vol, p_vol)
+
     may_differ = command.good_side is not Side.NONE or (not is_swap and StatusFlag.S_VOL_WRITABLE in status.flags)
     if may_differ and (target.usage.has_own_writes or not target.is_known):
         writes = f"{'the' if target.is_known else 'any'} writes to {name} that only {target.site} has"
         plan += Plan(losses=(Loss(LossKind.DATA, name, f"{writes} are discarded"),))
     plan += Plan(losses=tuple(_list_unprotected(name, source, target, usage)))
+
     if status.mismatches and (command.good_side is not Side.NONE or not is_swap):
         regions = f"the regions of {name} in which a verify has found different data"
         keeping = (
@@ -79,6 +93,7 @@ def plan_change(command: PairControlOut, status: PairStatus, usage: PairUsage) -
             " (see pairvol snapshot list, export and delete)"
         )
         plan += Plan((keeping,), (Loss(LossKind.DATA, name, f"{regions} are overwritten at {target.site}"),))
+
     if command.good_side in p_vol.usage.new_wwid_sources:
         text = f"{name} gets a new WWID, so hosts at both sites must detach it, and need pairvol host reattach"
         plan += Plan(losses=(Loss(LossKind.HOST_DISK, name, text),))
@@ -93,6 +108,7 @@ def plan_promotion(method: TakeoverMethod, status: PairStatus, usage: PairUsage,
         return Plan()
     if method is not TakeoverMethod.FORCE:
         return _plan_swap(status, local, peer)
+
     loss = f"any writes to {name} that only {peer.site} has are missing at {local.site}"
     if local.usage.has_lost_power:
         loss += f", including the acknowledged writes that were unflushed when {local.site} lost power"
@@ -100,6 +116,7 @@ def plan_promotion(method: TakeoverMethod, status: PairStatus, usage: PairUsage,
         loss += "; none is on record, but not even a witness can prove that this replica is current"
     losses = [Loss(LossKind.DATA, name, loss)]
     actions = [f"serve {name} at {local.site} without {peer.site}"]
+
     has_image = status.image is not None and status.image.state.is_restore_due
     if is_incomplete or has_image:
         text = f"if {name} gets a new WWID, its hosts must detach it, and need pairvol host reattach"

@@ -47,6 +47,7 @@ async def find_selected(pairs: PairAccess, selection: Selection) -> list[PairUni
         return selection.apply(units)
     except UserError:  # the name may be a volume whose pair has another name; otherwise the message lists all pairs
         units = await pairs.find()
+
     try:
         return selection.apply(units)
     except UserError as error:

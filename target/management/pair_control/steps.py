@@ -76,6 +76,7 @@ async def follow_progress(
     due = clock() + _PROGRESS_SECONDS
     delay_seconds = _FIRST_POLL_SECONDS
     progress = GroupProgress()
+
     while is_busy(units := await refresh_status(pairs, units)) and clock() < deadline:
         if clock() >= due:
             report.show(progress.measure([unit.status for unit in units]))
@@ -139,16 +140,20 @@ async def plan_takeovers(
         raise UserError(
             f"--single: group {min(groups)} changes its primary site only as a whole", fix="omit the option"
         )
+
     usage = await pairs.fetch_usage(units)
     if at_peer is not None:
+        # Plan from the view of the site that becomes the primary.
         units = await refresh_status(at_peer(units), units)
         usage = PairUsage(usage.peer, usage.local)
+
     plan = Plan()
     for status in (unit.status for unit in units):
         method = plan_takeover(status, force=options.is_forced, owner=options.owner).method
         plan += plan_promotion(method, status, usage, is_incomplete=options.is_incomplete)
         if claim := find_claim(status, options.owner):
             plan += plan_new_owner(status, claim)
+
     taken = [unit.status for unit in units if StatusFlag.LINK_UP not in unit.status.flags]
     if options.is_forced and taken:
         group = await add_group_members(pairs, units, {taken[0].group_name})
@@ -178,7 +183,9 @@ async def take_over_and_restore(
         owner=options.owner,
         wait_for_restore=partial(_wait_while_restoring, pairs, units, report),
     )
-    if options.is_incomplete or max(results.values()) > TakeoverResult.PVOL_PSUE:
+
+    has_failed = max(results.values()) > TakeoverResult.PVOL_PSUE  # CCI's errors have higher numbers
+    if options.is_incomplete or has_failed:
         return results
     exit_code = await wait_for_restore(pairs, units, report)
     return {name: exit_code or result for name, result in results.items()}
@@ -192,6 +199,7 @@ async def wait_for_restore(pairs: PairAccess, before: Sequence[PairUnit], report
     images = [image for unit in before if (image := unit.status.image) and image.state.is_restore_due]
     if not images:
         return OK
+
     selected = {unit.status.pair_name for unit in before}
     after = await _wait_while_restoring(pairs, before, report)
     if failed := list(filter(_has_failed, after)):
@@ -200,6 +208,7 @@ async def wait_for_restore(pairs: PairAccess, before: Sequence[PairUnit], report
         return report.fail(names, EX_VOLCUR, f"cannot restore the resync image: {problem}; see pairvol health")
     if any(each.image and each.image.state is ImageState.RESTORABLE for each in after if each.pair_name in selected):
         return OK  # no forced takeover was needed
+
     taken_at = datetime.fromtimestamp(images[0].created_at).isoformat(" ")
     report.note(
         list_names(sorted(selected)),

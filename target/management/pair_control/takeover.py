@@ -81,11 +81,17 @@ def find_claim(status: PairStatus, owner: ITNexus | None) -> ITNexus | None:
 def plan_takeover(status: PairStatus, *, force: bool, owner: ITNexus | None = None) -> TakeoverPlan:
     """Plan the takeover of one pair. Raises TakeoverImpossible.
 
-    ``force`` allows a forced takeover, which gives an active/passive quorum disk to ``owner``.
+    ``force`` allows a forced takeover, which gives an active/passive quorum disk to ``owner``. The cases are:
+
+    - A P-VOL that accepts writes needs nothing.
+    - Without the link, a blocked P-VOL or an S-VOL needs a forced takeover.
+    - With the link, an S-VOL in PAIR or PSUS swaps, unless it is an active/passive quorum disk that has an owner.
+    - With the link, any other pair must first complete a resync.
     """
-    linked = bool(status.flags & StatusFlag.LINK_UP)
+    is_linked = bool(status.flags & StatusFlag.LINK_UP)
     peer = status.sites.peer
     needs_force = f"{peer} is unreachable; if it is lost, take over with --force, which may lose its latest writes"
+
     if status.host_service is HostService.OFFLINE:
         raise _refusal_error(EX_VOLCUR, Refusal.OFFLINE, status)
     if status.role is PairRole.SMPL:
@@ -94,26 +100,28 @@ def plan_takeover(status: PairStatus, *, force: bool, owner: ITNexus | None = No
         raise _refusal_error(EX_CMDRJE, Refusal.ISOLATED, status)
     if status.image is not None and status.image.state is ImageState.RESTORING:
         return TakeoverPlan(TakeoverMethod.NONE, TakeoverResult.NOP)  # an earlier takeover has started that restore
+
     # A P-VOL that waits for the witness, or has lost the tiebreak, blocks I/O and needs a takeover too.
     is_blocked = status.state is PairState.PSUE and status.host_service is HostService.NONE
     has_new_owner = find_claim(status, owner) is not None
-    stopped = not linked and (status.arbiter or is_blocked or StatusFlag.STALE in status.flags or has_new_owner)
-    if status.role is PairRole.P_VOL and not stopped:
+    is_stopped = not is_linked and (status.arbiter or is_blocked or StatusFlag.STALE in status.flags or has_new_owner)
+    if status.role is PairRole.P_VOL and not is_stopped:
         if status.state is not PairState.PSUE or status.fence is FenceLevel.NEVER:
             return TakeoverPlan(TakeoverMethod.NONE, TakeoverResult.NOP)
-        if linked:
+        if is_linked:
             raise _refusal_error(EX_INVSTP, Refusal.SUSPENDED_BY_ERROR, status)
         if not force:
             raise TakeoverImpossible(
                 EX_INVSTP, f"fence level {status.fence.name.lower()} blocks writes, and {needs_force}"
             )
         return TakeoverPlan(TakeoverMethod.FORCE, TakeoverResult.PVOL_PSUE)
-    if not linked:
+
+    if not is_linked:
         if not force:
             raise TakeoverImpossible(EX_VOLCUR, needs_force)
-        return TakeoverPlan(
-            TakeoverMethod.FORCE, TakeoverResult.SVOL if status.role is PairRole.S_VOL else TakeoverResult.PVOL_PSUE
-        )
+        result = TakeoverResult.SVOL if status.role is PairRole.S_VOL else TakeoverResult.PVOL_PSUE
+        return TakeoverPlan(TakeoverMethod.FORCE, result)
+
     if status.state in (PairState.PAIR, PairState.PSUS) and status.owner is not None and not status.is_active_active:
         raise TakeoverImpossible(
             EX_INVSTP,
