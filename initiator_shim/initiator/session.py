@@ -303,7 +303,7 @@ class InitiatorSession:
                 self._sender.update_sequence(None, pdu.exp_cmd_sn, pdu.max_cmd_sn)
                 self._receive_r2t(pdu)
             case NopInPdu():
-                # Only the reply to a ping advances StatSN (RFC 7143 §11.19.2).
+                # Only the reply to a ping advances StatSN.
                 stat_sn = pdu.stat_sn if pdu.itt != RESERVED_TAG else None
                 self._sender.update_sequence(stat_sn, pdu.exp_cmd_sn, pdu.max_cmd_sn)
                 self._receive_nop_in(pdu)

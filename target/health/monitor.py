@@ -136,8 +136,7 @@ def measure_file_systems(
         except OSError:
             continue
 
-        # The only directory among the paths is the state directory. The holes of a file are space that hosts can still
-        # use.
+        # The only directory among the paths is the state directory. Hosts can still fill the holes of a file.
         found[status.st_dev] = replace(facts, has_state_directory=True) if is_directory else facts
         holes[status.st_dev] += 0 if is_directory else status.st_size - count_allocated_bytes(status)
 

@@ -137,7 +137,7 @@ class FastPath:
         runs, consumed = self._parse_eligible(received, max_cmd_sn)
 
         self._response_end = 0
-        self._credit = max_cmd_sn - outgoing.stat_sn  # constant, because each response advances both
+        self._credit = max_cmd_sn - outgoing.stat_sn
 
         for unit, kind, commands in runs:
             window.exp_cmd_sn = (window.exp_cmd_sn + len(commands)) & _SN_MASK

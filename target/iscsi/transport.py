@@ -805,7 +805,7 @@ class PortalConnection(asyncio.BufferedProtocol):
         assert connection is not None
         key = SessionKey(normalise_name(event.initiator_name), event.isid, self.portal_group_tag)
 
-        # A TSIH asks to add a connection to an existing session, and MaxConnections is 1.
+        # A TSIH asks for a new connection in an existing session, but a session here has only its first one.
         if event.tsih:
             if sessions.has_tsih(key, event.tsih):
                 connection.reject_login(LoginStatus.TOO_MANY_CONNECTIONS, "one connection per session")

@@ -97,8 +97,11 @@ class FastPathUnit:
     def submit_flush(self, batch: TaskBatch) -> bool:
         """Start one flush for the SYNCHRONIZE CACHE commands of ``batch``."""
         lu = self._lu
+        if lu.batch_volume is None:
+            return False
+
         done = partial(self._on_batch_done, batch, is_flush=True)
-        if lu.batch_volume is None or not lu.batch_volume.submit_flush(done):
+        if not lu.batch_volume.submit_flush(done):
             return False
         lu.tasks.add_batch(batch)
         return True

@@ -192,8 +192,8 @@ class Policy(Stored, frozen=True):
             if point.provenance.is_manual and point.point not in self.released:
                 manual[position] = Reason("held as a manual point", steady[position] + hold_seconds)
 
-        # The last point of a branch is held until its break is resolved, and then for `hold_seconds`. It is
-        # not if it has only zeros, or if the administrator has released it (`since` is 0).
+        # The last point of a branch is held until its break is resolved, and then for `hold_seconds`. There is
+        # no hold if it has only zeros, or if the administrator has released it (`since` is 0).
         for end in find_ends(points):
             since = self.resolved.get(end.branch, _find_hold_start(end, points, steady))
             if self._is_unresolved(end):

@@ -93,8 +93,7 @@ def _list_nodes(disk: VolumeView, status: PairStatus) -> Iterator[_Node]:
         owner = ""  # the winner keeps only an owner at its own site
 
     for name in sorted(here.keys() | at_peer.keys()):
-        # A host belongs to the site that it is configured to be near or, under hand-written rules, whose shim relays
-        # it.
+        # A host belongs to its `near` site or, under hand-written rules, to the site whose shim relays it.
         seen = [(site, hosts[name]) for site, hosts in ((disk.site, here), (disk.peer, at_peer)) if name in hosts]
         homes = [(site, host) for site, host in seen if (host.is_near if host.needs_shim else host.is_relayed)]
         has_session = any(host.is_logged_in for _, host in seen)

@@ -208,8 +208,7 @@ def _check_damage(view: VolumeView, status: PairStatus) -> Iterator[Finding]:
             detail = "if both disks are lost, see recovery.md#restore-a-damaged-volume" if have_both_failed else ""
             yield view.report(Kind.DISK_FAILED, text, detail, *fixes, site=site, since=since)
 
-        # A quarantine has two possible causes. While a forced takeover at the peer may be the one, no resync is
-        # advised.
+        # No resync is advised while a forced takeover at the peer may be the cause of the quarantine.
         if view.has(quarantined) and site == view.site and _may_have_yielded(view):
             text = f"fenced: {site} had taken over, and now rejects host I/O"
             detail = (

@@ -197,7 +197,7 @@ class SecondaryVolume:
 
         reply = await self._replicate(frame)
 
-        # The peer is about to acknowledge a write that this replica lacks.
+        # STALE means that the peer is about to acknowledge a write that this replica lacks.
         if frame.type is FrameType.STATE and frame.flags & StateFlag.STALE:
             # Take the change lock outside the gate, because a pair change holds that lock while it drains the gate.
             async with replica.change_lock:  # orders this save with a concurrent forced takeover

@@ -256,8 +256,8 @@ class Tiebreak:
         serial = ready[0].identity.serial
         has_p_vol = any(replica.role is PairRole.P_VOL for replica in ready)
 
-        # Concede if this array cannot win. None means that the peer may be the arbiter. At a P-VOL, a swap that is in
-        # doubt causes that, so the array waits for the peer instead.
+        # Concede if this array cannot win. `registers` is None if the peer may be the arbiter. At a P-VOL, a swap
+        # in doubt causes that, so the array waits for the peer instead.
         if not self._can_take_over(ready) or (registers is None and not has_p_vol):
             await self._replicas.self_fence(ready[0].identity.peer_serial)
             return True

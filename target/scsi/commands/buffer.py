@@ -23,7 +23,7 @@ _ECHO_SUPPORTED_EBOS = 0x01
 
 
 async def read_buffer(context: CommandContext) -> TaskOutcome:
-    """Execute READ BUFFER: return the data buffer, the sender's echo buffer, or the size of one (SPC-4 6.18)."""
+    """Execute READ BUFFER: return the data buffer, the sender's echo buffer, or the size of one."""
     cdb = context.cdb
     buffers = context.lu.diagnostic_buffers
     nexus = context.task.nexus
@@ -52,7 +52,7 @@ async def read_buffer(context: CommandContext) -> TaskOutcome:
 
 
 async def write_buffer(context: CommandContext) -> TaskOutcome:
-    """Execute WRITE BUFFER for the data buffer or the sender's echo buffer (SPC-4 6.49)."""
+    """Execute WRITE BUFFER for the data buffer or the sender's echo buffer."""
     cdb = context.cdb
     buffers = context.lu.diagnostic_buffers
     mode = cdb[1] & 0x1F

@@ -25,7 +25,7 @@ _CURRENT, _CHANGEABLE, _DEFAULT, _SAVED = range(4)
 
 
 async def mode_sense(context: CommandContext) -> TaskOutcome:
-    """Execute MODE SENSE(6/10): return a header, a block descriptor and the selected pages (SPC-4 6.11, 6.12)."""
+    """Execute MODE SENSE(6/10): return a header, a block descriptor and the selected pages."""
     lu = context.lu
     cdb = context.cdb
     is_6_byte = cdb[0] == OperationCode.MODE_SENSE_6
