@@ -1,31 +1,19 @@
-"""The commands ``site set --link-address``, ``site reconnect``, ``site rekey link`` and ``site set --trust``. [IO]
-
-A move takes three steps. After a crash at any point, the connecting array still tries the address on which its peer
-listens:
-
-1. The peer of the moving site tries the new address first, and the previous one second.
-2. The moving site listens on the new address.
-3. After a successful probe, the peer forgets the previous address.
-"""
+"""The commands ``site reconnect``, ``site rekey link`` and ``site set --trust``, and the test of the link. [IO]"""
 
 import asyncio
 import ssl
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
 
 from storage_model.errors import UserError
 from storage_model.formats import Message
-from storage_model.options.address import Address, is_wildcard_address, split_address
+from storage_model.options.address import Address
 from storage_model.pair.states import FenceLevel, PairState
 from target.api.command import Request
 from target.api.commands.link import (
-    LINK_MOVE,
     LINK_RECONNECT,
     LINK_REKEY,
     LINK_TRUST,
-    LinkMoveRequest,
-    LinkMoveResult,
     LinkReconnectResult,
     LinkRekeyResult,
     LinkTrustRequest,
@@ -35,24 +23,18 @@ from target.api.plan import Plan
 from target.array.peer import Peer
 from target.configuration.remote_copy import RemoteCopyConfig
 from target.configuration.site_record import Setup
-from target.management.commands.configuration import check_is_this_site
-from target.management.commands.listener_probe import probe_listener
 from target.management.execution.context import (
     Context,
     PeerSession,
-    PeerUnavailable,
     Site,
     handles,
     require_second_site,
     step,
 )
 from target.management.setup.greeting import fetch_greeting, format_fingerprint
-from target.management.setup.site_directory import check_is_local
-from target.network.listening_sockets import Purpose
 from target.replication.control.first_contact import Hold
 from target.replication.link.tls import LinkTls, generate_certificate
 
-CONNECT_WAIT_SECONDS = 3.0
 RESYNC_WAIT_SECONDS = 30.0
 _POLL_SECONDS = 0.05
 
@@ -62,11 +44,6 @@ class _Probe(Message, frozen=True):
 
     error: str
     reached: str
-
-
-class _AddressRequest(Request, frozen=True):
-    address: str
-    keep_previous: bool = False
 
 
 class _CertificatesRequest(Request, frozen=True):
@@ -91,12 +68,7 @@ def require_setup(context: Context, fix: str = "edit it there at both sites, and
     return setup
 
 
-def _require_own_setup(context: Context) -> Setup:
-    """Like :func:`require_setup`, but the site needs no peer."""
-    return context.record.setup or require_setup(context)
-
-
-async def _probe_link(context: Context, peer: PeerSession) -> _Probe:
+async def probe_link(context: Context, peer: PeerSession) -> _Probe:
     """Have the connecting array open a test connection."""
     dialer: Site = context if require_link(context)[0].link.is_dialer else peer
     return await dialer.run(probe, Request())
@@ -122,59 +94,6 @@ async def wait_until(condition: Callable[[], bool], seconds: float) -> bool:
     return condition()
 
 
-@handles(LINK_MOVE)
-async def move(context: Context, request: LinkMoveRequest) -> LinkMoveResult:
-    """Change the link address of a site at both arrays or, if the link is down, at this one."""
-    peer = context.array.peer
-    if peer is None:
-        return await _move_single_site(context, request)
-
-    is_here = request.name is None or is_this_site(context, request.name)
-    require_setup(context)
-    other = context.array.config.peer_site_name
-    site = context.site if is_here else other
-    if peer.rpc is None:
-        address = await _move_at_this_site(context, site, request.address)
-        context.progress(f"changed at {context.site}; waiting for {other} to connect")
-        await wait_until(lambda: peer.rpc is not None, CONNECT_WAIT_SECONDS)
-
-    if is_complete := peer.rpc is not None:
-        async with context.both_sites() as session:
-            address = _parse_new_address(context, request.address, is_here=is_here)
-            await (context if is_here else session).run(check_address, _AddressRequest(str(address)))
-            wanted = _SiteAddressRequest(site, str(address))
-            is_set = await context.run(has_address, wanted) and await session.run(has_address, wanted)
-            await context.present(Plan(() if is_set else (f"set the link address of {site} to {address}",)))
-            if not is_set:
-                await _move_at_both_sites(context, session, str(address), is_here=is_here)
-
-    name = request.name or context.array.config.site or context.array.config.serial
-    command = f"pairvol site set {name} --link-address {address}"
-    return LinkMoveResult(site, str(address), None if is_complete else other, command)
-
-
-async def _move_single_site(context: Context, request: LinkMoveRequest) -> LinkMoveResult:
-    """Change the address at which a site without a peer receives joins, and backups if it is a vault."""
-    check_is_this_site(context, request.name)
-    address = await _move_at_this_site(context, context.site, request.address)
-    return LinkMoveResult(context.site, str(address), pending_at=None, command="")
-
-
-async def _move_at_this_site(context: Context, site: str, text: str) -> Address:
-    """Store the link address of ``site`` at this array only, and return it."""
-    is_here = site == context.site
-    async with context.this_site():
-        address = _parse_new_address(context, text, is_here=is_here)
-        if is_here:
-            await context.run(check_address, _AddressRequest(str(address)))
-
-        is_set = await context.run(has_address, _SiteAddressRequest(site, str(address)))
-        action = f"set the link address of {site} to {address}, at {context.site} only"
-        await context.present(Plan(() if is_set else (action,)))
-        await context.run(set_listen if is_here else set_peer, _AddressRequest(str(address)))
-    return address
-
-
 def is_this_site(context: Context, name: str) -> bool:
     """Return True if ``name`` is this site's name or serial number, and False if the peer's. Raises UserError."""
     config = context.array.config
@@ -184,125 +103,6 @@ def is_this_site(context: Context, name: str) -> bool:
     if name not in (own, other, config.serial, link.peer_serial):
         raise UserError(f"there is no site {name[:80]!r}; the sites are {own} and {other}", fix="give one of them")
     return name in (own, config.serial)
-
-
-def _parse_new_address(context: Context, text: str, *, is_here: bool) -> Address:
-    """Return the new address of the moving site, which keeps its port by default. Raises UserError."""
-    config = context.array.config
-    own = _require_own_setup(context).link_address
-    if context.array.peer is None:
-        return _parse(text, own.port)
-
-    peer, link = require_link(context)
-    current, taken = (own, link.peer) if is_here else (link.peer, own)
-    address = _parse(text, current.port)
-
-    # If both sites have moved, one may now have the address that is still stored for the other.
-    may_be_outdated = peer.rpc is None and context.array.sockets.list_unavailable(Purpose.LINK)
-    if address == taken and not may_be_outdated:
-        other = config.peer_site_name if is_here else config.site_name
-        raise UserError(f"{address} is the link address of {other}", fix="choose another address or port")
-    return address
-
-
-def _parse(text: str, default_port: int | None = None) -> Address:
-    try:
-        address = split_address(text, default_port, brackets=True)
-    except ValueError as error:
-        raise UserError(
-            f"address {text[:80]!r}: {error}", fix="give an address such as 192.0.2.2 or 192.0.2.2:3262"
-        ) from None
-    if is_wildcard_address(address.host) or not address.port:
-        raise UserError(f"the peer cannot connect to {address}", fix="give an address and a port of the site's machine")
-    return address
-
-
-async def _move_at_both_sites(context: Context, session: PeerSession, address: str, *, is_here: bool) -> None:
-    moving: Site = context if is_here else session
-    other: Site = session if is_here else context
-    old_peer = await other.run(set_peer, _AddressRequest(address, keep_previous=True))
-    undo = [partial(other.run, set_peer, _AddressRequest(old_peer))]
-    try:
-        old_listen = await moving.run(set_listen, _AddressRequest(address))
-        undo.append(partial(moving.run, set_listen, _AddressRequest(old_listen)))
-        result = await _probe_link(context, session)
-        is_listener_moving = is_here != require_link(context)[0].link.is_dialer
-        if result.error or (is_listener_moving and result.reached != address):
-            cause = result.error or "only the previous address works"
-            raise UserError(f"a test connection failed: {cause}", fix="check the address, the routes and the firewall")
-    except PeerUnavailable:
-        raise
-    except UserError as error:
-        for revert in reversed(undo):
-            await revert()
-        raise error.followed_by("the address was not changed") from None
-    await other.run(set_peer, _AddressRequest(address))
-
-
-class _SiteAddressRequest(Request, frozen=True):
-    site: str
-    address: str
-
-
-@step("link.has_address", is_read_only=True)
-async def has_address(context: Context, request: _SiteAddressRequest) -> bool:
-    """Return True if this array knows the address as the only one of the site, which may be itself or its peer."""
-    setup = _require_own_setup(context)
-    address = _parse(request.address)
-    if request.site == context.site:
-        vault = context.backups.vault_address
-        return setup.link_address == address and (vault is None or vault.host == address.host)
-    return setup.peer is not None and (setup.peer.address, setup.peer.second_address) == (address, None)
-
-
-@step("link.check_address", is_read_only=True)
-async def check_address(context: Context, request: _AddressRequest) -> None:
-    """Raise UserError unless this machine has the address or is behind NAT, and a new port is free."""
-    address = _parse(request.address)
-    setup = _require_own_setup(context)
-    if not setup.listen_host:
-        try:
-            await asyncio.to_thread(check_is_local, address.host)
-        except UserError:
-            raise UserError(
-                f"{address.host} is not an address of the machine of {context.array.config.site_name}",
-                fix="add it there first, and keep the previous one until the link has moved",
-            ) from None
-
-    local = replace(setup, link_address=address).local_link_address
-    if local.port != setup.local_link_address.port:
-        await probe_listener("--link-address", local, ())
-
-
-@step("link.set_listen")
-async def set_listen(context: Context, request: _AddressRequest) -> str:
-    """Make the address that of this site, and return the previous one. Behind NAT, the local address stays."""
-    old = _require_own_setup(context)
-    new = replace(old, link_address=split_address(request.address))
-    await context.change_record(lambda record: replace(record, setup=new))
-
-    vault = context.backups.vault_address
-    if vault is not None and vault.host != new.link_address.host:
-        await context.backups.move_vault(new.link_address.host)
-        context.note(f"the vault is now at {context.backups.vault_address}; pairvol backup vault prints its new token")
-
-    # The join listener follows in the background, and health would report its old address until then.
-    await wait_until(lambda: not context.array.sockets.list_unavailable(Purpose.LINK), CONNECT_WAIT_SECONDS)
-    return str(old.link_address)
-
-
-@step("link.set_peer")
-async def set_peer(context: Context, request: _AddressRequest) -> str:
-    """Connect to the address. Return the previous address, which ``keep_previous`` keeps as a second."""
-    peer, config = require_link(context)
-    address = split_address(request.address)
-    previous = Address(*peer.link.reached_address) if peer.link.is_dialer and peer.link.is_up else config.peer
-    second = previous if request.keep_previous and previous != address else None
-    require_setup(context)
-    await context.change_record(
-        lambda record: record.with_peer(lambda other: replace(other, address=address, second_address=second))
-    )
-    return str(previous)
 
 
 @handles(LINK_RECONNECT)
@@ -319,7 +119,7 @@ async def reconnect(context: Context, request: Request) -> LinkReconnectResult:
                     f"pair {name} has fence level {fence.name.lower()}, so its hosts would get errors",
                     fix=f"run pairvol pair split {name}",
                 )
-        if error := (await _probe_link(context, session)).error:
+        if error := (await probe_link(context, session)).error:
             raise UserError(
                 f"a test connection failed, so the link was left as it is: {error}",
                 fix=f"check the address and the firewall, and that {context.array.sites.peer} is running",
@@ -366,7 +166,7 @@ async def rekey(context: Context, request: Request) -> LinkRekeyResult:
         context.progress("switching to the new credentials")
         for site in sites:
             await site.run(switch, Request())
-        if error := (await _probe_link(context, peer)).error:
+        if error := (await probe_link(context, peer)).error:
             raise UserError(
                 f"a test connection failed: {error}; the old credentials are still accepted",
                 fix="fix the cause, and repeat pairvol site rekey link",
@@ -374,7 +174,7 @@ async def rekey(context: Context, request: Request) -> LinkRekeyResult:
         context.progress("revoking the old credentials")
         for site, offer in zip(sites, reversed(offers), strict=True):
             await site.run(accept, _CertificatesRequest(offer.certificates[:1]))
-        await _probe_link(context, peer)
+        await probe_link(context, peer)
     return LinkRekeyResult((context.site, peer.site))
 
 
