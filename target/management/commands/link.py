@@ -28,6 +28,7 @@ from target.management.execution.context import (
     PeerSession,
     Site,
     handles,
+    intent,
     require_second_site,
     step,
 )
@@ -145,37 +146,71 @@ async def reconnect(context: Context, request: Request) -> LinkReconnectResult:
 
 @handles(LINK_REKEY)
 async def rekey(context: Context, request: Request) -> LinkRekeyResult:
-    """Replace the link's certificates and private keys. The private keys stay at their sites.
-
-    Each step runs at both arrays before the next begins, and is one atomic change of the site record. The arrays
-    therefore accept each other after a crash at any point, and a new attempt can start from any of these states.
-
-    1. *generate*, and *accept*: accept the peer's new certificate besides the one that it uses.
-    2. *switch*: use the new certificate.
-    3. *accept*, after a successful probe: accept only the peer's new certificate.
-    """
+    """Replace the link's certificates and private keys. The private keys stay at their sites."""
     async with context.both_sites() as peer:
         sites: tuple[Site, ...] = peer, context
         for site in sites:
             await site.run(check_rekey, Request())
         await context.present(Plan(tuple(f"replace the link certificate and key of {site.site}" for site in sites)))
-        context.progress("exchanging new credentials")
-        offers = [await site.run(generate, Request()) for site in sites]
-        for site, offer in zip(sites, reversed(offers), strict=True):
-            await site.run(accept, offer)
-        context.progress("switching to the new credentials")
-        for site in sites:
-            await site.run(switch, Request())
-        if error := (await probe_link(context, peer)).error:
-            raise UserError(
-                f"a test connection failed: {error}; the old credentials are still accepted",
-                fix="fix the cause, and repeat pairvol site rekey link",
-            )
-        context.progress("revoking the old credentials")
-        for site, offer in zip(sites, reversed(offers), strict=True):
-            await site.run(accept, _CertificatesRequest(offer.certificates[:1]))
-        await probe_link(context, peer)
+
+        async with context.intending(resume_rekey, "link", request):
+            await _rotate_keys(context, peer)
     return LinkRekeyResult((context.site, peer.site))
+
+
+@intent("site rekey")
+async def resume_rekey(context: Context, request: Request) -> None:
+    """Complete a rotation of the link's keys that has begun.
+
+    It starts again with new keys, because a command of the peer may have replaced those of the interrupted attempt.
+    """
+    if not _is_rotating(context):
+        return
+
+    await _require_working_link(context, context.peer)  # otherwise each retry would take the locks and generate keys
+    async with context.both_sites() as peer:
+        if _is_rotating(context):
+            await _rotate_keys(context, peer)
+
+
+def _is_rotating(context: Context) -> bool:
+    """Return True from the first to the last step of a rotation that this site runs, unless the peer was removed."""
+    setup = context.record.setup
+    if setup is None or setup.peer is None:
+        return False
+    return setup.next_key_pair is not None or len(setup.peer.certificates) > 1
+
+
+async def _rotate_keys(context: Context, peer: PeerSession) -> None:
+    """Give both sites new link credentials, and revoke the old ones. The caller holds both locks.
+
+    Each step is one atomic change of a site record, and runs at both arrays before the next begins. The arrays
+    therefore accept each other after a crash at any point, and a new attempt can start from any of these states.
+    This site makes the first change and the last, so that its own record shows whether the rotation is unfinished.
+    """
+    context.progress("exchanging new credentials")
+    ours = await context.run(generate, Request())  # the new certificate, and then the one in use
+    theirs = await peer.run(generate, Request())
+    await peer.run(accept, ours)
+    await context.run(accept, theirs)
+
+    context.progress("switching to the new credentials")
+    await peer.run(switch, Request())
+    await context.run(switch, Request())
+    await _require_working_link(context, peer)
+
+    context.progress("revoking the old credentials")
+    await peer.run(accept, _CertificatesRequest(ours.certificates[:1]))
+    await context.run(accept, _CertificatesRequest(theirs.certificates[:1]))
+    await probe_link(context, peer)  # health shows the result of the latest probe
+
+
+async def _require_working_link(context: Context, peer: PeerSession) -> None:
+    if error := (await probe_link(context, peer)).error:
+        raise UserError(
+            f"a test connection failed: {error}; the old credentials are still accepted",
+            fix="fix the cause; the command then completes by itself",
+        )
 
 
 @handles(LINK_TRUST)

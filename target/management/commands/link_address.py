@@ -6,11 +6,13 @@ listens:
 1. The peer of the moving site tries the new address first, and the previous one second.
 2. The moving site listens on the new address.
 3. After a successful probe, the peer forgets the previous address.
+
+The command stores an intent first, with which its array completes or undoes an interrupted move once the link is up.
 """
 
 import asyncio
+import logging
 from dataclasses import replace
-from functools import partial
 
 from storage_model.errors import UserError
 from storage_model.options.address import Address, is_wildcard_address, split_address
@@ -25,16 +27,20 @@ from target.configuration.site_record import Setup
 from target.management.commands.configuration import check_is_this_site
 from target.management.commands.link import is_this_site, probe_link, require_link, require_setup, wait_until
 from target.management.commands.listener_probe import probe_listener
+from target.management.commands.site import describe_site
 from target.management.execution.context import (
     Context,
     PeerSession,
     PeerUnavailable,
     Site,
     handles,
+    intent,
     step,
 )
 from target.management.setup.site_directory import check_is_local
 from target.network.listening_sockets import Purpose
+
+log = logging.getLogger("pairvol.management")
 
 CONNECT_WAIT_SECONDS = 3.0
 
@@ -47,6 +53,16 @@ class _AddressRequest(Request, frozen=True):
 class _SiteAddressRequest(Request, frozen=True):
     site: str
     address: str
+
+
+class _LinkMove(Request, frozen=True):
+    """The intent to move the link of ``site`` from ``previous`` to ``address``."""
+
+    site: str
+    address: str
+    previous: str
+    reached: str
+    """The address at which its peer has reached it. That can differ from ``previous`` after a change at one site."""
 
 
 def _require_own_setup(context: Context) -> Setup:
@@ -73,12 +89,7 @@ async def move(context: Context, request: LinkMoveRequest) -> LinkMoveResult:
     if is_complete := peer.rpc is not None:
         async with context.both_sites() as session:
             address = _parse_new_address(context, request.address, is_here=is_here)
-            await (context if is_here else session).run(check_address, _AddressRequest(str(address)))
-            wanted = _SiteAddressRequest(site, str(address))
-            is_set = await context.run(has_address, wanted) and await session.run(has_address, wanted)
-            await context.present(Plan(() if is_set else (f"set the link address of {site} to {address}",)))
-            if not is_set:
-                await _move_at_both_sites(context, session, str(address), is_here=is_here)
+            await _move_at_both_sites(context, session, site, str(address))
 
     name = request.name or context.array.config.site or context.array.config.serial
     command = f"pairvol site set {name} --link-address {address}"
@@ -103,7 +114,13 @@ async def _move_at_this_site(context: Context, site: str, text: str) -> Address:
         is_set = await context.run(has_address, _SiteAddressRequest(site, str(address)))
         action = f"set the link address of {site} to {address}, at {context.site} only"
         await context.present(Plan(() if is_set else (action,)))
-        await context.run(set_listen if is_here else set_peer, _AddressRequest(str(address)))
+
+        request = _AddressRequest(str(address))
+        if is_here:
+            async with context.intending(resume_local_move, site, request):
+                await context.run(set_listen, request)
+        else:
+            await context.run(set_peer, request)
     return address
 
 
@@ -138,26 +155,104 @@ def _parse(text: str, default_port: int | None = None) -> Address:
     return address
 
 
-async def _move_at_both_sites(context: Context, session: PeerSession, address: str, *, is_here: bool) -> None:
-    moving: Site = context if is_here else session
-    other: Site = session if is_here else context
-    old_peer = await other.run(set_peer, _AddressRequest(address, keep_previous=True))
-    undo = [partial(other.run, set_peer, _AddressRequest(old_peer))]
+async def _move_at_both_sites(context: Context, peer: PeerSession, site: str, address: str) -> None:
+    """Check, plan and execute the move of ``site``, under both locks. Raises UserError if it had to be undone."""
+    moving, other = _order_sites(context, peer, site)
+    await moving.run(check_address, _AddressRequest(address))
+    is_set = await _is_set_at_both_sites(context, peer, site, address)
+    await context.present(Plan(() if is_set else (f"set the link address of {site} to {address}",)))
+    if is_set:
+        return
+
+    previous = (await moving.run(describe_site, Request())).link_address
+    reached = (await probe_link(context, peer)).reached if _is_listener(context, site) else previous
+    order = _LinkMove(site, address, previous, reached)
+
+    async with context.intending(resume_move, site, order):
+        await other.run(set_peer, _AddressRequest(address, keep_previous=True))
+        refusal = await _complete_or_undo(context, peer, order)
+    if refusal is not None:
+        raise refusal
+
+
+@intent("site set --link-address")
+async def resume_move(context: Context, request: _LinkMove) -> None:
+    """Complete a move if the moving site has its new address, and undo it if that still has the previous one.
+
+    Any third address comes from a later command, and is left alone.
+    """
+    if context.array.peer is None:  # it has been removed
+        return
+
+    async with context.both_sites() as peer:
+        if await _is_set_at_both_sites(context, peer, request.site, request.address):
+            return
+
+        moving, _ = _order_sites(context, peer, request.site)
+        current = (await moving.run(describe_site, Request())).link_address
+        if current == request.address:
+            if refusal := await _complete_or_undo(context, peer, request):
+                log.warning("site %s: link address not changed to %s: %s", request.site, current, refusal.problem)
+        elif current == request.previous:
+            await _undo(context, peer, request)
+
+
+@intent("site set --link-address at")
+async def resume_local_move(context: Context, request: _AddressRequest) -> None:
+    """Let the vault follow if this site has stored its new address, because these are two durable steps."""
+    async with context.this_site():
+        if str(_require_own_setup(context).link_address) == request.address:
+            await context.run(set_listen, request)
+
+
+async def _complete_or_undo(context: Context, peer: PeerSession, order: _LinkMove) -> UserError | None:
+    """Move the listener, and drop the previous address. If the new one does not work, undo the move and return why.
+
+    Raises UserError if the move is neither complete nor undone.
+    """
+    moving, other = _order_sites(context, peer, order.site)
     try:
-        old_listen = await moving.run(set_listen, _AddressRequest(address))
-        undo.append(partial(moving.run, set_listen, _AddressRequest(old_listen)))
-        result = await probe_link(context, session)
-        is_listener_moving = is_here != require_link(context)[0].link.is_dialer
-        if result.error or (is_listener_moving and result.reached != address):
-            cause = result.error or "only the previous address works"
-            raise UserError(f"a test connection failed: {cause}", fix="check the address, the routes and the firewall")
+        await moving.run(set_listen, _AddressRequest(order.address))
+        await _test_new_address(context, peer, order)
     except PeerUnavailable:
         raise
     except UserError as error:
-        for revert in reversed(undo):
-            await revert()
-        raise error.followed_by("the address was not changed") from None
-    await other.run(set_peer, _AddressRequest(address))
+        await _undo(context, peer, order)
+        return error.followed_by("the address was not changed")
+
+    await other.run(set_peer, _AddressRequest(order.address))
+    return None
+
+
+async def _undo(context: Context, peer: PeerSession, order: _LinkMove) -> None:
+    """Restore the previous address. The moving site is first, because its peer must try both addresses until then."""
+    moving, other = _order_sites(context, peer, order.site)
+    await moving.run(set_listen, _AddressRequest(order.previous))
+    await other.run(set_peer, _AddressRequest(order.reached))
+
+
+async def _test_new_address(context: Context, peer: PeerSession, order: _LinkMove) -> None:
+    result = await probe_link(context, peer)
+    has_fallen_back = _is_listener(context, order.site) and result.reached != order.address
+    if result.error or has_fallen_back:
+        cause = result.error or "only the previous address works"
+        raise UserError(f"a test connection failed: {cause}", fix="check the address, the routes and the firewall")
+
+
+async def _is_set_at_both_sites(context: Context, peer: PeerSession, site: str, address: str) -> bool:
+    wanted = _SiteAddressRequest(site, address)
+    return await context.run(has_address, wanted) and await peer.run(has_address, wanted)
+
+
+def _order_sites(context: Context, peer: PeerSession, name: str) -> tuple[Site, Site]:
+    """Return the site ``name``, and then the other."""
+    return (context, peer) if name == context.site else (peer, context)
+
+
+def _is_listener(context: Context, site: str) -> bool:
+    """Return True if ``site`` accepts the connections of the link, and False if it opens them."""
+    is_dialer = require_link(context)[0].link.is_dialer
+    return site != context.site if is_dialer else site == context.site
 
 
 @step("link.has_address", is_read_only=True)
@@ -204,7 +299,7 @@ async def set_listen(context: Context, request: _AddressRequest) -> str:
 
     # The join listener follows in the background, and health would report its old address until then.
     await wait_until(lambda: not context.array.sockets.list_unavailable(Purpose.LINK), CONNECT_WAIT_SECONDS)
-    return str(old.link_address)
+    return str(old.link_address)  # for the undo of a peer that runs 0.2.0
 
 
 @step("link.set_peer")
@@ -218,4 +313,4 @@ async def set_peer(context: Context, request: _AddressRequest) -> str:
     await context.change_record(
         lambda record: record.with_peer(lambda other: replace(other, address=address, second_address=second))
     )
-    return str(previous)
+    return str(previous)  # for the undo of a peer that runs 0.2.0
