@@ -49,7 +49,6 @@ _NEEDS_HISTORY = {"host-remove"}
 
 _NOT_INTERRUPTED = (
     Invocation("reload", "config reload"),
-    Invocation("link-address", "site set --link-address 127.0.0.1:7777"),
     Invocation("throttle", "pair throttle log 1M"),
     Invocation("resync-from", "pair resync log --from berlin --force --wait", prepare=("pair split log",)),
     Invocation(

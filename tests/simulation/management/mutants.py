@@ -3,9 +3,9 @@
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import NamedTuple
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
-from target.management.commands import restore
+from target.management.commands import link, link_address, restore
 from target.management.reconcile import intents
 from target.management.reconcile.reconciler import Reconciler
 from target.volumes import file_volume
@@ -28,6 +28,8 @@ MUTANTS = {
     "new-file-not-synced": Mutant(
         file_volume, "persist_new_file", lambda descriptor, path: None, "add-local/power-berlin/[5-7]"
     ),
+    "rekey-not-resumed": Mutant(link, "_is_rotating", lambda context: False, "rekey-link/cut-link/12"),
+    "link-move-not-undone": Mutant(link_address, "_undo", AsyncMock(), "link-address-peer/power-berlin/6"),
     "swap-after-failover": Mutant(restore, "MAX_OUTAGE_SECONDS", float("inf")),
     "served-replica-overwritten": Mutant(Reconciler, "_check_overwritable", lambda *arguments: None),
     "successor-forgotten": Mutant(Reconciler, "_make_successor", lambda *arguments: None, "set-mode/cut-link/9"),

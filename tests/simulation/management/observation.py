@@ -1,7 +1,11 @@
-"""The state of an installation, as the commands of ``pairvol`` and a host show it."""
+"""The state of an installation, as its stored records, the commands of ``pairvol`` and a host show it.
+
+Records are compared whole, so a new field is covered without a change here.
+"""
 
 import json
 import re
+from collections.abc import Iterator
 from typing import Any
 
 from tests.simulation.management.state_disk import FileImage
@@ -11,8 +15,15 @@ from tests.simulation.management.writer import Writer
 State = dict[str, str]
 """A description of each volume, host, snapshot and other subject, by site and name."""
 
-_VOLUME_KEYS = "size", "mode", "group", "fence", "lun", "file", "pending", "is_offline", "pair_state", "reserved_by"
-_HOST_KEYS = "volumes", "near", "read_only"
+_RECORDS = "site.json", "catalog.json", "intents.json", "vault.json"
+_IGNORED_KEYS = {
+    **dict.fromkeys(("used_bytes", "sessions"), "it depends on the host's activity"),
+    **dict.fromkeys(("stamps", "history"), "the catalog also records a change that was undone"),
+    "after_epoch": "each outage takes epochs",
+}
+"""The only fields that are not compared, each with the reason."""
+_GENERATED_KEYS = {"wwid", "origin", "secret", "digest", "id", "restore_id", "promoted_after", "created_at"}
+"""The fields with a random value or a time, of which only the presence is compared."""
 _TIME = re.compile(r"\d{4}-\d\d-\d\dT[\d:]+")
 """The time in a generated name, which depends on the fault."""
 
@@ -22,16 +33,18 @@ async def observe(world: World, writer: Writer, wwids: dict[str, str]) -> State:
     state: State = {}
     for site in world.sites:
         state |= {f"{site}: {key}": value for key, value in (await _observe_site(world, site, wwids)).items()}
-    for host in (host for site in (await _query(world, "host list"))["sites"] for host in _name_hosts(site)):
-        state[host["name"]] = _select(host, _HOST_KEYS)
+        state |= _observe_records(world, site)
+    for each in (await _query(world, "host list"))["sites"]:
+        state[f"{each['site']}: hosts"] = _describe(each)
     for each in (await _query(world, "snapshot list"))["snapshots"]:
         if each["kind"] == "user":
             subject = f"{each['site']}: snapshot {each['name']} {_TIME.sub('TIME', each['snapshot'])}"
-            state[subject] = _select(each, ("state", "exported_to"))
+            state[subject] = _describe(each)
     for each in (await _query(world, "site list"))["sites"]:
-        state[f"{each['name']}: addresses"] = _select(each, ("link_address", "portals"))
+        state[f"{each['name']}: addresses"] = _describe(each)
     if world.machines[VAULT].is_running:
         state |= await _observe_vault(world)
+        state |= _observe_records(world, VAULT)
     for volume in writer.volumes:
         state[f"host's data in {volume}"] = await writer.check(volume)
     return state
@@ -51,14 +64,14 @@ async def _observe_site(world: World, site: str, wwids: dict[str, str]) -> State
     for volume in volumes:
         name = volume["name"]
         is_renamed = volume["wwid"] != wwids.get(name, volume["wwid"])
-        state[f"volume {name}"] = f"{_select(volume, _VOLUME_KEYS)} {primaries.get(name)} {'new WWID' * is_renamed}"
+        state[f"volume {name}"] = f"{_describe(volume)} {primaries.get(name)} {'new WWID' * is_renamed}"
         if volume["pair_state"].startswith(("in sync", "armed")) and site == "berlin":
             verification = await world.pairvol(f"volume verify {name}")
             state[f"replicas of {name}"] = "differ" if verification.status else "equal"
     schedules = (await _query(world, "snapshot schedule", site))["schedules"]
     state["schedules"] = " ".join(each["name"] for each in schedules)
     backups = (await _query(world, "backup list", site))["schedules"]
-    state["backups"] = " ".join(_select(each, ("name", "every_seconds", "vault")) for each in backups)
+    state["backups"] = " ".join(f"{each['name']} {each['every_seconds']} {each['vault']}" for each in backups)
     credentials = (await _query(world, "site list --credentials", site))["grants"]
     state["tokens"] = " ".join(
         f"{each['name']} {sorted(each['sites'])}" for each in credentials if each["kind"] == "api"
@@ -77,7 +90,7 @@ async def _observe_vault(world: World) -> State:
         points = (await _query(world, f"backup list {newest['name']}", VAULT))["points"]
         state[f"backup {newest['name']}"] = " ".join(sorted({each["problem"] or "valid" for each in points}))
     for volume in (await _query(world, "volume list", VAULT))["volumes"]:
-        state[f"volume {volume['name']}"] = _select(volume, _VOLUME_KEYS)
+        state[f"volume {volume['name']}"] = _describe(volume)
     return {f"{VAULT}: {key}": value for key, value in state.items()}
 
 
@@ -93,9 +106,41 @@ async def _query(world: World, command: str, site: str = "berlin") -> Any:
     return document
 
 
-def _name_hosts(site: dict[str, Any]) -> list[dict[str, Any]]:
-    return [host | {"name": f"{site['site']}: host {host['name']}"} for host in site["hosts"]]
+def _observe_records(world: World, site: str) -> State:
+    """Return every field of the records that commands store at ``site``."""
+    labels = _label_link_keys(world)
+    state: State = {}
+    for name in _RECORDS:
+        for path, value in _flatten(_read_record(world, site, name), name):
+            state[f"{site}: {path}"] = labels.get(value, "unused credential") if "-----BEGIN" in value else value
+    return state
 
 
-def _select(row: dict[str, Any], keys: tuple[str, ...]) -> str:
-    return " ".join(str(row[key]).rpartition("/")[2] if key == "file" else str(row[key]) for key in keys)
+def _label_link_keys(world: World) -> dict[str, str]:
+    """Return a label for each certificate and private key in use, which is the same in every run."""
+    labels = {}
+    for name, site in world.machines.items():
+        for kind, pem in _read_record(world, name, "site.json")["setup"]["key_pair"].items():
+            age = "original" if json.dumps(pem) in site.original_record else "new"
+            labels[pem] = f"{age} {kind} of {name}"
+    return labels
+
+
+def _read_record(world: World, site: str, name: str) -> Any:
+    path = world.machines[site].disk.root / "secrets" / name
+    return json.loads(path.read_text()) if path.exists() else {}
+
+
+def _describe(row: dict[str, Any]) -> str:
+    return " ".join(f"{path}={value}" for path, value in _flatten(row, ""))
+
+
+def _flatten(value: Any, path: str) -> Iterator[tuple[str, str]]:
+    """Yield the path and the text of each field of a JSON value."""
+    if not isinstance(value, dict | list):
+        yield path, _TIME.sub("TIME", str(value))
+        return
+
+    for key, member in value.items() if isinstance(value, dict) else enumerate(value):
+        if key not in _IGNORED_KEYS:
+            yield from _flatten(bool(member) if key in _GENERATED_KEYS else member, f"{path}.{key}")

@@ -21,6 +21,8 @@ REGRESSIONS = (
     "restore-local/kill-berlin/3",
     "restore-secondary/cut-link/20",
     "swap/kill-berlin/3",
+    "rekey-link/cut-link/12",
+    "link-address-peer/power-berlin/6",
 )
 
 

@@ -92,6 +92,9 @@ class Site:
         self.name = name
         self.machine = world.network.machine(MACHINES[name])
         self.disk = StateDisk(root / name, image)
+        record = self.disk.root / "secrets" / "site.json"
+        self.original_record = record.read_text() if record.exists() else ""
+        """The site record with which the machine has entered this world."""
         self.databases: dict[sqlite3.Connection, int] = {}
         """The open databases of the running array, with the number of their changes that were reported as steps."""
         self._world = world
