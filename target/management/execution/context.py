@@ -112,8 +112,10 @@ class PeerSession:
             raise UserError(problem, fix="upgrade both arrays to the same version") from None
 
     async def _call(self, step: str, arguments: JsonObject) -> JsonObject:
+        """Call a step at the peer, and return the reply. A timeout or a link loss raises PeerUnavailable."""
         origin = self._context.origin_for_peer
         message = {"step": step, "arguments": arguments, "origin": origin, "lock": self._lock_id}
+
         try:
             with self._context.job.waiting_for_peer():
                 async with asyncio.timeout(self.timeout_seconds):
@@ -210,9 +212,11 @@ class Context:
         """
         approval = self._approval
         assert approval is not None, "only a command that changes something has a plan"
+
         await self._space.reserve((need for need in plan.space if need.site == self.site), approval.reservations)
         if needs_at_peer := tuple(need for need in plan.space if need.site != self.site):
             await self.peer.run(check_space, _SpaceRequest(needs_at_peer))
+
         if not approval.is_granted:
             self.check_caller()
             if approval.advice_id:
@@ -220,6 +224,7 @@ class Context:
         if approval.is_dry_run:
             raise DryRunEnded(plan)
         plan.require_confirmation(approval.consent)
+
         approval.is_granted = True
         approval.has_changes |= not plan.is_empty
 
@@ -325,9 +330,12 @@ class Context:
         require_trusted_link(self.array)
         assert config.remote_copy is not None
         is_first = config.serial < config.remote_copy.peer_serial
+
         async with AsyncExitStack() as locks:
             if is_first:
                 await locks.enter_async_context(self.this_site())
+
+            # Registered before the request, because the peer may grant the lock after this command has stopped waiting.
             locks.callback(connection.notify, UNLOCK, {"lock": lock_id})
             try:
                 with self.job.waiting_for_peer():
@@ -336,6 +344,7 @@ class Context:
                         await self._wait_for_lock(connection.call(LOCK, request))
             except (LinkDown, TimeoutError):
                 raise self._not_connected() from None
+
             if not is_first:
                 await locks.enter_async_context(self.this_site())
             yield PeerSession(config.peer_site_name, connection, lock_id, self, STEP_TIMEOUT_SECONDS)
@@ -374,11 +383,11 @@ class Context:
             return True
         if self.record.setup is None:
             return False
+
         if array.peer is None:
-            record = await asyncio.to_thread(SiteDirectory(self.reloader.files.state_dir).load_joins)
-            if record.pending_token or (
-                not is_optional and any(time.time() < each.expires_at for each in record.issued)
-            ):
+            joins = await asyncio.to_thread(SiteDirectory(self.reloader.files.state_dir).load_joins)
+            has_valid_token = any(time.time() < token.expires_at for token in joins.issued)
+            if joins.pending_token or (has_valid_token and not is_optional):
                 return True
         return array.peer is not None and array.peer.identity is None
 
@@ -467,6 +476,7 @@ class CommandHandler(Generic[RequestT, ResultT]):
 
     async def execute(self, context: Context, arguments: JsonObject) -> JsonObject:
         """Run the command, and return its encoded result or, in a dry run, its plan."""
+        # All changing commands share the options that decide on the plan, so those are not fields of the request.
         arguments = dict(arguments)
         approval = _Approval()
         if not self.is_read_only:
@@ -475,6 +485,7 @@ class CommandHandler(Generic[RequestT, ResultT]):
             accepted = _decode(f"{self.name}: {ACCEPT}", list[str], arguments.pop(ACCEPT, []))
             approval.consent = Consent.parse(accepted, is_forced=is_forced)
             approval.advice_id = _decode(f"{self.name}: {ADVICE}", str, arguments.pop(ADVICE, ""))
+
         request = _decode(self.name, self.spec.request, arguments)
         context = replace(context, _approval=approval)
         try:
@@ -482,6 +493,7 @@ class CommandHandler(Generic[RequestT, ResultT]):
                 result = await self.function(context, request)
         except DryRunEnded as ended:
             return ended.plan.as_json() | {IS_CHANGED: not ended.plan.is_empty}
+
         document: JsonObject = result.as_json() if isinstance(result, Message) else to_json_value(result)
         if self.is_read_only:
             return document

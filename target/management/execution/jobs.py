@@ -105,6 +105,7 @@ class Jobs:
                 fix="repeat the command when it has ended; see pairvol job list at that site",
                 code=ErrorCode.BUSY,
             ) from None
+
         self._holder = job
         try:
             with job.protected():

@@ -27,6 +27,7 @@ class SpaceLedger:
         for need in needs:
             if not need.size_bytes:
                 continue
+
             device, free_bytes = await access_store(Path(need.path), partial(_measure, Path(need.path)))
             free_bytes = max(0, free_bytes - self._reserved_bytes[device])
             if need.size_bytes > free_bytes:
@@ -35,6 +36,7 @@ class SpaceLedger:
                     f" and {format_bytes(free_bytes)} is free",
                     fix="free space in that file system, and repeat the command",
                 )
+
             self._reserved_bytes[device] += need.size_bytes
             until.callback(self._reserved_bytes.subtract, {device: need.size_bytes})
 
@@ -48,11 +50,11 @@ async def list_store_needs(array: Array, path: Path, size_bytes: int) -> tuple[S
         return ()
     if (needed_bytes := size_bytes - await measure_allocation(path)) <= 0:
         return ()
+
     device, _ = await access_store(path, partial(_measure, path))
     reserve_bytes = 0
-    if files := next(
-        (each for each in array.volumes.snapshot_services.list_side_files().values() if each.device == device), None
-    ):
+    side_files = array.volumes.snapshot_services.list_side_files().values()
+    if files := next((each for each in side_files if each.device == device), None):
         _, reserve_bytes = await files.measure_reserve()
     return (SpaceNeed(array.config.site_name, str(path), needed_bytes + reserve_bytes, reserve_bytes),)
 

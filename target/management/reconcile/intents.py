@@ -96,12 +96,13 @@ class Intents:
                     self._resumptions[key] = tasks.create_task(self._resume(key, resume))
 
     async def _resume(self, key: str, resume: Callable[[str, StoredIntent], Awaitable[object]]) -> None:
+        """Retry the intent ``key`` until it succeeds or a command takes it over. A repeated problem is logged once."""
         problem = ""
         delay_seconds = MIN_RETRY_SECONDS
         while (intent := self._stored.get(key)) is not None and key not in self._commands:
             try:
                 await resume(key, intent)
-                if self._stored.get(key) is intent:
+                if self._stored.get(key) is intent:  # otherwise it was replaced meanwhile, and runs again
                     await self._save(key, None)
             except UserError as error:
                 if error.problem != problem:
@@ -109,6 +110,7 @@ class Intents:
                 problem = error.problem
                 await asyncio.sleep(delay_seconds)
                 delay_seconds = min(2 * delay_seconds, MAX_RETRY_SECONDS)
+
         del self._resumptions[key]
 
     async def _save(self, key: str, intent: StoredIntent | None) -> None:

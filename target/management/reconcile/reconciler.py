@@ -103,11 +103,13 @@ class Reconciler:
         await asyncio.gather(self._run_passes(), watch_witness(self._array, self._catalog))
 
     async def _run_passes(self) -> None:
+        """Run a pass whenever the catalog has news, and retry with a growing delay while work is unfinished."""
         catalog = self._catalog
         delay_seconds = MIN_RETRY_SECONDS
         while True:
             catalog.has_news.clear()
             is_finished = not catalog.version.history or await self._run_pass()
+
             with suppress(TimeoutError):
                 async with asyncio.timeout(None if is_finished else delay_seconds):
                     await catalog.has_news.wait()
@@ -122,25 +124,30 @@ class Reconciler:
         version = catalog.version
         self._peer_commands = {}
         self._choices = {}
+
         # The hosts come first, so that neither a slow peer nor a slow disk delays a revocation.
         await self._attempt(HOSTS, partial(self._apply_hosts, version.catalog), problems)
         await self._attempt(_EXCHANGE, self._exchange, {})  # so that the peer works on a new version at the same time
+
         for subject, work in self._list_work(version):
             if catalog.version.digest != version.digest:
-                return False
+                return False  # the next pass works on the newer version
             if await self._attempt(subject, work, problems):
                 waiting.append(subject)
             await asyncio.sleep(0)  # a pass over many volumes must not delay host I/O
+
         progress = PassResult(version.digest, tuple(waiting), dict(problems))
         if progress != catalog.progress:
             self._array.publish_health()  # first, so that the peer's health is current when a command returns there
         catalog.progress = progress
+
         await self._attempt(_EXCHANGE, self._exchange, problems)
         await self._attempt(_EXCHANGE, self._forget_removed_volumes, problems)
         self._publish(problems)
         return not (waiting or problems)
 
     async def _attempt(self, subject: str, work: _Work, problems: dict[str, Failure]) -> bool:
+        """Run ``work``, and return True if it waits for the pair or the peer. An error goes to ``problems``."""
         try:
             return bool(await work())
         except (PairvolError, VolumeError, OSError) as error:
@@ -155,25 +162,28 @@ class Reconciler:
             await self._catalog.exchange()
 
     def _publish(self, problems: dict[str, Failure]) -> None:
-        found = tuple(
+        current = tuple(
             CatalogProblem(
                 subject, str(each.to_error()), self._peer_commands.get(subject, ""), self._choices.get(subject, ())
             )
             for subject, each in problems.items()
         )
-        for each in found:
-            if each not in self._array.remote.catalog_problems:
-                log.warning("%s: a change is not in effect here: %s; retrying", each.subject, each.text)
-        self._array.remote.catalog_problems = found
+        for problem in current:
+            if problem not in self._array.remote.catalog_problems:
+                log.warning("%s: a change is not in effect here: %s; retrying", problem.subject, problem.text)
+        self._array.remote.catalog_problems = current
 
     def _list_work(self, version: CatalogVersion) -> Iterator[tuple[str, _Work]]:
         """Yield the work for the witness and each volume. Leftovers precede new volumes, which may need their LUNs."""
         catalog = version.catalog
         yield WITNESS, partial(self._apply_witness, catalog)
+
+        # A leftover came from an entry that this version once had, and has since removed or replaced.
         for name, record in list(self._reloader.record.volumes.items()):
             origin = record.origin
             if origin is not None and origin != version.find_origin(name) and version.includes(origin):
                 yield name_volume(name), partial(self._remove_leftover, self._open(name))
+
         for name, entry in catalog.volumes.items():
             origin = version.find_origin(name)
             assert origin is not None
@@ -203,14 +213,20 @@ class Reconciler:
     # Addition and growth
 
     async def _apply_volume(self, volume: SiteVolume, entry: VolumeEntry, origin: Change) -> bool:
+        """Take the next steps that make this site's ``volume`` match its catalog entry. Return True if more must wait.
+
+        ``origin`` is the change that added the entry. It tells the entry's volume from another with the same name.
+        """
         serial = self._array.config.serial
-        is_adoptable = volume.record is not None and volume.origin is None and serial in entry.adopted_at
         if entry.removal is not None:
             is_ours = volume.origin == origin
             if is_ours and self._has_lost_source(volume, entry.removal):
                 await self._cancel_removal(volume.name, entry)
                 return True
             return is_ours and await self._remove(volume, entry.removal)
+
+        # The replica is an existing local volume if the entry says so, and otherwise gets a new store.
+        is_adoptable = volume.record is not None and volume.origin is None and serial in entry.adopted_at
         if is_adoptable:
             self._check_overwritable(volume, entry.creation)
             await volume.attach_pair(entry.settings, origin, should_hide=entry.creation.source != serial)
@@ -221,12 +237,14 @@ class Reconciler:
                 f"{self._array.config.site_name} has another volume with this name",
                 fix=f"if its data is not needed, run pairvol volume remove {volume.name} there",
             )
+
         if (control := volume.control) is None:
             return True  # offline, which health reports
         await volume.grow(entry.settings.size_bytes)
         await volume.configure(entry.settings)
         if control.replica.role is PairRole.SMPL:
             return await self._create_pair(volume, control, entry.creation)
+
         # A new store stays hidden until the handshake has shown whether it has the data.
         pending = volume.require().pending
         was_removal_cancelled = pending is Pending.REMOVE or (pending is Pending.REPLACE and _is_current_p_vol(control))
@@ -246,9 +264,11 @@ class Reconciler:
             )
 
     async def _create_pair(self, volume: SiteVolume, control: PairControl, creation: Creation) -> bool:
+        """Create the pair if this is its source site and both are ready. Return False if the order has ended."""
         replica = control.replica
         if creation.has_ended(replica.record.committed.epoch):
             return False
+
         is_ready = replica.is_connected and replica.has_nothing_prepared and self._is_peer_ready(volume)
         if is_ready and creation.source == control.serial:
             should_arm = replica.identity.is_won_by_claim
@@ -292,11 +312,12 @@ class Reconciler:
             return False
         if control.replica.role is PairRole.SMPL or not control.replica.has_nothing_prepared:
             return False
+
         if removal.source == control.serial:  # without the peer, a cancellation could override the peer's own removal
-            is_resuming = failover_state.awaits_handshake(control.replica) or (
-                control.replica.is_fetching and control.replica.state is PairState.COPY
-            )
+            is_fetching = control.replica.is_fetching and control.replica.state is PairState.COPY
+            is_resuming = failover_state.awaits_handshake(control.replica) or is_fetching
             return not (is_resuming or _is_current_p_vol(control)) and self._catalog.peer_progress is not None
+
         may_be_deleted = bool(removal.alone_at) or peer.lacks_counterpart(volume.name)
         return _is_current_p_vol(control) and not may_be_deleted
 
@@ -309,19 +330,31 @@ class Reconciler:
         await self._catalog.change(cancel)
 
     async def _remove(self, volume: SiteVolume, removal: Removal) -> bool:
+        """Take this site's next steps of a removal. Return True if the rest waits for the pair, peer or store.
+
+        The steps are to hide the volume, to delete its pair, and then to keep it as a local volume or remove it. Raises
+        UserError if that has a loss that the operator has not confirmed.
+        """
         serial = self._array.config.serial
         is_kept = serial in removal.kept_at
-        pending = Pending.REPLACE if serial == removal.hidden_at else None if is_kept else Pending.REMOVE
+        is_ordered_by_peer_alone = removal.alone_at not in ("", serial)
+        pending = None if is_kept else Pending.REMOVE
+        if serial == removal.hidden_at:
+            pending = Pending.REPLACE
+
+        # The peer has ordered this alone, so its plan could not list the losses at this site.
         if not is_kept and removal.is_imposed_on(serial) and (volume.has_served_alone or volume.has_snapshots):
             # Hosts keep a volume that they have used here, unless the peer serves other data under the same WWID.
             await volume.set_pending(None if volume.has_served_alone and not removal.is_kept_alone else pending)
             raise self._ask_for_decision(volume, removal)
         if pending is not None:
             await volume.set_pending(pending)
+
         if not is_kept:
             volume.check_snapshots(may_lose=serial in removal.loses_snapshots_at)
-        if removal.alone_at in ("", serial):  # the other site's removal has priority over this site's hosts
+        if not is_ordered_by_peer_alone:  # the other site's removal has priority over this site's hosts
             volume.check_unreserved(removal.dead_hosts)
+
         if (control := volume.control) is None:
             raise UserError("it is offline, so its pair cannot be deleted", fix="see pairvol health")
         if control.replica.role is not PairRole.SMPL or not control.replica.has_nothing_prepared:
@@ -329,14 +362,17 @@ class Reconciler:
             return True
         if self._must_wait_for_source(volume, removal):
             return True  # the source may be in doubt, and without this pair would delete its own by force
-        is_left_to_peer = serial not in removal.kept_at and (removal.kept_at or removal.alone_at not in ("", serial))
+
+        is_left_to_peer = not is_kept and (removal.kept_at or is_ordered_by_peer_alone)
         if is_left_to_peer and control.replica.record.committed.wwid_holder == serial:
             # The peer has deleted the pair independently, perhaps after a takeover, and has kept the WWID too.
             await self._array.volumes[volume.name].set_wwid(generate_volume_id())
+
         if is_kept:
             await volume.detach_pair(pending, removal.group)
             return False
-        should_erase = removal.should_erase and removal.alone_at in ("", serial)
+
+        should_erase = removal.should_erase and not is_ordered_by_peer_alone
         if should_erase and not await volume.try_erase():
             return True
         await volume.remove(should_erase=should_erase)
@@ -354,6 +390,7 @@ class Reconciler:
         name = volume.name
         site = self._array.config.site_name
         peer = self._array.config.peer_site_name
+
         losses = {LossKind.DATA: "any writes that only this replica has"} if volume.has_served_alone else {}
         losses |= {LossKind.SNAPSHOTS: "its snapshots"} if volume.has_snapshots else {}
         accepts = " ".join(format_accept(kind, name) for kind in losses)
@@ -363,6 +400,7 @@ class Reconciler:
             keep = f"If {site} is to keep it as a local volume, run there", format_make_local(name)
             choices.insert(0, keep)
         self._choices[name_volume(name)] = tuple(choices)
+
         change = "made it a local volume" if removal.is_kept_alone else "removed it"
         reason = "has served it alone" if volume.has_served_alone else "has snapshots of it"
         return UserError(
@@ -376,11 +414,13 @@ class Reconciler:
         replica = control.replica
         peer = self._array.peer
         assert peer is not None
+
         is_source = removal.source == control.serial
         if is_source and not _is_still_source(control):
             return
         if self._must_wait_for_source(volume, removal):
             return
+
         is_abandoned = peer.lacks_counterpart(volume.name) or bool(control.pair.handshake.reject_reason)
         is_alone = removal.alone_at == control.serial or (is_abandoned and self._is_peer_ready(volume))
         if is_alone or (replica.is_leader and replica.is_connected and self._is_peer_ready(volume)):
@@ -399,6 +439,7 @@ class Reconciler:
             raise UserError(
                 "its pair was replaced after this site's backup was taken, so it needs a new replica", fix=""
             )
+
         kept_at = catalog.kept.get(volume.name, ())
         return await self._remove(volume, Removal(kept_at, dead_hosts=tuple(volume.list_reserving_hosts())))
 
@@ -409,6 +450,7 @@ class Reconciler:
         peer = self._catalog.peer_progress
         if peer is None or own.digest != version.digest:
             return
+
         unfinished = {*own.waiting, *own.problems, *peer.waiting, *peer.problems}
         removed = {
             name: entry
@@ -421,6 +463,7 @@ class Reconciler:
         forgotten: list[str] = []
 
         def forget(catalog: Catalog) -> Catalog:
+            # A command or a merge may have changed an entry by the time that this runs.
             forgotten.extend(name for name, entry in removed.items() if catalog.volumes.get(name) == entry)
             for name in forgotten:
                 catalog = catalog.without_volume(name)
@@ -432,8 +475,11 @@ class Reconciler:
                     catalog = catalog.with_volume(name, entry)
             return catalog
 
-        if removed:
-            await self._catalog.change(forget, *([add_successors] if any(successors.values()) else []))
+        # The successors are a change of their own, so that they count as new volumes. Both changes are one write.
+        if any(successors.values()):
+            await self._catalog.change(forget, add_successors)
+        elif removed:
+            await self._catalog.change(forget)
 
     def _concludes(self, name: str, removal: Removal) -> bool:
         """Return True if this is the one site that deletes the entry of a completed ``removal``, and can do so now."""
@@ -449,6 +495,7 @@ class Reconciler:
         volume = self._array.volumes.get(name)
         if not isinstance(removal, Reconfiguration) or volume is None or volume.config.pending is not None:
             return None
+
         deletion = self._array.metadata.load_pair(name).committed
         wwid = self._array.metadata.wwid_for(volume.backend.volume_id)
         if (deletion.wwid_holder, deletion.wwid) != (removal.source, wwid):

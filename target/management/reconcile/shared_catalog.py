@@ -117,6 +117,8 @@ class SharedCatalog:
         if (connection := self._connection) is None:
             raise LinkDown
         self._check_trust()
+
+        # A report has the whole version only once the digests are known to differ, so this can take several rounds.
         while self._acknowledged != (state := (connection, self.version.digest, self.progress)) or self._is_different:
             try:
                 reply = await asyncio.wait_for(connection.call(CATALOG, self._make_report()), EXCHANGE_SECONDS)
@@ -149,13 +151,16 @@ class SharedCatalog:
         return _Report(next(self._sequence), self.version.digest, self.progress, version).as_json()
 
     async def _accept(self, connection: RpcConnection, message: JsonObject) -> None:
+        """Merge the version in a report of the peer, and note its progress unless a later report has arrived."""
         try:
             report = _Report.from_json(message)
         except ValueError:  # its message could quote a secret
             problem = f"the catalog of {self._array.sites.peer} is malformed"
             raise UserError(problem, fix="upgrade both arrays to the same version") from None
+
         if report.version is not None:
             await self.merge(report.version)
+
         before = self._find_peer_report()
         if connection is self._connection and (before is None or before.sequence < report.sequence):
             self._received = connection, _Report(report.sequence, report.digest, report.progress)

@@ -257,14 +257,17 @@ class SiteVolume:
         config = self._array.config
         if self.name in self._array.volumes and self.name in self._array.volumes.point_restores.by_volume:
             raise UserError(f"volume {self.name} is being restored at {config.site_name}", fix="see pairvol health")
-        for each in self._array.snapshots.table.list_records(volume=self.name):
-            if not each.kind.is_temporary and each.state is SnapshotState.RESTORING:
+
+        for snapshot in self._array.snapshots.table.list_records(volume=self.name):
+            if snapshot.kind.is_temporary:
+                continue
+            if snapshot.state is SnapshotState.RESTORING:
                 raise UserError(f"volume {self.name} is being restored at {config.site_name}", fix="see pairvol health")
-            if not each.kind.is_temporary and each.state is SnapshotState.VALID and not may_lose:
-                verb = "delete" if each.export is None else "unexport"
+            if snapshot.state is SnapshotState.VALID and not may_lose:
+                verb = "delete" if snapshot.export is None else "unexport"
                 raise UserError(
                     f"volume {self.name} has snapshots at {config.site_name}",
-                    fix=f"delete them first, starting with: pairvol snapshot {verb} {each.scope} {each.name}"
+                    fix=f"delete them first, starting with: pairvol snapshot {verb} {snapshot.scope} {snapshot.name}"
                     f" --site {config.site or config.serial}",
                 )
 
@@ -293,6 +296,7 @@ class SiteVolume:
         store = None if served is None else served.store
         if served is not None and served.backend.backed is not None:
             await served.backend.backed.stop_filling()
+
         try:
             if isinstance(store, FileVolume) and not store.is_device:
                 await access_store(store.path, store.erase_now, CHANGE_TIMEOUT_SECONDS)
@@ -319,11 +323,14 @@ class SiteVolume:
         volume = self.require()
         record = self._require_record()
         served = array.volumes.get(self.name)
-        recorded = array.storage.served_files.find(volume)
+        served_file = array.storage.served_files.find(volume)
         erased = served.backend if should_erase and served else None
+
         while should_erase and not await self.try_erase():  # first, because no record of the store will remain
             log.info("volume %s: erasing its image", self.name)
         await self._write(None, lambda config: self._forget_recovery_state())
+
+        # The volume no longer exists. The rest cleans up its files and their records.
         if record.origin is not None:
             await delete_file(self._bitmap_path)
         if served is not None and served.backend.backed is not None:
@@ -334,9 +341,9 @@ class SiteVolume:
             await delete_erased_file(erased.regular_file)
         if erased is not None and (erased.regular_file or record.store.rbd):
             await array.storage.served_files.forget(volume)
-        if recorded is not None:
-            with suppress(VolumeError):  # they only waste space
-                await array.metadata.save_contents({recorded.volume_id: ContentRecord()})
+        if served_file is not None:
+            with suppress(VolumeError):  # leftover content samples only waste space
+                await array.metadata.save_contents({served_file.volume_id: ContentRecord()})
 
     @property
     def _bitmap_path(self) -> Path:
@@ -361,6 +368,7 @@ async def create_volumes(records: Mapping[SiteVolume, VolumeRecord]) -> None:
     new: list[SiteVolume] = []
 
     async def check_unused(config: ArrayConfig) -> None:
+        """Check the names and the stores under the reloader's lock, and note which stores are new."""
         locations = first.list_locations()
         for volume, store in stores.items():
             exists = await store_exists(store)
@@ -375,6 +383,7 @@ async def create_volumes(records: Mapping[SiteVolume, VolumeRecord]) -> None:
             if volume.name not in first._array.volumes:
                 await delete_store(stores[volume])
 
+    # The LDEV numbers of removed volumes count as used too.
     used = {each.ldev for each in reloader.lun_history}
     used |= {each.ldev for each in reloader.config.volumes}
     numbered = {}
@@ -382,6 +391,7 @@ async def create_volumes(records: Mapping[SiteVolume, VolumeRecord]) -> None:
         ldev = first_free(used, record.settings.lun + 1, 1)
         used.add(ldev)
         numbered[volume] = replace(record, ldev=ldev, store=make_relative(stores[volume], first.base))
+
     await _write_records(numbered, check_unused, delete_new)
 
 
@@ -455,6 +465,7 @@ def _check_file_size(directory: Path, size_bytes: int) -> None:
         probe = tempfile.TemporaryFile(dir=directory)  # noqa: SIM115 - only the truncation is under test
     except OSError:  # the existing files of a full or read-only directory can still grow
         return
+
     try:
         with probe:
             probe.truncate(size_bytes)

@@ -89,6 +89,7 @@ class RunningCommand:
         else:
             fix = "repeat the command when it has restarted"
             self.error = UserError("the array is stopping", fix=fix, code=ErrorCode.CANCELLED)
+
         self._has_news.set()
 
     async def take_progress(self, timeout_seconds: float) -> list[Progress]:
@@ -101,6 +102,7 @@ class RunningCommand:
             async with asyncio.timeout(timeout_seconds):
                 await self._has_news.wait()
         self._has_news.clear()
+
         if self.is_read_only:
             try:
                 self.caller.check_validity()
@@ -108,6 +110,7 @@ class RunningCommand:
                 self.result = None
                 self.error = error
                 return []
+
         progress = list(self._progress)
         self._progress.clear()
         return progress
@@ -140,6 +143,7 @@ class ManagementService:
         self.load_handlers = load_handlers
         self._jobs = Jobs()
         self._space = SpaceLedger()
+
         self._catalog: SharedCatalog | None = None
         self._intents: Intents | None = None
         self.scheduler: Scheduler | None = None
@@ -180,6 +184,7 @@ class ManagementService:
         try:
             await self._spawn(attempt())
         except asyncio.CancelledError:
+            # An operator's cancellation ends the intent. After a shutdown, it stays stored for the next start.
             if job.cancelled_by is None or self._is_stopping:
                 raise
             log.warning("%s: the interrupted command was cancelled by %s; see pairvol health", name, job.cancelled_by)
@@ -236,11 +241,13 @@ class ManagementService:
         self._authorize(command, job, caller)
         if len(self._tasks) >= MAX_TASKS:
             raise UserError("the array is running too many commands", fix="try again later", code=ErrorCode.BUSY)
+
         running = RunningCommand(job, caller, command.is_read_only)
         context = self.new_context(job.origin, is_local=caller.is_local, progress=running.report)
         context = replace(
             context, job=job, is_administrator=not caller.is_read_only, check_caller=caller.check_validity
         )
+
         task = self._spawn(self._run_job(command, context, arguments))
         task.add_done_callback(running.end)
         try:
@@ -265,11 +272,13 @@ class ManagementService:
     async def _run(self, name: str, command: Operation, context: Context, arguments: JsonObject) -> JsonObject:
         """Run a command or a step, and log its outcome if it may change something. Raises only UserError."""
         await self._is_started.wait()
+
         level = logging.INFO if _may_change(command, arguments) else logging.DEBUG
         label = describe_command(name, arguments)
         commands = self.load_handlers().commands
         if name not in commands:
             label = f"step {label} of a command"
+
         try:
             result = await command.execute(context, arguments)
         except (PairvolError, VolumeError, OSError) as error:
@@ -278,6 +287,7 @@ class ManagementService:
             if isinstance(error, UnknownName) and name in commands:
                 from target.management.commands.other_site import find_at_peer  # see import_deferred_modules
 
+                # The error is more useful if it says that the name is a group, or exists at the other site.
                 if error.snapshot is None:
                     context.array.volumes.groups.check_not_a_group(error.name)
                 raise await find_at_peer(context, error.name, error.snapshot, command=name) or error from None
@@ -287,6 +297,7 @@ class ManagementService:
             log.error("%s by %s: %s", label, context.origin, failure.problem)
             log.debug("%s", label, exc_info=error)
             raise failure from None
+
         log.log(level, "%s by %s: completed", label, context.origin)
         return result
 
@@ -297,10 +308,12 @@ class ManagementService:
         """
         if method == CATALOG:
             return await self.new_context(self._array.sites.peer).catalog.answer(connection, message)
+
         lock_id = str(message.get("lock"))
         lock = self._peer_locks.get(lock_id)
         origin = make_printable(str(message.get("origin")))
         site = self._array.config.site_name
+
         if method == LOCK:
             require_trusted_link(self._array)
             if len(self._tasks) >= MAX_TASKS or len(self._peer_locks) >= MAX_PEER_LOCKS:
@@ -310,10 +323,13 @@ class ManagementService:
             _ = self._spawn(self._hold_lock(connection, lock_id, lock, job))
             await asyncio.shield(lock.granted)
             return {}
+
         if method == UNLOCK:
             if lock is not None:
                 lock.is_released.set()
             return {}
+
+        # Any other call is a step.
         name = str(message.get("step"))
         arguments = message.get("arguments")
         step = self.load_handlers().steps.get(name)
@@ -325,6 +341,8 @@ class ManagementService:
                 raise UserError(
                     f"the command was cancelled at {site}", fix="repeat it to complete it", code=ErrorCode.CANCELLED
                 )
+
+        # The lock is held until its steps have ended, even if the peer disconnects.
         task = self._spawn(self._run(name, step, self.new_context(origin), arguments))
         if lock is not None:
             lock.steps.append(task)
@@ -340,6 +358,7 @@ class ManagementService:
         """
         ends = [asyncio.create_task(event.wait()) for event in (lock.is_released, connection.closed)]
         refusal = UserError("the command was cancelled", fix="repeat it", code=ErrorCode.CANCELLED)
+
         try:
             with self._jobs.listing(job):
                 async with self._jobs.locked(job):
@@ -353,6 +372,7 @@ class ManagementService:
         except UserError as error:
             refusal = error
         finally:
+            # The peer's call waits for ``granted``, and needs an answer if the lock was never taken.
             if not lock.granted.done():
                 lock.granted.set_exception(refusal.within(f"at {self._array.config.site_name}"))
             self._peer_locks.pop(lock_id, None)

@@ -104,24 +104,28 @@ class JoinService:
             problem = f"{error}; retrying"
         except UserError as error:
             problem = str(error)
+
         array = self._context.array
         if problem != array.remote.join_problem:
             log.warning("site %s: has not joined yet: %s", array.config.site, problem)
         array.remote.join_problem = problem
 
     async def _join(self, token: JoinToken) -> None:
+        """Redeem ``token``, and store the peer and its volumes. Raises UserError or IssuerUnavailable."""
         context = self._context
         try:
             reply = await redeem(token, self._setup, self._joins)
         except UserError as error:
             self._retry_at = time.monotonic() + REFUSED_RETRY_SECONDS
             raise error.followed_by("then repeat pairvol join here") from None
+
         async with context.this_site():
             state_dir = context.reloader.files.state_dir.absolute()
             stores = await reply.choose_stores(context.record, state_dir, self._joins.files)
             await context.catalog.merge(reply.catalog)  # first, so that the witness is known when the link comes up
             await context.change_record(lambda record: reply.apply_to(record, token, stores))
             self._joins = await asyncio.to_thread(record_joined, self._directory, token)
+
         context.array.remote.join_problem = ""
         log.info("site %s: joined %s", context.site, token.issuer)
 
@@ -135,10 +139,12 @@ class JoinService:
         """Return the greeting, or authenticate a request and admit its sender in a task that outlives the socket."""
         if not message:
             return (await build_greeting(self._context.array)).as_json()
+
         request = _parse_request(message)
         await self._check_token(request)
         client.admit()
         _check_clock(request, self._context.array.config.site)
+
         task = asyncio.create_task(self._admit(request))
         self._tasks.add(task)
         task.add_done_callback(self._on_admit_done)
@@ -153,6 +159,7 @@ class JoinService:
         config = self._context.array.config
         given = digest(bytes.fromhex(request.secret))
         token = next((each for each in record.issued if hmac.compare_digest(each.digest, given)), None)
+
         peer = config.remote_copy.peer_site if config.remote_copy else ""
         if token is None:
             problem = f"{config.site} has not issued this join token, has revoked it, or has issued too many since"
@@ -165,11 +172,14 @@ class JoinService:
         raise UserError(problem, fix=renewal_hint(config.site, peer))
 
     async def _admit(self, request: JoinRequest) -> JsonObject:
+        """Make the sender of an authenticated join request the peer, and return the reply. It can be repeated."""
         context = self._new_context(f"pairvol join at {request.address}")
         async with context.this_site():
             record, token = await self._check_token(request)  # again, because another join may have used it
             is_trusted = self._setup.peer is not None and request.certificate in self._setup.peer.certificates
             await self._check_request(context, request, token, is_trusted=is_trusted)
+
+            # All issued tokens are bound to this sender, so that no other site can join with one of them.
             used_by = digest(request.retry_secret.encode())
             record = replace(record, issued=[replace(each, used_by=used_by) for each in record.issued])
             try:
@@ -185,13 +195,18 @@ class JoinService:
     async def _check_request(
         self, context: Context, request: JoinRequest, token: IssuedToken, *, is_trusted: bool
     ) -> None:
-        """Raise UserError unless the sender of an authenticated request may be this array's peer."""
+        """Raise UserError unless the sender of an authenticated request may be this array's peer.
+
+        ``is_trusted`` means that its certificate is already the peer's, as when it repeats a request.
+        """
         config = context.array.config
         link = context.array.config.remote_copy
         check_name(request.site, "SITE")
         parse_address(request.address, "--address")
         if not is_certificate_for(request.certificate, self._setup.peer_serial) or request.site == config.site:
             raise UserError(f"the join request is not for the peer of {config.site}", fix="repeat pairvol join")
+
+        # Once there is a peer, only a replacement token, which has an outage, admits another certificate.
         if link is not None and token.outage is None and not is_trusted:
             raise UserError("the join token has already been used", fix=renewal_hint(config.site, link.peer_site))
         if link is not None and request.site != link.peer_site:
@@ -201,6 +216,7 @@ class JoinService:
                 f"this state directory belongs to an earlier {request.site}, which has been replaced",
                 fix="choose an empty directory with --state-dir",
             )
+
         _check_version(context, request)
         _check_stores(context, request)
         if token.outage is not None and not is_trusted:
@@ -211,6 +227,7 @@ class JoinService:
         config = context.array.config
         if config.remote_copy is not None and not is_trusted:
             await accept_replacement(context)
+
         peer = PeerRecord(request.site, split_address(request.address), (request.certificate,))
         async with self._listening:
             if config.remote_copy is None:  # the new link may need the address
@@ -219,6 +236,7 @@ class JoinService:
                 await context.change_record(lambda record: record.with_setup(lambda setup: replace(setup, peer=peer)))
             finally:
                 await self._follow_link()
+
         if not is_trusted:
             event = "joined" if config.remote_copy is None else "replaced by a new machine"
             log.info("site %s: %s; its link is at %s", request.site, event, request.address)
@@ -264,12 +282,14 @@ async def _check_outage(context: Context, token: IssuedToken, outage: Outage) ->
     peer = context.array.peer
     if peer is None:
         raise UserError(f"{config.site} no longer has a site to replace", fix=renewal_hint(config.site, ""))
+
     lost = config.peer_site_name
     if token.has_outage_ended(peer.generation.own):
         raise UserError(
             f"the token is void, because {lost} has returned since it was issued",
             fix=f"if {lost} is lost again, run at {config.site}: pairvol site replace {lost}",
         )
+
     unusable = await check_can_rebuild(context)
     for name in sorted(unusable.keys() - outage.abandoned_pairs):
         raise UserError(f"the replica of {name} at {config.site} {unusable[name]}", fix=renewal_hint(config.site, lost))
@@ -286,6 +306,8 @@ def _check_stores(context: Context, request: JoinRequest) -> None:
                 f"--file: {array.config.site} has no replicated volume {name!r}{guess}",
                 fix=f"choose one of these: {', '.join(paired) or 'none'}, or omit --file",
             )
+
+        # A size of 0 stands for a new file. Only a device may be larger than its volume.
         needed = array.volumes[name].size_bytes if name in array.volumes else size
         if size and (size < needed or (size > needed and name not in request.devices)):
             raise UserError(

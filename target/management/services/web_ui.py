@@ -24,6 +24,7 @@ async def serving_web_ui(context: Context) -> AsyncIterator[None]:
         wanted = config.http.listen, config.http.peer_url
         if wanted == served:
             return
+
         await server.aclose()
         served = None, ""
         if config.web is not None:

@@ -25,11 +25,13 @@ from target.volumes.block_device import find_stable_path
 
 
 def _site_options(args: argparse.Namespace) -> commands.SiteOptions:
+    """Return the options that ``init`` and ``join`` share. Raises UserError."""
     host = parse_host(args.address, "--address", "--iscsi-port or --link-port")
     if is_wildcard_address(host) or "%" in host:
         raise UserError(
             f"--address {args.address}: give the address that the other site connects to, such as 192.0.2.1"
         )
+
     http = None if args.http is None else parse_address(args.http, "--http")
     return commands.SiteOptions(
         check_name(args.site, "SITE"),
@@ -89,6 +91,7 @@ def run_command(args: argparse.Namespace) -> JsonObject:
     state_dir = parse_state_dir(args)
     if args.verb == "site token":
         return commands.issue_token(state_dir) | {"is_changed": True}
+
     if args.verb == "init":
         options = parse_init_options(args)
         if (args.keep, args.vault_port) != (None, None):

@@ -66,6 +66,7 @@ class PlannedSite:
         self.stored = directory.load_record()
         self.joins = directory.load_joins()
         self._check_owner(options.name, serial)
+
         self.setup = self._plan_setup(options, serial)
         self.record = replace(
             self.stored,
@@ -74,19 +75,22 @@ class PlannedSite:
             default_store=options.default_store or self.stored.default_store,
         )
         self.is_changed = self.record != self.stored
+
+        # While an array runs, it alone may change the site record.
         if not is_stopped and self.is_changed:
             problem = f"an array is running on {directory.state_dir}"
             if self.setup != self.stored.setup:
                 raise UserError(problem, fix="stop it to change its name or addresses")
             option = "--store" if self.record.default_store != self.stored.default_store else "--http"
             raise UserError(f"{problem} with another {option}", fix=f"omit it, or use pairvol site set {option}")
+
         if self.setup.localize(self.setup.portals[0]) == self.setup.local_link_address:
             port = self.setup.local_link_address.port
             raise UserError(f"iSCSI and the link cannot share port {port}", fix="choose another with --link-port")
         check_can_listen(options.host, self.setup.listen_host)
 
     def _check_owner(self, name: str, serial: str | None) -> None:
-        """Refuse the directory of another site."""
+        """Refuse the directory of another site. ``serial`` is that of the join token, or None for ``init``."""
         path = self.directory.state_dir
         fix = "choose an empty directory with --state-dir"
         if (old := self.stored.setup) is None:
@@ -95,18 +99,23 @@ class PlannedSite:
             if (path / "metadata.sqlite").exists() or not self.is_stopped:
                 raise UserError(f"{path} belongs to an array that pairvol init or join did not set up", fix=fix)
             return
-        is_joiner = bool(self.joins.pending_token or self.joins.joined_with)
-        if old.site != name and not (serial and self.joins.pending_token and old.peer is None):
+
+        # A join that has not completed may be repeated under another name.
+        may_rename = serial and self.joins.pending_token and old.peer is None
+        if old.site != name and not may_rename:
             if old.peer is None:
                 fix += f", or, if {old.site} was a typing error and has no volumes, delete this one"
             raise UserError(f"{path} belongs to site {old.site}", fix=fix)
+
+        is_joiner = bool(self.joins.pending_token or self.joins.joined_with)
         if serial is None and is_joiner and old.peer is None:
             raise UserError(f"{path} belongs to site {old.site}, which is joining another site", fix=fix)
         if serial not in (None, old.serial):
             raise UserError(f"{path} belongs to a site {old.site} that this token is not for", fix=fix)
 
     def _plan_setup(self, options: SiteOptions, serial: str | None) -> Setup:
-        old = self.stored.setup or _make_default_setup(options, serial or str(int(generate_serial()) & ~1))
+        """Return the stored setup, or the default for a new site, with ``options`` applied. Raises UserError."""
+        old = self.stored.setup or _make_default_setup(options, serial or _generate_first_serial())
         target_name = find_shared_target_name(old) if options.target_name is None else options.target_name
         listen = options.listen or Address(old.listen_host, old.listen_port)
         new = replace(
@@ -118,6 +127,7 @@ class PlannedSite:
             listen_host=listen.host,
             listen_port=listen.port,
         )
+
         if old.peer is None:
             return new
         _check_joined_site_is_unchanged(old, new)
@@ -137,10 +147,12 @@ class PlannedSite:
             (self.directory.state_dir / SECRETS_DIRECTORY).rmdir()
 
     def describe(self, **more: object) -> JsonObject:
+        """Return the result of ``init`` or ``join``, with the command's own fields ``more``."""
         state_dir = self.directory.state_dir
         web = self.record.web_address
         has_password = web is not None and not is_loopback(web.host)
         witness = self.directory.load_catalog().catalog.witness
+
         return {
             "site": self.setup.site,
             "serial": self.setup.serial,
@@ -156,6 +168,11 @@ class PlannedSite:
             "is_changed": self.is_changed,
             **more,
         }
+
+
+def _generate_first_serial() -> str:
+    """Return an even serial number. The second site gets the next one."""
+    return str(int(generate_serial()) & ~1)
 
 
 def _make_default_setup(options: SiteOptions, serial: str) -> Setup:
@@ -237,6 +254,7 @@ async def join(
     if options.name == token.issuer:
         raise UserError(f"{token.issuer} is the site that issued the token", fix="give this site another name")
     await asyncio.to_thread(check_options, state_dir, options)
+
     directory = SiteDirectory(state_dir)
     with directory.try_lock() as is_stopped:
         site = PlannedSite(
@@ -246,10 +264,13 @@ async def join(
             raise UserError(
                 f"{token.issuer} has its link at {token.address}", fix="choose another --address or --link-port"
             )
+
+        # The site has joined before.
         if site.setup.peer is not None and not site.joins.pending_token:
             await _confirm_membership(site, token)
             reason = _explain_unused_replacement(site, token, options.name)
             return site.describe(peer_site=token.issuer, status="unchanged", reason=reason, volumes=[])
+
         await _confirm_overwriting(site, files, consent or Consent())
         site.is_changed = True
         site.joins = replace(site.joins, pending_token=token.encode(), files=files or site.joins.files)
@@ -258,6 +279,8 @@ async def join(
         except IssuerUnavailable as error:
             _pass_join_to_array(site)
             return site.describe(peer_site=token.issuer, status="pending", reason=str(error), volumes=[])
+
+        # The issuer has accepted. A running array stores the result itself, by redeeming the token again.
         if is_stopped:
             stores = await reply.choose_stores(site.record, state_dir, site.joins.files)
             directory.save_catalog(directory.load_catalog().merge(reply.catalog))

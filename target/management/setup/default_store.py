@@ -21,6 +21,7 @@ def parse_default_store(text: str, ceph_conf: str | None, ceph_user: str | None)
         if ceph_conf is not None and not os.path.isabs(ceph_conf):
             raise UserError(f"--ceph-conf {ceph_conf}: not an absolute path", fix="give the complete path")
         return DefaultStore(pool=pool, ceph_conf=ceph_conf, ceph_user=ceph_user)
+
     if ceph_conf is not None or ceph_user is not None:
         raise UserError("--ceph-conf and --ceph-user require --store rbd:POOL", fix="omit them")
     if not os.path.isabs(text):

@@ -57,6 +57,7 @@ async def send_request(token: JoinToken, request: JsonObject) -> JsonObject:
             f"{token.issuer} at {token.address} does not answer ({describe_network_error(error)});"
             " its array must run, and that port be open"
         ) from None
+
     if "retry" in reply:
         raise IssuerUnavailable(f"{token.issuer} cannot accept the join yet: {reply['retry']}")
     if "error" in reply:
@@ -78,6 +79,7 @@ async def call_join_listener(
             f"the array at {address} is not the one that issued this token",
             fix="check that no other array uses that address, or get a new token with pairvol site token",
         ) from None
+
     try:
         async with asyncio.timeout(REPLY_TIMEOUT_SECONDS):
             writer.write(_encode(request))
@@ -208,11 +210,13 @@ async def redeem(token: JoinToken, setup: Setup, joins: Joins) -> JoinReply:
         has_joined=bool(joins.joined_with),
         sent_at=int(time.time()),
     )
+
     try:
         return JoinReply.from_json(await send_request(token, request.as_json()))
     except ValueError as error:
         raise UserError(f"{token.issuer}: {error}", fix="use the same version of pairvol at both sites") from None
     except IssuerUnavailable:
+        # The caller retries while the issuer is unavailable, which is pointless once the token has expired.
         if time.time() < token.expires_at:
             raise
         lost = setup.site if token.is_replacement else ""

@@ -72,21 +72,32 @@ async def watch_peer(array: Array) -> None:
 
 
 async def _greet(array: Array, peer: Peer) -> None:
+    """Fetch the greeting of a disconnected peer, and note in ``peer.greeting`` why the link cannot open.
+
+    The peer may have retired this array, may know a later state of it, or a certificate may not be accepted.
+    """
     link = array.config.remote_copy
     tls = peer.link.tls
     answer = None if link is None or peer.link.is_up else await fetch_greeting(link.peer)
-    if answer is None or tls is None or peer.link.is_up:
+    if answer is None or tls is None or peer.link.is_up:  # the link may have come up during the fetch
         peer.greeting = None
         return
+
+    # A retirement is stored, so it counts only from a sender whose certificate is trusted.
     greeting, certificate = answer
     identity = array.metadata.identity
-    if identity in greeting.retired_peers and certificate in tls.trusted:
+    is_retired = identity in greeting.retired_peers
+    if is_retired and certificate in tls.trusted:
         await peer.replacement.on_retired()
         return
+
     is_rolled_back = greeting.peer_identity == identity and greeting.peer_generation > peer.generation.own
-    if is_outdated := is_rolled_back or identity in greeting.retired_peers:
+    is_outdated = is_rolled_back or is_retired
+    if is_outdated:
         peer.first_contact.on_outdated(peer.sites.peer)
-    if identity in greeting.retired_peers or greeting.identity != peer.identity:
+
+    # The certificates matter only if the sender is the known peer, and still accepts this array.
+    if is_retired or greeting.identity != peer.identity:
         peer.greeting = GreetingFacts(is_outdated=True) if is_outdated else None
     elif await asyncio.to_thread(is_self_signed, tls.certificate):
         own = format_fingerprint(tls.certificate)

@@ -89,9 +89,11 @@ class SiteDirectory(SiteFiles):
         """Record and return a new token for the peer of ``setup``."""
         secret = secrets.token_bytes(SECRET_BYTES)
         expires_at = int(time.time()) + LIFETIME_SECONDS
+
         joins = self.load_joins()
         issued = [*joins.issued, IssuedToken(digest(secret), expires_at, outage)][-MAX_TOKENS:]
         self.save_joins(replace(joins, issued=issued))
+
         return JoinToken(
             issuer=setup.site,
             address=setup.link_address,
@@ -123,6 +125,7 @@ class SiteDirectory(SiteFiles):
             raise UserError(
                 f"state directory {self.state_dir}: {reason}", fix="choose another with --state-dir"
             ) from None
+
         try:
             self.give_to_owner(lock)
             yield _try_flock(lock)

@@ -35,6 +35,7 @@ def find_token(words: Sequence[str], etcd_options: Sequence[str]) -> WitnessToke
     others = [word for word in words if "://" not in word]
     if not others:
         return None
+
     token = WitnessToken.decode(sys.stdin.read(4096) if others[0] == "-" else others[0])
     if len(words) > 1:
         raise UserError("a witness token cannot be combined with another witness", fix="give one token, or etcd's URLs")
@@ -65,6 +66,7 @@ async def _fetch_certificate(token: WitnessToken) -> bytes:
 
 
 def _explain(token: WitnessToken, error: Exception) -> UserError:
+    """Return the problem and the fix for a failed connection to the witness of ``token``."""
     path = f"check the route to it, and that firewalls allow TCP port {token.address.port}"
     match error:
         case ConnectionRefusedError():

@@ -105,6 +105,7 @@ class WitnessDirectory:
                     f"a witness is already running on {self.path}", fix="to print its token, run pairvol witness token"
                 )
             check_is_private(self.path)  # another user could replace the identity, or the result of a tiebreak
+
             identity = self._require()
             address = identity.settings.listen, identity.settings.port
             server = WitnessServer(self.path, address, self._load_credentials(identity))
@@ -115,16 +116,22 @@ class WitnessDirectory:
                 rotations.cancel()
 
     def _plan(self, old: _Identity | None, host: str | None, port: int | None, listen: str | None) -> _Identity:
+        """Return the witness's identity with the given options applied to the stored one, ``old``. Raises UserError.
+
+        Another address needs a new identity, another port or listener does not, and an empty directory gets its first.
+        """
         if old is not None and host and host != old.settings.host:
             # The certificate names the address, so the sites need a new token in any case.
             is_behind_nat = old.settings.listen != old.settings.host
             listen = listen or (old.settings.listen if is_behind_nat else host)
             _check_listen(listen, host)
             return _Identity.generate(host, listen, port or old.settings.port)
+
         if old is not None:
             settings = replace(old.settings, listen=listen or old.settings.listen, port=port or old.settings.port)
             _check_listen(settings.listen, settings.host)
             return replace(old, settings=settings)
+
         if has_site_record(self.path) or (self.path / "metadata.sqlite").exists():
             raise UserError(f"{self.path} belongs to an array", fix="choose an empty directory with --state-dir")
         if not host:
@@ -135,12 +142,14 @@ class WitnessDirectory:
         return _Identity.generate(host, listen or host, port or WITNESS_PORT)
 
     def _load(self) -> _Identity | None:
+        """Return the stored identity, or None if there is none. Raises UserError if it is unreadable or damaged."""
         try:
             data = self._files.read_secret(WITNESS_IDENTITY_FILE)
         except UserError as error:
             raise error.followed_by("run the command as the user of the witness, or with sudo") from None
         if data is None:
             return None
+
         try:
             settings, _, pem = data.decode().partition("\n")
             identity = _Identity(_Settings.decode(settings), pem)

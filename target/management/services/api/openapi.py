@@ -37,10 +37,13 @@ def encode_openapi(commands: Iterable[CommandHandler[Any, Any]]) -> bytes:
     """Return the document in OpenAPI 3.1 format, as JSON."""
     by_path = {command_path(command.name): command for command in commands}
     specs = [command.spec for command in by_path.values()]
-    kinds = list(dict.fromkeys([Failure, Plan, StreamLine, *(kind for s in specs for kind in (s.request, s.result))]))
+    command_kinds = [kind for spec in specs for kind in (spec.request, spec.result)]
+    kinds = list(dict.fromkeys([Failure, Plan, StreamLine, *command_kinds]))
+
     references, components = schema_components(kinds, ref_template=_SCHEMAS + "{name}")
     components["Loss"]["required"].append("text")  # msgspec takes formats.required for a default
     schemas = dict(zip(kinds, references, strict=True))
+
     paths = {
         path: {"post": _describe_command(command, schemas, components)} for path, command in sorted(by_path.items())
     }
@@ -61,12 +64,15 @@ def encode_openapi(commands: Iterable[CommandHandler[Any, Any]]) -> bytes:
 def _describe_command(
     command: CommandHandler[Any, Any], schemas: dict[Any, JsonObject], components: JsonObject
 ) -> JsonObject:
+    """Return the OpenAPI operation of a command. ``schemas`` has a reference into ``components`` for each type."""
     spec = command.spec
     request = components[schemas[spec.request]["$ref"].removeprefix(_SCHEMAS)]
     result = schemas[spec.result]
     if not spec.is_read_only:
+        # A changing command also takes the options of its plan, and a dry run returns that plan.
         request = request | {"properties": request["properties"] | _OPTIONS}
         result = {"allOf": [_CHANGE_REPORT, {"anyOf": [result, schemas[Plan]]}]}
+
     content = {JSON_TYPE: {"schema": result}, STREAM_TYPE: {"schema": schemas[StreamLine]}}
     success = {"description": "The result" if spec.is_read_only else "The result, or the plan", "content": content}
     errors = {str(status): {"$ref": f"#/components/responses/{status}"} for status in HTTP_STATUSES.values()}

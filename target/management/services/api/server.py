@@ -107,16 +107,19 @@ class ApiServer:
             caller = self._authenticate(client, head)
             client.admit()
             body = await http.read_body(MAX_REQUEST_BYTES)
-        caller.check_validity()
+        caller.check_validity()  # the token may have been revoked while the body arrived
         self._check_session(head)
+
         if head.path == OPENAPI_PATH:
             _require_method(head, "GET")
             await _respond(http, HTTPStatus.OK, self._encode_openapi())
             return
+
         if (command := self._commands_by_path.get(head.path)) is None:
             fix = f"use the pairvol of the array's version, or see {OPENAPI_PATH}"
             raise UserError(f"the array has no command {head.path[:60]!r}", fix=fix, code=ErrorCode.NOT_FOUND)
         _require_method(head, "POST")
+
         with self._service.running(command, _parse_arguments(body), caller) as running:
             if STREAM_TYPE in head.headers.get("accept", ""):
                 await _stream(client, http, running)
@@ -129,6 +132,7 @@ class ApiServer:
             return Caller(find_peer_user(client.writer.get_extra_info("socket")), is_local=True)
         if self._settings is None:
             raise EOFError  # the connection has outlived its listener
+
         scheme, _, secret = head.headers.get("authorization", "").partition(" ")
         digest = ApiToken.hash_secret(secret.strip() if scheme.lower() == "bearer" else "")
         find_token = partial(self._find_token, digest, client.host)
@@ -182,6 +186,7 @@ def _parse_arguments(body: bytes) -> JsonObject:
 
 
 async def _stream(client: Client, http: HttpServerStream, running: RunningCommand) -> None:
+    """Send a command's progress, and then its outcome, as lines of JSON. A line without content is a keepalive."""
     await _send(http.begin_response(HTTPStatus.OK, {"Content-Type": STREAM_TYPE, **_COMMON_HEADERS}))
     is_last = False
     while not is_last:

@@ -83,16 +83,18 @@ class LoadHistory:
         self._number += 1
         self._samples.append((self._number, unix_time, monotonic_seconds - self._sampled_at))
         self._sampled_at = monotonic_seconds
+
         total = _ZERO
         self._volumes = {name: self._volumes.get(name) or _Series() for name in volumes}
         for name, statistics in volumes.items():
             reads = statistics.reads
             writes = statistics.writes
             read = reads.commands, reads.total_bytes, reads.total_seconds
-            totals = *read, writes.commands, writes.total_bytes, writes.total_seconds
-            if increase := self._volumes[name].observe(self._number, statistics, totals):
+            written = writes.commands, writes.total_bytes, writes.total_seconds
+            if increase := self._volumes[name].observe(self._number, statistics, read + written):
                 total = tuple(map(add, total, increase))
         self._all_volumes.append(self._number, total)
+
         if link is not None:
             sent = link.answered_requests, link.sent_bytes, link.answer_seconds
             self._link.observe(self._number, link, (*sent, link.received_requests, link.received_bytes, 0))

@@ -88,17 +88,20 @@ def render_metrics(status: Mapping[str, Any], units: Mapping[int, LogicalUnit]) 
 
 
 def _collect_health(health: Health) -> Iterator[Metric]:
+    """Yield the metrics that come from ``pairvol health``. The first of its sites is this one."""
     yield GaugeMetricFamily(
         "pairvol_health_level",
         "0 healthy, 1 at risk, 2 no service: the exit status of pairvol health.",
         health.level.number,
     )
+
     findings = GaugeMetricFamily(
         "pairvol_health_findings", "Findings of pairvol health, for both sites, by kind.", labels=["kind"]
     )
     counts = Counter(finding.kind for finding in health.findings)
     for kind in Kind:
         findings.add_metric([kind.value], counts[kind])
+
     free = GaugeMetricFamily(
         "pairvol_free_bytes", "Free space of a file system with volume files or the state directory.", labels=["path"]
     )
@@ -109,6 +112,7 @@ def _collect_health(health: Health) -> Iterator[Metric]:
         free.add_metric([file_system.path], file_system.free_bytes)
     for certificate in health.sites[0].certificates:
         expiry.add_metric([certificate.name], certificate.expires_at)
+
     yield from (findings, free, expiry, *_collect_snapshots(health.sites[0].snapshots))
     yield from _collect_schedules(health.schedules)
     yield from _collect_clusters(health.clusters)
@@ -122,6 +126,7 @@ def _collect_clusters(clusters: Sequence[ClusterHealth]) -> Iterator[Metric]:
         "1 if the node could take over now or, as the owner, can continue; absent if unknown.",
         labels=labels,
     )
+
     for cluster in clusters:
         for node in cluster.nodes:
             owner.add_metric([cluster.group, node.name], node.is_owner)
@@ -159,9 +164,11 @@ class _Collector(Collector):
         self._status = status
 
     def collect(self) -> Iterator[Metric]:
+        """Yield all metrics of the array. Those of the link, the pairs and the witness exist only with a peer."""
         array = self._status["array"]
         link = self._status["link"]
         health = Health.from_json(self._status["health"])
+
         yield InfoMetricFamily(
             "pairvol_array",
             "Identity and version of the array.",
@@ -171,16 +178,19 @@ class _Collector(Collector):
         yield from _collect_health(health)
         yield from self._collect_volumes(array["units"])
         yield from self._collect_commands(array["units"])
+
         sessions = GaugeMetricFamily("pairvol_sessions", "Logged-in iSCSI sessions.", labels=["portal_group"])
         groups = [str(session["portal_group"]) for session in array["sessions"]]
         for group in sorted(set(groups)) or ["1"]:
             sessions.add_metric([group], groups.count(group))
         yield sessions
+
         if link is not None:
             up = GaugeMetricFamily("pairvol_link_up", "1 if the replication link is up.", labels=["peer"])
             up.add_metric([health.sites[-1].name], link["up"])
             yield up
             yield from self._collect_pairs(self._status["pairs"])
+
             witness = health.sites[0].witness
             yield GaugeMetricFamily(
                 "pairvol_witness_needed",
@@ -199,6 +209,7 @@ class _Collector(Collector):
         yield up
 
     def _collect_volumes(self, units: list[dict[str, Any]]) -> Iterator[Metric]:
+        """Yield the size, the state and the I/O counters of each logical unit."""
         labels = ["lun", "volume"]
         size = GaugeMetricFamily("pairvol_volume_size_bytes", "Size of the volume.", labels=labels)
         used = GaugeMetricFamily(
@@ -207,6 +218,7 @@ class _Collector(Collector):
         reserved = GaugeMetricFamily("pairvol_volume_reserved", "1 if a host holds a reservation.", labels=labels)
         offline = GaugeMetricFamily("pairvol_volume_offline", "1 if the volume is offline.", labels=labels)
         io_stats = [(key, CounterMetricFamily(name, text, labels=labels)) for name, key, text in _IO_COUNTERS]
+
         for unit in units:
             values = [str(unit["lun"]), unit["volume"]]
             size.add_metric(values, unit["size_bytes"])
@@ -219,6 +231,7 @@ class _Collector(Collector):
         yield from (size, used, reserved, offline, *(family for _, family in io_stats))
 
     def _collect_commands(self, units: list[dict[str, Any]]) -> Iterator[Metric]:
+        """Yield the latency histograms of each logical unit, and the RESERVE outcomes of each pair."""
         durations = HistogramMetricFamily(
             "pairvol_command_duration_seconds",
             "Command latency, from receipt of all its data until its response is ready.",
@@ -227,6 +240,7 @@ class _Collector(Collector):
         claims = CounterMetricFamily(
             "pairvol_pair_claims", "RESERVE commands arbitrated by shims, by outcome.", labels=["pair", "outcome"]
         )
+
         for unit in units:
             io_stats = self._units[unit["lun"]].io_stats
             assert io_stats is not None, "it has been reported"
@@ -249,6 +263,7 @@ class _Collector(Collector):
             for kind in _PROBLEM_KINDS:
                 trouble.add_metric([pair["pair"], kind], bool(pair[kind]))
         yield from (state, trouble)
+
         for name, text, value in _PAIR_GAUGES:
             family = GaugeMetricFamily(f"pairvol_pair_{name}", text, labels=["pair"])
             for pair in pairs:

@@ -75,6 +75,7 @@ class WebServer:
         self._sample_load()  # turns the statistics on
         self._load.discard_samples()  # the counters of a running array include all earlier I/O
         self._needs_token = not is_loopback(address.host)
+
         app = web.Application(middlewares=[self._authenticate])
         app.add_routes(
             [
@@ -84,11 +85,13 @@ class WebServer:
                 web.get("/metrics", self._get_metrics),
             ]
         )
+
         self._runner = web.AppRunner(app, access_log=None, handle_signals=False)
         await self._runner.setup()
         assert self._runner.server is not None
         new_protocol = limit_http_connections(self._runner.server)
         self._listener = await self._array.sockets.open(Purpose.WEB, address, new_protocol)
+
         self._client = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(_PEER_TIMEOUT_SECONDS))
         self._tasks.add(asyncio.create_task(self._sample_load_forever()))
         return f"http://{next(iter(self._listener.bound), address)}/"
@@ -134,11 +137,13 @@ class WebServer:
         """
         if self._token is not None and has_token(request.headers.get("Authorization", ""), self._token):
             return None
+
         config = self._array.config.web
         name = _parse_host(request.headers.get("Host", "localhost"))
         if config is not None and not config.accepts_host(name):
             fix = "use the IP address, or add the name to http.hosts and run pairvol config reload"
             return web.Response(status=421, text=f"{name[:255]!a} is not a known name of this web UI: {fix}\n")
+
         if self._token is not None or self._needs_token:  # a reload changes the address before the password
             return web.Response(status=401, headers={"WWW-Authenticate": 'Basic realm="pairvol", charset="UTF-8"'})
         return None
