@@ -72,6 +72,21 @@ async def only_the_name_of_a_group_tunes_all_its_volumes(world: World) -> None:
     assert [(await read_tuning(world, name, "paris"))["copy_priority"] for name in ("one", "two")] == ["high", "low"]
 
 
+async def local_volume_of_a_replicated_group_is_tuned(world: World) -> None:
+    for name in ("one", "two"):
+        await world.must(f"volume add {name} 1M --local --group both")
+    await world.must("volume set one --active-passive --force")
+
+    line = "volume set both --copy-priority low --copy-rate 1M"
+    assert "one, two" in await world.must(line)
+    assert await read_tuning(world, "one") == {"copy_priority": "low", "copy_rate": 1 << 20}
+    assert await read_tuning(world, "two") == {"copy_priority": "low"}
+    assert "is unchanged" in await world.must(line)
+
+    await world.must("volume set one --fence data --copy-priority high")
+    assert await read_tuning(world, "two") == {"copy_priority": "low"}
+
+
 async def high_priority_resync_and_backup_do_not_yield(world: World) -> None:
     await world.must(f"backup add log {await world.start_vault()} --every 52w")
     await asyncio.sleep(SETTLE_SECONDS)
@@ -116,6 +131,7 @@ async def wrong_tuning_is_refused(world: World) -> None:
         only_the_volume_with_a_short_interval_is_verified,
         tuning_outlasts_modes_restarts_and_backups,
         only_the_name_of_a_group_tunes_all_its_volumes,
+        local_volume_of_a_replicated_group_is_tuned,
         high_priority_resync_and_backup_do_not_yield,
         wrong_tuning_is_refused,
     ],

@@ -18,6 +18,7 @@ from target.api.site_facts import name_volume
 from target.catalog.catalog import Reconfiguration, Removal
 from target.catalog.groups import Group
 from target.catalog.settings import Mode, VolumeSettings
+from target.catalog.tuning import list_options
 from target.configuration.volumes import check_name
 from target.management.commands.catalog_change import CatalogChange, Unfinished, changing_catalog
 from target.management.commands.snapshots import list_space_needs
@@ -226,15 +227,39 @@ async def _set_group(context: Context, request: VolumeSetRequest) -> VolumeResul
                 plan += await _plan_settings(change, sites, name, settings)
                 changed[name] = settings
 
-        await context.present(plan)
+        local_plan, changed_local = await _plan_local_members(context, request)
+
+        await context.present(plan + local_plan)
         if changed:
             await _commit_settings(change, changed)
+        for name, settings in changed_local.items():
+            with context.job.protected():
+                await open_volume(context, name).configure(settings)
 
         shown = request.name if request.name in names else names[0]
         result = add.describe_result(shown, [], await inspect_sites(change.sites, shown))
-    group_volumes = () if names == [request.name] else tuple(names)
-    result = replace(result, is_changed=bool(changed), group_volumes=group_volumes)
+    group_volumes = () if names == [request.name] else (*names, *changed_local)
+    result = replace(result, is_changed=bool(changed or changed_local), group_volumes=group_volumes)
     return result if _is_only_tuning(request) else await add.wait_until_protected(context, result)
+
+
+async def _plan_local_members(context: Context, request: VolumeSetRequest) -> tuple[Plan, dict[str, VolumeSettings]]:
+    """Plan to give the local volumes of the named group the tuning that needs no pair. Also return their settings."""
+    group = context.array.volumes.groups.find_group(request.name)
+    texts = {name: text for name, text in request.tuning.items() if not list_options()[name].needs_pair}
+    if group is None or not texts:
+        return Plan(), {}
+
+    plan = Plan()
+    changed = {}
+    for name in (member.volume for member in group.members if not member.pair):
+        sites = await inspect_sites([context], name)
+        before = list_replicas(sites)[0][1].settings
+        settings = replace(before, tuning=before.tuning.with_options(texts))
+        if settings != before:
+            plan += _plan_tuning(context, sites, name, settings)
+            changed[name] = settings
+    return plan, changed
 
 
 def _find_ordered(change: CatalogChange, name: str, in_force: VolumeSettings) -> VolumeSettings:
