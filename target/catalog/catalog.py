@@ -254,21 +254,26 @@ class Catalog(Stored, frozen=True):
         return replace(self, overridden={key: text for key, text in self.overridden.items() if key not in entries})
 
     def without_volume(self, name: str) -> "Catalog":
-        """Delete the entry of a volume whose removal is complete. Its hosts keep it at the sites that have kept it."""
+        """Return the catalog without the entry of a replicated volume whose removal is complete.
+
+        A site may have kept its replica as a local volume. The host mappings and schedules then pass to that volume.
+        """
         removal = self.volumes[name].removal
         assert removal is not None
         sites = sorted({*removal.kept_at, *self.kept.get(name, ())})
 
-        # One mapping has applied at both sites. The local volumes that remain each need their own.
+        # A mapping of a replicated volume applies at both sites. Each remaining local volume needs its own mapping.
         hosts: dict[str, Host] = {}
         for key, host in self.hosts.items():
             mapped = {each for each in host.mappings if each.volume == name}
             kept = {VolumeMapping(site, name) for site in sites if mapped}
             hosts[key] = replace(host, mappings=host.mappings - mapped | kept)
 
+        # The site ``hidden_at`` does not serve its volume, because a new pair will overwrite it.
         served_at = tuple(site for site in sites if site != removal.hidden_at)
         kept_at = self.kept | ({name: served_at} if served_at else {})
 
+        # The schedules move to the site whose data must outlive the pair, or else to one that serves the volume.
         sources = (removal.source,) if removal.source else served_at
         scheduled = self._with_schedules_at(name, sources)._with_schedules_at(removal.group, sources)
         return replace(

@@ -106,7 +106,11 @@ class Retention(Stored, frozen=True):
     def _list_reasons(
         self, times: Sequence[float], steady: Sequence[float], every_seconds: int
     ) -> Iterator[tuple[int, Reason]]:
-        """Yield an index and a reason for each item that each rule keeps. The newest item always has one."""
+        """Yield an index and a reason for each item that each rule keeps. The newest item always has one.
+
+        The items are snapshots or recovery points. ``times`` has their Unix times, and ``steady`` has the same times
+        with the jumps of the clock removed, so that a jump cannot age an item.
+        """
         indexes = range(len(times))
         for index in indexes[-max(self.last, 1) :]:
             text = f"one of the last {self.last}" if self.last > 1 else "the newest"
@@ -115,6 +119,7 @@ class Retention(Stored, frozen=True):
         if age := self.min_age_seconds:
             now = find_confirmed_time(steady)
             young = [index for index in indexes if steady[index] > now - age]
+            # Beyond MAX_YOUNG, the young items are thinned out to the first one in each time slot.
             spread = _list_firsts(times, young, max(1, age // YOUNG_SLOTS))[-2 * YOUNG_SLOTS :]
             for index in (*young[:MAX_YOUNG], *spread):
                 yield index, Reason(f"younger than {format_interval(age)}", steady[index] + age)

@@ -91,7 +91,8 @@ def find_shared_wwids(one: SiteFacts, other: SiteFacts) -> Iterator[Conflict]:
     for own in one.volumes:
         if (twin := by_wwid.get(own.wwid)) is None:
             continue
-        # While a pair is created or deleted, only one of its volumes may have it.
+        # Skip the two replicas of one pair. During its creation or deletion, one site may lack the pair. That site's
+        # volume is then recognized by its name, which is also the pair's.
         if (own.pair or twin.pair) and (own.pair or own.name) == (twin.pair or twin.name):
             continue
 
@@ -331,7 +332,7 @@ def _check_hosts(catalog: Catalog) -> Iterator[Conflict]:
 
 
 def _list_overridden(catalog: Catalog, groups: Groups) -> Iterator[Conflict]:
-    """Yield a conflict for each value that a merge has overridden, with the command that accepts the outcome.
+    """Yield a conflict for each setting that lost to a concurrent change, with the command that accepts the winner.
 
     An entry is "schedule/NAME", "backup/NAME", "witness" or the name of a host. A schedule or backup in ``held``
     deletes nothing until the operator has run that command.

@@ -149,7 +149,7 @@ class CatalogVersion(Stored, frozen=True, dict=True):
         return _build_version(facts, self.history | other.history, max(self.horizon, other.horizon))
 
     def describe_overridden(self, other: "CatalogVersion") -> dict[str, str]:
-        """Return the new values of either version that their merge lacks, as for ``Catalog.overridden``.
+        """Describe the concurrent changes that a merge with ``other`` discards, keyed as in ``Catalog.overridden``.
 
         Volumes are left out. A site can only remove or unpair one alone, and the merge keeps what either site has kept.
         """
@@ -167,7 +167,9 @@ class CatalogVersion(Stored, frozen=True, dict=True):
                 kind, name = path[:2]
                 if kind in ("host", "setting"):
                     texts.setdefault(name, []).append(_describe_fact(path, fact.value))
-                elif kind in (SCHEDULE, BACKUP) and not (name in replicated and _is_only_site(fact, merged.get(path))):
+                elif kind in (SCHEDULE, BACKUP) and not (
+                    name in replicated and _is_same_but_site(fact, merged.get(path))
+                ):
                     texts.setdefault(name_entry(kind, name), []).append(_describe_schedule_fact(version.catalog, path))
         return {entry: ", ".join(sorted(set(each))) for entry, each in texts.items()}
 
@@ -179,7 +181,9 @@ class CatalogVersion(Stored, frozen=True, dict=True):
     def without_revoked(self, outline: Outline) -> Catalog:
         """Return the catalog without the hosts, mappings and tokens that the version of ``outline`` has deleted.
 
-        A token whose secret was replaced stays without one, because its removal would override the replacement.
+        An outline summarizes another version without its secrets. If that version has replaced a token's secret, the
+        token stays here with a placeholder that matches no secret. Removing the token would delete the new secret too
+        at the next merge.
         """
 
         def is_kept(*parts: str) -> bool:
@@ -222,7 +226,7 @@ def _keeps_larger_value(path: _Path) -> bool:
     return (path[0], *path[2:3]) in (("volume", "size"), ("schedule", "keep"))
 
 
-def _is_only_site(fact: _Fact, merged: object) -> bool:
+def _is_same_but_site(fact: _Fact, merged: object) -> bool:
     """Return True if a fact of a schedule differs from ``merged`` only in its site, which replicated volumes ignore."""
     if isinstance(merged, BackupSchedule):
         return bool(replace(fact.value, site=merged.site) == merged)
@@ -252,7 +256,11 @@ def _describe_fact(path: _Path, value: object) -> str:
 
 
 def _list_facts(catalog: Catalog) -> Iterator[tuple[_Path, object]]:
-    """Yield the path and the value of each fact. A fact that states only the existence of something never changes."""
+    """Split ``catalog`` into facts, and yield the path and the value of each.
+
+    A fact is the unit that a merge keeps or replaces as a whole. The value True states only that an entry or a mapping
+    exists, so such a fact is created and deleted, but never changed.
+    """
     for name, entry in catalog.volumes.items():
         yield ("volume", name), True
         # The size is a fact of its own, so that a growth at one site cannot override a removal at the other.
@@ -292,6 +300,7 @@ def _build_version(facts: dict[_Path, _Fact], history: frozenset[Change], horizo
     """
     catalog = Catalog()
     for (kind, name), paths in groupby(sorted(facts), lambda path: path[:2]):
+        # The key is the rest of the path. The empty key () is the fact of the entry itself.
         values = {path[2:]: facts[path].value for path in paths}
         if kind == "setting":
             catalog = replace(catalog, **{name: values[()]})
@@ -301,7 +310,7 @@ def _build_version(facts: dict[_Path, _Fact], history: frozenset[Change], horizo
             keep = Retention(**{rule: values["keep", rule] for rule in _KEEP_RULES})
             settings = {setting: values[setting,] for setting in _SCHEDULE_SETTINGS}
             catalog.schedules[name] = SnapshotSchedule(keep=keep, **settings)
-        elif kind == BACKUP and len(values) == 2:
+        elif kind == BACKUP and len(values) == 2:  # existence and settings
             catalog.backups[name] = values["settings",]
         elif kind == "token" and () in values and len(values) > 1:
             # Both sites may have replaced the secret. The latest real one wins over a placeholder.
@@ -309,7 +318,7 @@ def _build_version(facts: dict[_Path, _Fact], history: frozenset[Change], horizo
             catalog.tokens[name] = max(secrets, key=lambda fact: (fact.value.digest != _REPLACED, fact.stamp)).value
         elif kind == "kept":
             catalog.kept[name] = tuple(site for (site,) in values)
-        elif kind == "volume" and len(values) == 3:
+        elif kind == "volume" and len(values) == 3:  # existence, entry and size
             catalog.volumes[name] = values["entry",].with_size(values["size",])
         elif kind == "host" and () in values and all((setting,) in values for setting in _HOST_SETTINGS):
             mappings = frozenset(VolumeMapping(*path) for path in values if len(path) == 2)

@@ -210,7 +210,7 @@ class Gateway:
             record = membership.record
             if self.volume.disconnected.is_set():
                 raise ServerLost(f"{self.volume.name}: a request was interrupted")
-            if membership.is_serving and not self.volume.is_open:  # a new record has closed the gate
+            if membership.is_serving and not self.volume.is_open:  # a new record has stopped its I/O
                 await self._demote()
             elif membership.client not in record.members:  # another gateway has evicted this one
                 await self._join()
@@ -243,7 +243,7 @@ class Gateway:
             await membership.update(self._add_self_to_record)
             if membership.client in membership.record.members:
                 self.error = None
-                self._close_gate()
+                self._close_gate()  # decides again whether host I/O is held or fails until the promotion
                 return
             await asyncio.sleep(HEARTBEAT_SECONDS)
 
@@ -269,7 +269,7 @@ class Gateway:
             size_bytes=max(record.size_bytes, volume.size_bytes),
             block_length=volume.block_length,
             exclusive_to=member.serial if self._is_exclusive else "",
-            # The parameters are reset at power on.
+            # The start of the first gateway is the LU's power on, which resets parameters such as the mode pages.
             parameters=record.parameters if record.members or self._started.done() else UnitParameters(),
         )
 
@@ -285,6 +285,7 @@ class Gateway:
             await self.membership.refresh()  # afterwards, because a gateway enters ``lockers`` before it locks
             if not owner or owner in self.membership.record.lockers:
                 return owner
+            # The lock may have changed hands during the refresh. Report only a client that still holds it.
             if owner != await self.volume.image.read_lock_owner():
                 continue
 

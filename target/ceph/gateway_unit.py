@@ -167,6 +167,8 @@ class GatewayUnit:
         def changed(record: GatewayRecord) -> GatewayRecord:
             nonlocal is_good
             state = record.reservation
+            # The request can apply to the target ports of any gateway. ``decide`` computes its change to a reservation
+            # state, or returns None for a conflict.
             members = (self._gateway.member, *record.members.values())
             ports = tuple(sorted({group for member in members for group in member.groups}))
             decide, _ = replace(order, target_ports=ports).parse_action(self._reservation.find_isids)
@@ -224,6 +226,7 @@ class GatewayUnit:
 
         def changed(record: GatewayRecord) -> GatewayRecord:
             if change.reset is not None:
+                # The version distinguishes this reset from an earlier one of the same kind and gateway.
                 reset = record.version + 1, self._gateway.membership.client, int(change.reset)
                 record = replace(record.without_reserve(), reset=reset)
             return replace(record, parameters=parameters)

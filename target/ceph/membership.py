@@ -171,7 +171,8 @@ class Membership:
             if self.client in self.record.members and self._last_heartbeat.number:
                 self._lease_expires_at = self._last_heartbeat_at + MEMBER_TIMEOUT_SECONDS * _CLOCK_DRIFT_FACTOR
 
-            # If Ceph was slow, the others could not send their heartbeats either. Restart their timeouts.
+            # If Ceph was slow, the others could not send their heartbeats either. Restart their timeouts, but only a
+            # few times each, so that a dead gateway is still evicted.
             if _now() - began > MEMBER_TIMEOUT_SECONDS / 2:
                 self._timeout_extensions.update(self._last_seen_at.keys())
                 self._last_seen_at |= {

@@ -47,9 +47,10 @@ class RbdPool(CephConnection):
                 return self._identify(image)
 
     def release_image(self, volume_id: str | None, *, should_remove: bool) -> None:
-        """Delete the image's gateway record, so that any array may serve it, unless it has another ``volume_id``.
+        """Delete the image's gateway record, so that any array may serve the image.
 
-        With ``should_remove``, also delete the image and the array's snapshots of it.
+        Do nothing if ``volume_id`` is given and the image has a different ID. With ``should_remove``, also delete the
+        image, its undo record for atomic writes, and the array's snapshots of it.
         """
         with self._connected(), suppress(self._rbd.ImageNotFound):
             with self._rbd.Image(self._pool, self.name.image) as image:

@@ -185,7 +185,7 @@ class RbdSnapshots:
         if (creation := self._creations.get(number)) is not None:  # a late snapshot would appear after its removal
             await asyncio.wait([creation])
             if not creation.cancelled():
-                creation.exception()  # a failed call may still have created the snapshot
+                creation.exception()  # retrieved and ignored, because a failed call may still create the snapshot
         if name in await self._list_names():
             await self._remove_by_name(name)
 

@@ -88,7 +88,7 @@ class RbdVolume(NetworkVolume):
         """
         async with self._atomic_write_lock:
             undo_record = offset_bytes.to_bytes(_OFFSET_BYTES) + await self.read(offset_bytes, len(data))
-            lock_count = self._lock_count
+            lock_count = self._lock_count  # each step below fails if the image's lock has been reacquired since
             new = bytes(data)
 
             try:

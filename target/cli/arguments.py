@@ -52,7 +52,7 @@ class _PrintVersion(argparse.Action):
 def parse_arguments(arguments: Sequence[str], program: str = "pairvol") -> argparse.Namespace:
     """Parse the command line. If ``program`` has the name of a CCI command, that command is implied.
 
-    In the result, ``command`` is the command's row and ``verb`` its name. Raises UserError or, after --help or
+    In the result, ``command`` is the ``Command`` object and ``verb`` its name. Raises UserError or, after --help or
     --version, SystemExit.
     """
     if (name := PurePath(program).name) in CCI_NAMES:

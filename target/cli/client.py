@@ -179,9 +179,10 @@ class Call(Generic[RequestT, ResultT]):
         return self.exit_status(result)
 
     async def _send_confirmed(self, api: ApiClient, args: argparse.Namespace) -> JsonObject:
-        """Send the request. On a terminal, show the losses that refuse it, and repeat it with exactly those accepted.
+        """Send the request. If it needs confirmation, ask on the terminal, and repeat it with the losses accepted.
 
-        The array holds no lock while the operator reads, so a further loss can arise. That leads to another question.
+        The array refuses a request that causes a loss, such as of data or redundancy, unless the request accepts that
+        loss. It holds no lock while the operator reads, so a further loss can arise and lead to another question.
         """
         request = args.request
         while True:
@@ -224,9 +225,10 @@ def choosing_command(
     is_read_only: bool = False,
     **options: Any,
 ) -> ApiCommand:
-    """Return the row of a command whose arguments ``choose`` the call. ``options`` are other fields of the row.
+    """Define a command that makes one of several API calls. ``choose`` selects the call from the parsed arguments.
 
-    The command has --json and, unless it ``is_read_only``, --dry-run and the confirmations.
+    The command has --json and, unless it ``is_read_only``, --dry-run and the confirmations. ``options`` are further
+    fields of ``ApiCommand``.
     """
 
     def add_all_arguments(parser: argparse.ArgumentParser) -> None:

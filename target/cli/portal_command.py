@@ -30,7 +30,11 @@ def run_with_cdbs(
     function: Callable[[PairAccess, Operator, RequestT], Awaitable[ResultT]],
     format_result: Callable[[ResultT], str],
 ) -> Runner:
-    """Return the ``run_at_portal`` of an ``array_command`` whose handler calls ``function``."""
+    """Return a function that runs an API command over an iSCSI session.
+
+    A portal has no API, so the command's logic, ``function``, runs in the client and controls the pairs with SCSI
+    commands. The result is the ``run_at_portal`` of an ``array_command``.
+    """
 
     async def run(session: IscsiSession, args: argparse.Namespace) -> int:
         """Run the handler's ``function`` in this process, with the dry run and the confirmations of an API command."""
@@ -39,6 +43,7 @@ def run_with_cdbs(
         pairs = ScsiPairs(session, args.timeout_seconds)
         plan = Plan()
 
+        # ``function`` calls this with its planned changes before it makes them. An exception prevents them.
         async def present(presented: Plan) -> None:
             nonlocal plan
             plan = presented

@@ -33,7 +33,8 @@ class ScsiPairs:
         if names and len(luns) > 1:
             with suppress(PairCommandFailed):  # the first LUN is not a volume, or has just been removed
                 listed = await report_pair_names(self._executor, luns[0], self._timeout)
-                # Include the groups that are named after those pairs, so that ``mark_shared_names`` sees them.
+                # A pair in a requested group may have the name of another group. Query that group too, so that
+                # ``mark_shared_names`` detects the ambiguous name.
                 wanted = {*names, *(pair for _, pair, group in listed if group in names)}
                 luns = sorted(lun for lun, pair, group in listed if pair in names or group in wanted)
 

@@ -122,7 +122,8 @@ async def open_session(array: str, flag: str, args: argparse.Namespace) -> Async
             raise explain_not_running(array) from None
 
         address = f"{unit.address.host}:{unit.address.port}" if is_url else unit.address.host
-        # A user who gives a CHAP account means the default portal, and needs the reason for its refusal.
+        # If no array was selected, the default portal was only a guess, so the error explains how to select one. But a
+        # user who gives a CHAP account means that portal, and needs the reason for its refusal.
         is_unselected = flag == "--array" and find_selected_array(args) is None and not getattr(args, "chap_user", None)
         if is_login and is_unselected:
             raise _explain_no_selection(error, address) from None

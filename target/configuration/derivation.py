@@ -185,6 +185,7 @@ def derive_volume(name: str, volume: VolumeRecord) -> VolumeConfig:
         physical_block_length=settings.physical,
         is_thin=settings.is_thin,
         quorum=settings.is_quorum,
+        # Only a replicated volume has an origin. Its group is a setting of its pair instead.
         group=(settings.group or None) if volume.origin is None else None,
         write_protected=volume.is_write_protected,
         pending=volume.pending,

@@ -56,10 +56,14 @@ def assign_numbers(entries: Any, history: LunHistory) -> Any:
 def _fill_in(
     key: str, lowest: int, entries: list[dict[str, Any]], records: list[LunRecord | None], history: LunHistory
 ) -> None:
-    """Set the number ``key`` in the ``entries`` that lack it. ``records`` has the history of each entry, if any."""
+    """Set ``key``, which is "lun" or "ldev", in the ``[[volumes]]`` tables ``entries`` that lack it.
+
+    ``lowest`` is the first valid number. ``records`` has the earlier numbers of each entry, or None for a new volume.
+    """
     used = {entry[key] for entry in entries if isinstance(entry.get(key), int)}
 
-    # Known volumes get their numbers back. One that returns must not displace one that has stayed, so it comes last.
+    # Known volumes get their numbers back. Volumes that were removed and are now added again come in the second pass,
+    # so that they cannot take the number of a volume that has stayed.
     for is_removed in (False, True):
         for entry, record in zip(entries, records, strict=True):
             if key in entry or record is None or record.is_removed is not is_removed:

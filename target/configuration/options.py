@@ -168,7 +168,8 @@ def parse_volume_option(text: str, position: int) -> VolumeConfig:
             f"{where}: the size is missing", fix="give it first (such as 1GiB), or name an existing file=PATH"
         )
 
-    labels = dict.fromkeys(("name", "size", "block", "physical", "rbd", "nbd"), where)  # their errors say enough
+    # Errors about these keys are clear without the key's name, so their prefix is only the option.
+    labels = dict.fromkeys(("name", "size", "block", "physical", "rbd", "nbd"), where)
     origin = Origin(where, option_names={"max_transfer": "max-transfer"}, labels=labels)
     return read_table(VolumeConfig, {"name": f"volume{position}"} | values, origin, position)
 
@@ -185,6 +186,7 @@ def _split_volume_option(text: str, where: str) -> Document:
     settings = list_volume_settings()
     items = text.split(",")
     values = Document()
+    # The first item is the size, unless it names a setting with a value, such as file=PATH.
     first = settings.get(items[0].partition("=")[0])
     if first is None or first.kind is bool:
         values["size"] = items.pop(0)
@@ -211,7 +213,8 @@ def _override_portals(config: ArrayConfig, options: Mapping[str, Any]) -> ArrayC
         len(values["portals"]) > MAX_PORTALS for tag, values in named.items() if tag != DEFAULT_GROUP_TAG
     )
 
-    # With --volume there is no file, so the portal in ``config`` is only the default, which any --portal ends.
+    # The portals of the default group are stored apart from the other groups. With --volume there is no configuration
+    # file, so ``config.portals`` is only the built-in default, which a --portal for any group removes.
     portals = () if options["volume"] and named else config.portals
     portals = named.pop(DEFAULT_GROUP_TAG, {"portals": portals})["portals"]
 

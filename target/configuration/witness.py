@@ -29,7 +29,7 @@ def parse_endpoint(value: object, where: str) -> WitnessEndpoint:
         raise UserError(
             f"{where}: a URL must not contain an account", fix="give the user and a password file separately"
         )
-    if text.startswith("pw1") and text.isalnum():  # not echoed either
+    if text.startswith("pw1") and text.isalnum():  # a token is secret, so it is not echoed either
         raise UserError(
             f"{where}: a witness token is not a URL",
             fix="omit [witness], and run pairvol witness set TOKEN once the arrays are connected with TLS",
@@ -39,7 +39,7 @@ def parse_endpoint(value: object, where: str) -> WitnessEndpoint:
         url = urlsplit(text)
         port = url.port or DEFAULT_PORT
     except ValueError:
-        url = urlsplit("")
+        url = urlsplit("")  # fails the check below
         port = 0
     if url.scheme not in ("http", "https") or not url.hostname or url.path.strip("/") or url.query:
         raise UserError(

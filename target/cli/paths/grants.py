@@ -128,9 +128,10 @@ class Grants:
             raise UserError(f"{installation.grant_file} is damaged", fix=fix) from None
 
     async def add(self, need: Need, holder: Holder, process: int = 0, *, is_renewal: bool = False) -> None:
-        """Grant a path. If it has been granted to ``holder`` before, restore the changes that have been lost.
+        """Give the array's user access to a path, and record that grant for ``holder``.
 
-        ``is_renewal`` is True unless the operator has just named the path.
+        If ``holder`` already has this grant, restore the permissions that have been lost, as on a recreated device
+        node. ``is_renewal`` marks an automatic repetition, as opposed to a path that the operator has just named.
         """
         new = PathGrant(
             need.path, need.use, holder, {}, process, is_temporary=need.is_temporary, ceph_client=need.ceph_client
@@ -149,10 +150,13 @@ class Grants:
             await _access(need.path, plan)
             new = replace(old or new, changes=planner.kept | planner.changes)
 
+            # Record the grant before its ACL entries are set, so that they can be undone after a crash. Then remove the
+            # permissions that only the old version of the grant needed.
             before = _combine(self.grants)
-            self._save([*(each for each in self.grants if each is not old), new])  # first, so that no change is lost
+            self._save([*(each for each in self.grants if each is not old), new])
             await self._reduce(before)
 
+            # Grants can share a file or directory, so its ACL entry gets the permissions of all of them.
             combined = _combine(self.grants)
             for path, change in planner.changes.items():
                 if change.permissions:
@@ -315,9 +319,10 @@ async def open_grants(installation: Installation) -> AsyncIterator[Grants]:
 async def granted_for_command(
     installation: Installation, needs: Collection[Need], on_problem: Callable[[UserError], None], *, is_dry_run: bool
 ) -> AsyncIterator[None]:
-    """Grant ``needs`` for the command in the block, and keep those that last if it succeeds. Raises UserError.
+    """Give the array's user access to the paths in ``needs`` for the command in the block. Raises UserError.
 
-    They are also kept if the outcome is unknown, because the command then continues in the array.
+    If the command succeeds, the grants that are not temporary stay. They also stay if the outcome is unknown, because
+    the command may then continue in the array.
     """
     process = os.getpid()
     is_refused = True  # if a grant fails, the command is never sent

@@ -65,9 +65,10 @@ def _parse_ceph_settings(text: str, user: str) -> dict[str, str]:
 
 
 def list_config_needs(account: ServiceAccount, path: str) -> list[Need] | None:
-    """Return the hand-written file ``path``, if it exists, and the paths in it. Blocks; raises UserError or OSError.
+    """Return the paths that the array needs for the configuration file ``path``: the file, and those that it names.
 
-    Return None if it is not TOML. It is not validated, because that needs the state directory, which root distrusts.
+    Return [] if the file is absent, and None if it is not TOML. The settings are not validated, because that needs the
+    state directory, which root distrusts. Blocks; raises UserError or OSError.
     """
     if not os.path.lexists(path):
         return []

@@ -163,9 +163,10 @@ class ChangePlanner:
             self._require(node, READ | WRITE | SEARCH)
 
             # A directory that becomes writable also becomes sticky, so that the user cannot rename others' files.
-            is_made_sticky = self._known.get(str(node.path), AccessChange()).is_made_sticky
+            # If an earlier grant has set the sticky bit, this grant records that change too.
+            was_made_sticky = self._known.get(str(node.path), AccessChange()).is_made_sticky
             is_made_writable = self.changes.get(str(node.path), AccessChange()).permissions & WRITE
-            if is_made_writable and (is_made_sticky or not node.is_sticky):
+            if is_made_writable and (was_made_sticky or not node.is_sticky):
                 self._add(node, AccessChange(is_made_sticky=True))
         elif stat.S_ISDIR(mode):
             raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR))
@@ -284,15 +285,17 @@ def undo_change(account: ServiceAccount, path: str, change: AccessChange, remain
             return
 
         status = node.status
-        is_given = change.is_created and status.st_uid == account.uid
-        is_erased = change.has_data and not account.can_rename_along(found)
+        is_created_for_user = change.is_created and status.st_uid == account.uid
+        # A volume file that had data and is now empty was erased by the array. That conclusion is unsafe if the user
+        # could have renamed another file to this path.
+        may_be_erased = change.has_data and not account.can_rename_along(found)
         is_empty_file = stat.S_ISREG(status.st_mode) and not status.st_size
 
         if remaining is not None:  # another grant still needs the path
             _reduce_access(account, node, change, remaining)
-        elif is_empty_file and (is_given or is_erased):
+        elif is_empty_file and (is_created_for_user or may_be_erased):
             os.unlink(found.name, dir_fd=found.parent.descriptor)
-        elif is_given:
+        elif is_created_for_user:
             # Root has created it for the user, and takes it back with its contents.
             os.chown(node.alias, 0, 0)
             os.chmod(node.alias, 0o700 if stat.S_ISDIR(status.st_mode) else 0o600)

@@ -59,7 +59,9 @@ class NegotiationChecks:
         elif pdu.transit and (pdu.csg, pdu.nsg) not in _TRANSITIONS:
             self._report(Rule.LOGIN_STAGE, "NSG", f"is {pdu.nsg} in stage {pdu.csg}")
 
-        if pdu.isid[0] > 0x40 and pdu.isid[0] != 0x80:  # only the OUI format uses the field A
+        # The first byte of the ISID has the format T (2 bits) and the field A (6 bits). T=3 is reserved, and A must be
+        # zero unless T=0 (OUI).
+        if pdu.isid[0] > 0x40 and pdu.isid[0] != 0x80:
             self._report(Rule.RESERVED_FIELD, "ISID", f"{pdu.isid.hex()}h has a reserved T or A field (§11.12.5)")
         if not pdu.immediate:
             self._report(Rule.LOGIN_IMMEDIATE, "the I bit", "is 0")
@@ -127,7 +129,10 @@ class NegotiationChecks:
         self._text_response = pdu
 
     def _collect_text(self, pdu: LoginRequestPdu | TextRequestPdu, is_last: bool) -> list[tuple[str, str]] | None:
-        """Return the pairs of the text that ``pdu`` completes, or None if it is incomplete or unreadable."""
+        """Return the pairs of the text that ``pdu`` completes, or None if it is incomplete or unreadable.
+
+        ``is_last`` is the T bit of a Login Request, or the F bit of a Text Request.
+        """
         data = (self._request_text + pdu.data)[:_MAX_TEXT_BYTES]
         self._request_text = data if pdu.cont else b""
         if pdu.cont and is_last:
@@ -172,7 +177,7 @@ class NegotiationChecks:
             value = _redact(key, sent)
             if key in self.offered:
                 self._report(Rule.KEY_REPEATED, key, f"was sent as {self.offered[key]}, and again as {value}")
-            elif key in KEYS or len(self.offered) < text.MAX_PAIRS:
+            elif key in KEYS or len(self.offered) < text.MAX_PAIRS:  # limits the memory for unknown keys
                 self.offered[key] = value
             self._check_stage(key)
             if key in self._target_offers:

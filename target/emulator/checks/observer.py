@@ -161,9 +161,11 @@ class ConnectionObserver:
             self._last_transfer_time = now
             self._tasks.check_data_out(pdu)
         elif isinstance(pdu, Request):
+            # A request is either new or a retry, which must equal its original. If the original got a Reject, any
+            # command may reuse its CmdSN, so the two are not compared.
             if not self._tasks.accept_retry(pdu):
                 self._check_request(pdu)
-            elif pdu.cmd_sn not in self._rejected_cmd_sns:  # any command may fill the gap that a Reject has left
+            elif pdu.cmd_sn not in self._rejected_cmd_sns:
                 self._tasks.check_retry(pdu)
 
     def _explain_early_pdu(self) -> str:
@@ -210,6 +212,7 @@ class ConnectionObserver:
         elif self._negotiation.is_discovery:
             self._report(Rule.DISCOVERY_REQUEST, "the request", "was sent in a discovery session")
         elif isinstance(pdu, pdus.ScsiCommandPdu) and request and serial_lt(request.stat_sn, pdu.exp_stat_sn):
+            # The initiator has seen the target's Asynchronous Message that requests a logout, but sends a new command.
             self._report(Rule.LOGOUT_DELAYED, "ExpStatSN", f"{pdu.exp_stat_sn} acknowledges a request to log out")
 
     def _begin_logout(self, pdu: pdus.LogoutRequestPdu) -> None:
@@ -277,7 +280,7 @@ class ConnectionObserver:
                 self._record_login(pdu)
             case pdus.TextResponsePdu():
                 self._negotiation.record_text_response(pdu)
-            case pdus.LogoutResponsePdu() if pdu.response:
+            case pdus.LogoutResponsePdu() if pdu.response:  # the logout has failed
                 self._state = _State.FULL_FEATURE
             case pdus.AsyncMessagePdu():
                 self._record_event(pdu)
@@ -294,7 +297,7 @@ class ConnectionObserver:
         login = self._negotiation
         self._state = _State.AWAITING_LOGIN_REQUEST
         login.record_login_response(pdu)
-        self._publish(self._request_bhs)
+        self._publish(self._request_bhs)  # violations that the response reveals belong to the preceding request
 
         if pdu.status:
             self._state = _State.STOPPED

@@ -136,7 +136,7 @@ class TaskChecks:
         elif previous is not None and previous.state is not _State.ENDED:
             self._report_tag_in_use(pdu.itt, previous)
             previous.state = _State.ENDED  # its response can no longer be recognized
-            task.bursts = None
+            task.bursts = None  # a Data-Out could belong to either task, so it is not checked
 
         self._tasks[pdu.itt] = task
         if len(self._tasks) > MAX_TASKS:

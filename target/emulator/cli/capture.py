@@ -119,7 +119,10 @@ async def _log_in(address: Address, parameters: LoginParameters) -> IscsiSession
 
 
 async def _read_iscsi(args: argparse.Namespace, notes: list[str]) -> Document:
-    """Log in with offers that leave each result to the target, and twice, to learn whether it insists on a digest."""
+    """Read the replies of an iSCSI disk and the login settings of its target, for a device profile.
+
+    The login offers the highest limits, so that the negotiated values are the target's own.
+    """
     url = parse_unit_url(args.disk, "capture")
     offer = LoginParameters(
         args.initiator_name,
@@ -137,7 +140,8 @@ async def _read_iscsi(args: argparse.Namespace, notes: list[str]) -> Document:
             fix=await _advise_on_url(url.address, offer),
         )
 
-    # A target that accepts both digests follows the order of the offer, so only a result that stays is its setting.
+    # Log in twice, with the digests in opposite orders. A target that accepts both picks the first, so it requires a
+    # value only if both logins result in that value. The disk is read only in the first session.
     values = Document()
     results = []
     for digests in ("None,CRC32C", "CRC32C,None"):

@@ -235,6 +235,7 @@ class Testbed:
     ) -> None:
         """Bring the logical units into their state after a power on (SAM-5 6.3.1)."""
         await wait_closed(connections)
+        # An LU with a coordinator shares its state with a peer or with other Ceph gateways, and is skipped.
         for unit in [unit for unit in self.array.units.values() if unit.coordinator is None]:
             await self.array.server.reset(unit, AscAscq.POWER_ON_OCCURRED)
 

@@ -85,12 +85,18 @@ class _Block:
         return label is not None and ("cdb" in label[0].lower() or length == cdb_length(int(first.cells[0], 16)))
 
     def extend_table(self, line: Line, heading: str, max_repeated_bytes: int) -> bool:
-        """Add ``line`` and return True if its offset follows the last row's. A lone offset is the dump's length."""
+        """Add ``line`` to this table and return True, if its offset follows that of the last row.
+
+        A table is a dump with an offset column, as from od or hexdump. These programs print * in place of repeated
+        rows, which may stand for ``max_repeated_bytes`` at most. They end with a line that has no cells, only the total
+        length as its offset. ``heading`` is the text above ``line``.
+        """
         last = self.rows[-1]
         length = _count_bytes(last.cells)
         cells = line.list_cells()
 
-        # The base of the offsets is unknown, so keep each one in which the step from the last row is possible.
+        # A step is the distance in bytes from the last row's offset to this line's. The radix of the offsets is
+        # unknown, so keep each radix that gives a possible step.
         steps = {radix: _subtract(line, last.line, radix) for radix in self.radixes}
         if self.is_repeating:
             # A * stands for whole copies of the last row.
@@ -100,6 +106,7 @@ class _Block:
             # The final offset may end inside the last word, which the program has padded.
             shortest = length if cells else length - _count_bytes(last.cells[-1:]) + 1
             steps = {radix: step for radix, step in steps.items() if shortest <= step <= length}
+        # A lone number with fewer digits than the previous offset is not the final offset.
         if not steps or (not cells and len(line.words[0].digits) < len(last.line.words[0].digits)):
             return False
 
@@ -147,7 +154,11 @@ class _Block:
         return ""
 
     def _list_readings(self) -> Iterator[Reading]:
-        """Yield each way to read the words of this dump as bytes: octal, or else hexadecimal and decimal."""
+        """Yield each way to read the words of this dump as bytes: octal, or else hexadecimal and decimal.
+
+        A cell is the digits of one word. ``_read_words`` replaces the {} in each description with the unit and byte
+        order.
+        """
         rows = [row.cells for row in self.rows]
         cells = [cell for row in rows for cell in row]
         width = len(cells[0])
@@ -249,7 +260,8 @@ class _Scanner:
 
 def find_dumps(text: str) -> list[Dump]:
     """Return the dumps in ``text``, in their order."""
-    # Separate the lines of data from prose. The previous one helps, because a log repeats its label in each line.
+    # Separate the lines of data from prose. Each is compared with the previous line of data, because a log repeats its
+    # label in each line.
     lines: list[Line] = []
     data: dict[int, Line] = {}
     previous = None

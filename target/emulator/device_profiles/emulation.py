@@ -109,7 +109,7 @@ class ProfiledDisk:
             codes |= {VpdPage.SUPPORTED_PAGES, VpdPage.BLOCK_LIMITS}
         designators = profile.designators
 
-        # The first designator is the WWID.
+        # The first designator serves as the WWID, so put the longest NAA designator first.
         designators.sort(key=lambda each: (each.designator_type != DesignatorType.NAA, -len(each.value)))
 
         vpd = {**profile.vpd, VpdPage.SUPPORTED_PAGES: bytes(sorted(codes))}
@@ -124,7 +124,8 @@ class ProfiledDisk:
         features = UnitFeatures(max_transfer_bytes=config.max_transfer_bytes)
         profile = self.profile
 
-        # pairvol's own limits remain only if the disk has the page, but the profile lacks its contents.
+        # Use the captured Block Limits page, or report no limits if the real disk has no such page. If the disk lists
+        # the page (``vpd_codes``) but the profile lacks its contents (``vpd``), pairvol's own limits remain.
         if VpdPage.BLOCK_LIMITS in profile.vpd or VpdPage.BLOCK_LIMITS not in profile.vpd_codes:
             features = replace(features, limits=BlockLimits.decode(profile.vpd.get(VpdPage.BLOCK_LIMITS, b"")))
         if profile.capacity:
@@ -197,7 +198,8 @@ def _list_missing_features(profile: DeviceProfile, lu: LogicalUnit) -> list[str]
     extended = profile.vpd.get(VpdPage.EXTENDED_INQUIRY, b"")
     provisioning = profile.vpd.get(VpdPage.LOGICAL_BLOCK_PROVISIONING, b"")
 
-    # A fully provisioned disk that lists UNMAP rejects it too.
+    # Find the listed commands that the LU lacks, by operation code and service action. UNMAP never counts as missing,
+    # because a real disk that is fully provisioned also rejects it, even if it lists it.
     works = {key for key, row in _STANDARD_ROWS.items() if is_supported(row, lu) or key[0] == OperationCode.UNMAP}
     works |= {(code, None) for code, _ in works}
     commands = sorted(

@@ -110,15 +110,17 @@ class _Replacer:
             descriptors, rest = split_identification(body)
             if is_bare_identifier(body):
                 return self._designator(DesignatorType.NAA, body)
-            if len(rest) > 4:  # a descriptor that is cut off
+            if len(rest) > 4:  # the last descriptor is cut off; replace its value, but keep its header and size
                 rest = rest[:4] + self._descriptors([rest])[4:].ljust(len(rest), b"\0")[: len(rest) - 4]
             return self._descriptors(descriptors) + rest
 
         if code == VpdPage.SCSI_PORTS:
+            # Each port keeps its first 4 bytes. The 6 zero bytes after them state that it has no initiator TransportID.
             ports = ((start, self._descriptors(designators)) for start, designators in split_ports(body))
             return b"".join(start + bytes(6) + len(names).to_bytes(2) + names for start, names in ports)
 
-        if code == VpdPage.LOGICAL_BLOCK_PROVISIONING and any(body[8:]):  # the provisioning group
+        if code == VpdPage.LOGICAL_BLOCK_PROVISIONING and any(body[8:]):
+            # The designation descriptor of the provisioning group starts at byte 4, and has its length in byte 7.
             return body[:4] + self._descriptors([body[4 : 8 + body[7]]]).ljust(len(body) - 4, b"\0")
         if code == ATA_INFORMATION:
             return (body[: _IDENTIFY.start] + self._identify_data(body[_IDENTIFY]))[: len(body)]
@@ -182,6 +184,7 @@ class _Replacer:
 
         if kind == DesignatorType.T10_VENDOR_ID:
             # Keep the 8 bytes of the vendor, and a product name after them unless that contains the serial number.
+            # [:-1] requires text after the product name, so that some part of the designator is always replaced.
             has_product = old[8:].rstrip(_PUNCTUATION)[:-1].startswith(self._product)
             start = 8 + len(self._product) if has_product else 8
             if self._serial and self._serial in self._product:

@@ -76,7 +76,8 @@ def read_reply(key: str, text: str, where: str) -> Reply:
     parts = {name: each.part for name, each in chosen.items()}
     if CAPACITY_16 in parts:
         parts.pop(CAPACITY_10, None)
-    if MODE_HEADER in parts and len({each.dump.place for each in chosen.values()}) > 1:  # the pages follow separately
+    if MODE_HEADER in parts and len({each.dump.place for each in chosen.values()}) > 1:
+        # The pages are in separate dumps, so the header's notes about omitted pages do not apply.
         parts[MODE_HEADER] = replace(parts[MODE_HEADER], repairs=())
 
     # Collect the notes for the user, who must learn where the reply differs from the pasted text.
@@ -115,7 +116,11 @@ def _find_parts(kind: _Kind, dumps: list[Dump], where: str) -> Iterator[_Found]:
 
 
 def _read_dump(kind: _Kind, dump: Dump, where: str) -> list[_Found]:
-    """Return the parts of the reading that needs the fewest repairs. Raises UserError for a tie or a damaged dump."""
+    """Return the replies or pages of type ``kind`` in ``dump``, or [] if it has none.
+
+    A reading is one way to turn the text into bytes, such as one byte order. The reading that needs the fewest repairs,
+    such as filling in missing bytes, is used. Raises UserError for a tie or a damaged dump.
+    """
     candidates = [(reading, parts) for reading in dump.readings if (parts := kind.split(reading))]
     if not candidates:
         return []
@@ -176,6 +181,7 @@ def _make_mode_header(part: Part | None, text: str, repairs: list[str]) -> bytes
 
 def _explain_absence(key: str, text: str, dumps: list[Dump], where: str) -> UserError:
     """Return the error for a pasted ``text`` that has no reply for ``key``, with the most likely mistake."""
+    # A single word with a dot or a slash is probably a file name.
     if re.fullmatch(r"\S{0,255}[./]\S{1,255}", text):
         return UserError(f"{where}: {text!r} is not hexadecimal", fix="to name a file, append _file to the key")
 

@@ -153,7 +153,11 @@ def find_page_control(text: str) -> str | None:
 
 
 def split_mode(reading: Reading) -> list[Part]:
-    """Split the reply to MODE SENSE(6) or (10), or pages without a header. A header's ``data`` is its WP byte."""
+    """Split mode data into its header and pages. Return [] if ``reading`` is not mode data.
+
+    The dump does not state its format, so these are tried in order: the output of sg_modes, pages without a header,
+    MODE SENSE(10), and MODE SENSE(6). The header's part has only the DEVICE-SPECIFIC PARAMETER byte.
+    """
     data = reading.data
     if "page_control" in reading.headings[0].rpartition("\n")[2]:  # sg_modes prints such a heading above each page
         pages = list(_split_mode_pages(reading, 0, _MAX_MODE_PAGE_BYTES))
@@ -169,12 +173,13 @@ def split_mode(reading: Reading) -> list[Part]:
     if len(data) == 4 and not data[0]:  # Linux logs only the first half of the long header
         data += bytes(4)
 
-    # MODE SENSE(10) has an 8-byte header. A disk's MEDIUM TYPE is 0, and block descriptors are multiples of 8 bytes.
+    # The header of MODE SENSE(10) has MODE DATA LENGTH (bytes 0-1), MEDIUM TYPE (2; zero for a disk), DEVICE-SPECIFIC
+    # PARAMETER (3), LONGLBA (4), a reserved byte, and BLOCK DESCRIPTOR LENGTH (6-7; a small multiple of 8).
     is_long = len(data) >= 8 and data[0] < 0x10 and not data[2] and data[4] <= 1 and not any((*data[5:7], data[7] % 8))
     if is_long and (parts := _split_mode_reply(reading, data[3:4], 8 + data[7], 2 + int.from_bytes(data[:2]))):
         return parts
 
-    # MODE SENSE(6) has the same fields in 4 bytes.
+    # MODE SENSE(6) has one byte each for the data length, medium type, device-specific parameter and descriptor length.
     if len(data) >= 4 and data[0] >= 3 and not data[1] and not data[3] % 8:
         return _split_mode_reply(reading, data[2:3], 4 + data[3], 1 + data[0])
     return []
@@ -186,13 +191,16 @@ def _split_mode_reply(reading: Reading, device_specific: bytes, start: int, leng
     According to the header, the pages begin at byte ``start``, and the reply has ``length`` bytes.
     """
     data = reading.data
-    if (device_specific[0] & 0x6F and length != len(data)) or (length < start and not any(data[start:])):
+    has_reserved_bits = device_specific[0] & 0x6F  # a disk defines only WP and DPOFUA
+    # Tolerate reserved bits only if the length is exact, and a length that ends before the pages only if data follows.
+    if (has_reserved_bits and length != len(data)) or (length < start and not any(data[start:])):
         return []
 
     header = Part(MODE_HEADER, device_specific, device_specific, (), find_page_control(reading.headings[0]))
     pages = list(_split_mode_pages(reading, start, length))
     end = start + sum(len(each.data) for each in pages)
     has_pages = any(len(each.data) > 2 for each in pages)
+    # Reject data that has no page with contents, or that stops parsing as pages before the announced end.
     if (any(data[start:]) and not has_pages) or (end < length and any(data[end + 1 :])):
         return []
 
@@ -204,7 +212,10 @@ def _split_mode_reply(reading: Reading, device_specific: bytes, start: int, leng
 
 
 def _split_mode_pages(reading: Reading, start: int, length: int) -> Iterator[Part]:
-    """Yield the pages from ``start``. Beyond ``length``, only complete pages count, which a user may have added."""
+    """Yield the mode pages from byte ``start``, until the data no longer looks like a page.
+
+    ``length`` is the size of the reply according to its header. The dump may be shorter or longer than that.
+    """
     data = reading.data
     control = find_page_control(reading.headings[0])
     while len(data) - start >= 2:
@@ -212,8 +223,11 @@ def _split_mode_pages(reading: Reading, start: int, length: int) -> Iterator[Par
         size = measure_mode_page(rest)
         is_cut_off = size > len(rest)
         is_vendor_page = rest[0] & 0x3F == NO_PAGE
+        # A user may have added pages after the reply. They must be complete, not empty, and not the unformatted page
+        # 00h.
         if start >= length and (is_cut_off or size <= 2 or is_vendor_page):
             return
+        # A truncated page is filled with zeros below, but only if it fits into the reply and is not page 00h.
         if is_cut_off and (start + size > length or is_vendor_page):
             return
 

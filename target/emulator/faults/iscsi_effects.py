@@ -39,7 +39,8 @@ class RequestFaults:
 
     def intercept(self, raw: RawPdu) -> bool:
         """Record a request and match it against the faults. Return True if a fault has taken it over."""
-        if self._is_login_unanswered:  # this PDU would overtake the first one, and so evade the fault
+        # If a fault is holding back the first Login Request, this PDU would overtake it, and so evade the fault.
+        if self._is_login_unanswered:
             self._connection.end("PDU received before the Login Response")
             return True
 

@@ -275,7 +275,10 @@ async def _dry_run_change(session: IscsiSession, args: argparse.Namespace) -> in
 async def _check_losses(
     pairs: PairAccess, units: list[PairUnit], command: PairControlOut, args: argparse.Namespace
 ) -> int:
-    """Refuse unconfirmed losses that the array would accept, as it does from CCI. Return the exit status."""
+    """Refuse a command that causes a loss, such as of data, unless it is confirmed. Return the exit status.
+
+    The client makes this check, because the array executes CCI's commands without a confirmation.
+    """
     is_writable_split = PairOption.S_VOL_WRITABLE in command.options
     can_lose = is_writable_split or command.service_action in (PairOut.DELETE, PairOut.RESYNC)
     if not can_lose or _is_confirmed(args):
@@ -291,7 +294,7 @@ async def _check_losses(
 
     try:
         plan += await _plan_reservations(pairs, units, command)
-        plan.require_confirmation(Consent())
+        plan.require_confirmation(Consent())  # nothing is accepted, so this raises an error that lists the losses
     except UserError as error:
         _reporter(args).fail(selected_name(args), EX_INVSTP, f"{error.problem}; to accept that, repeat it with --force")
     return EX_INVSTP
