@@ -65,10 +65,11 @@ def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str
     found += _merge(check_hosts(views, local, peer))
     found += _merge(finding for _, findings in clusters for finding in findings)
 
-    if (link := local.link) is not None and link.is_replacement_awaited:  # its replicas are empty, not rolled back
+    # A machine that replaces the peer starts with empty replicas, which must not be reported as rolled back.
+    if (link := local.link) is not None and link.is_replacement_awaited:
         found = [each for each in found if (each.kind, each.site) != (Kind.ROLLED_BACK, link.peer_name)]
 
-    # The progress differs between volumes, so it would have prevented the merge.
+    # The progress of a copy is added only now, because it differs between volumes and would have prevented the merge.
     findings = [_add_progress(each, views) if each.kind is Kind.COPYING else each for each in found]
     findings.sort(key=lambda finding: (-finding.level.number, _KIND_ORDER[finding.kind]))
 

@@ -393,7 +393,7 @@ class HealthMonitor:
 
     async def _measure_space(self) -> tuple[FileSystemFacts, ...]:
         """Measure each file system on its own, and leave out those that do not respond."""
-        state_dirs: dict[int, Path] = {}  # like the other two, by disk
+        state_dirs: dict[int, Path] = {}  # by device number, as are `stores` and `side_files`
         if self._volumes.config.state_dir is not None:
             with suppress(OSError, StoreUnresponsive):
                 path = Path(self._volumes.config.state_dir)

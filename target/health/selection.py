@@ -31,7 +31,8 @@ def select_volumes(health: Health, selection: Iterable[str]) -> Health:
     hidden = _command_names(health.volumes) - _command_names(volumes)
     for finding in health.findings:
         if selected := tuple(name for name in finding.volumes if name in names):
-            # Omit the commands for other volumes. The names follow "pairvol NOUN VERB".
+            # Omit the fixes for volumes that are not selected. A command has the names in the two words after "pairvol
+            # NOUN VERB".
             fixes = tuple(fix for fix in finding.fixes if hidden.isdisjoint(fix.command.split()[3:5]))
             findings.append(replace(finding, subject=list_names(selected), volumes=selected, fixes=fixes))
         elif not finding.volumes:

@@ -139,6 +139,7 @@ class FastPath:
         self._response_end = 0
         self._credit = max_cmd_sn - outgoing.stat_sn
 
+        # A run is a series of consecutive commands of one kind (read, write, FUA write or flush) for one logical unit.
         for unit, kind, commands in runs:
             window.exp_cmd_sn = (window.exp_cmd_sn + len(commands)) & _SN_MASK
             unit.note_run(len(commands), _LENGTH(commands[0]))
@@ -152,7 +153,8 @@ class FastPath:
                 is_written = unit.volume.write_now(_list_writes(received, commands))
                 self._writing = None
                 if self.on_written is not None:
-                    # The write stalled, and detach() has handed the rest of this receive to the general path.
+                    # write_now() blocked for so long that the event loop moved to another thread. That thread has
+                    # called detach(), set on_written, and passed the rest of `received` to the general path.
                     if is_written and unit.io_stats is not None:
                         unit.io_stats.add(len(commands), sum(map(_LENGTH, commands)), True, now)
                     self.on_written(is_written)
@@ -318,8 +320,8 @@ class FastPath:
                 unit = units[lun]
                 last_kind = 0  # starts a new run
 
-            # The command must be plain, next in the CmdSN window, and within the unit's limits. A kind is also the
-            # flags byte of a SIMPLE command of that kind.
+            # The command must be SIMPLE, next in the CmdSN window, and within the unit's limits. The value of `kind` is
+            # the flags byte that a SIMPLE read, write or flush has.
             if unit is None or opcode != _COMMAND or flags != kind or group or control or itt in used_tags:
                 break
             if cmd_sn != (exp_cmd_sn + count) & _SN_MASK or count > credit or lba + (blocks or 1) > unit.block_count:

@@ -403,7 +403,8 @@ class OutstandingCommands:
             assert transfer is not None
 
             # Reserve the whole buffer before the first R2T, so that a transfer that has begun can finish. A connection
-            # may always have one, because it gets no wake-up when another connection frees space.
+            # without any buffer is exempt from the limits, because nothing would wake it when another connection frees
+            # space.
             if not transfer.is_buffer_reserved and transfer.needs_r2t:
                 length = transfer.expected_length
                 if self._data_out_reserved and (
@@ -450,7 +451,8 @@ class OutstandingCommands:
             command = ready[0]
             length = command.reserved_bytes
             if length:
-                # A connection may always run one read, because it gets no wake-up when another one frees space.
+                # A connection that uses no buffer space is exempt from the limits, because nothing would wake it when
+                # another connection frees space.
                 in_use = self._data_in_reserved + self._outgoing.queued_bytes
                 if in_use and (
                     in_use + length > limits.data_in_bytes or usage.used_bytes + length > limits.total_data_bytes
@@ -500,8 +502,9 @@ class OutstandingCommands:
             if is_status_in_data:
                 return
         elif (available or not flags & WRITE) and transfer and expected and status is _GOOD:
-            # The R and W bits contradict the CDB (§11.3.1), so the residual reports that no data was transferred.
-            # libiscsi's test suite expects GOOD for such a read. A write must fail, or it would look successful.
+            # The R and W bits contradict the CDB (§11.3.1): a read has data but lacks the R bit, or a write lacks the W
+            # bit. The residual reports that no data was transferred. libiscsi's test suite expects GOOD for such a
+            # read. A write must fail, or it would look successful.
             residual_flag, residual_count = compute_residual(expected, 0)
             if not available:
                 status = ScsiStatus.CHECK_CONDITION

@@ -96,8 +96,10 @@ class SessionPing:
 
         # Concurrent callers share the ping that is in flight.
         if self._ended is None:
+            # An initiator that has been silent since the previous ping gets no new one, because waiting for another
+            # timeout would only block the replication link.
             if last_received() < self._sent_at:
-                return False  # silent since the previous ping; waiting again would only block the replication link
+                return False
             self._ended = asyncio.Event()
             self._sent_at = asked_at
             loop.call_later(PING_TIMEOUT_SECONDS, self._on_timeout, self._ended)
@@ -371,6 +373,7 @@ class PortalConnection(asyncio.BufferedProtocol):
                 # One copy per receive; every data segment is then a view of that copy.
                 events = connection.receive_data(received[consumed:], now)
             else:
+                # Nothing is left for the general path. Any rest is an incomplete command, kept for the next receive.
                 if fast_path is not None and has_rest:
                     self._buffer.save_partial(received[consumed:], fast_path.partial_pdu_bytes)
                 if connection.has_backlog:  # the volume has refused some of the commands

@@ -33,7 +33,8 @@ _KEYS_WITH_LBA = (SenseKey.RECOVERED_ERROR, SenseKey.MEDIUM_ERROR, SenseKey.HARD
 def make_row_for_reply(faults: FaultInjector, task: ScsiTask, rejection: CheckCondition) -> CommandRow:
     """Return a row that admits an unsupported command if a ``reply`` fault matches it. Otherwise raise ``rejection``.
 
-    The row accepts every CDB bit. Reservations treat the command as a write, unless it only returns data.
+    A row is an entry of the table of supported commands. This one accepts every CDB bit.
+    Reservations treat the command as a write, unless it only returns data.
     """
 
     def reject(context: CommandContext) -> TaskOutcome:  # the schedule of the fault has skipped this command

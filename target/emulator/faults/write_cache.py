@@ -85,9 +85,10 @@ class WriteCache:
 
             # Newest first, so that a block that several lost writes have changed ends with its oldest data.
             for age, (blocks, old_data) in enumerate(reversed(self._writes)):
-                survives = seed is not None and lost and draw(seed, age) < 0.5
+                survives = seed is not None and lost > 0 and draw(seed, age) < 0.5
                 if old_data is None or survives:
-                    # Iterate over the smaller collection, because an UNMAP can cover the whole volume.
+                    # This write stays (one without old_data is durable), so the undo of an older write must skip its
+                    # blocks. Iterate over the smaller collection, because an UNMAP can cover the whole volume.
                     exposed -= (
                         {block for block in exposed if block in blocks} if len(blocks) > len(exposed) else {*blocks}
                     )

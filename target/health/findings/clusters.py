@@ -85,12 +85,16 @@ def assess_clusters(views: Sequence[VolumeView]) -> Iterator[tuple[ClusterHealth
 
 
 def _list_nodes(disk: VolumeView, status: PairStatus) -> Iterator[_Node]:
-    """Yield the hosts that have a shim or use one. Hand-written rules may admit other initiators too."""
+    """Yield the nodes of the cluster that uses the quorum disk ``disk``, each with the site that it belongs to.
+
+    A node is a host that must reserve the disk through a shim, or that has a session through one. Other initiators,
+    which hand-written access rules may admit, are left out.
+    """
     here = {host.name: host for host in disk.volume.quorum_hosts}
     at_peer = {} if disk.remote is None else {host.name: host for host in disk.remote.quorum_hosts}
     owner = "" if status.owner is None else status.owner.initiator_name
     if status.local_owner and disk.volume.has_lost_tiebreak:
-        owner = ""  # the winner keeps only an owner at its own site
+        owner = ""  # the peer has won the tiebreak, and does not keep an owner that is at this site
 
     for name in sorted(here.keys() | at_peer.keys()):
         # A host belongs to its `near` site or, under hand-written rules, to the site whose shim relays it.
@@ -102,7 +106,8 @@ def _list_nodes(disk: VolumeView, status: PairStatus) -> Iterator[_Node]:
             site, host = homes[0]
             yield _Node(host, site, name == owner, has_session)
         elif (host := seen[0][1]).needs_shim:
-            other_site = disk.peer if name in here else disk.site  # which has not reported the host
+            # No report has the host as near. It is therefore at the opposite site, unless it has no `near` setting.
+            other_site = disk.peer if name in here else disk.site
             yield _Node(host, "" if host.is_near is None else other_site, name == owner, has_session)
 
 
@@ -113,6 +118,8 @@ def _find_obstacle(cluster: _Cluster, node: _Node, defects: Sequence[_Obstacle])
     """Return the reason why ``node`` could not win the quorum disk now and write to its group, or None if it could.
 
     For the owner, return the reason why it cannot continue. The obstacles that need an operator come first.
+
+    An obstacle with ``is_finding`` False raises no alert, for example because the cluster was stopped.
     """
     disk = cluster.disk
     if not node.site:
@@ -198,7 +205,8 @@ def _check_group(cluster: _Cluster, node: _Node) -> Iterator[_Obstacle]:
         fixes = suggest_takeover(disk, node.host.name, premise) if cluster.status.local_owner else ()
         yield _Obstacle(f"a new owner needs the vote of {disk.peer}", fixes=fixes)
 
-    # A claim resyncs the disk, and swaps each secondary at the node's site. Figure 4 allows neither in COPY or PSUE.
+    # To win the quorum disk, the node must resync it, and make each secondary at the node's site the primary. Neither
+    # is allowed in COPY or PSUE (Figure 4 of the patent).
     for view, status in cluster.volumes:
         replica = view.get_replica(node.site)
         is_resynced = view is disk and not (replica is not None and replica.can_arbitrate_alone)

@@ -36,16 +36,17 @@ def check_pair(view: VolumeView) -> Iterator[Finding]:
 
     yield from _check_settings(view)
     if status.role is PairRole.SMPL:
-        if not unfinished:  # otherwise that command explains the missing pair
+        if not unfinished:  # an unfinished command already explains why the pair is missing
             yield from _check_unpaired(view, status)
         return
 
-    if not (view.link.rebuild_commands or view.link.retirement):  # otherwise the site's finding has the repair
+    # If the peer has lost its state or has replaced this array, check_link gives the advice for the whole site.
+    if not (view.link.rebuild_commands or view.link.retirement):
         damage = [*_check_split_brain(view, status), *_check_damage(view, status), *_check_held_resync(view, status)]
         is_restoring = CauseKind.RESTORE in (view.volume.cause_kind, view.remote and view.remote.cause_kind)
         if damage:
             yield from damage
-        elif not is_restoring:  # a resync follows a restore
+        elif not is_restoring:  # a restore splits the pair on purpose, and resyncs it afterwards
             yield from _check_suspension(view, status)
 
     yield from _check_half_copies(view)
@@ -154,7 +155,7 @@ def _check_split_brain(view: VolumeView, status: PairStatus) -> Iterator[Finding
 
     fixes = suggest_resync(view)
     name = status.group_name
-    # A pair that cannot connect cannot resync, so it would have to be created again.
+    # A resync needs a connected pair. If the pair may never connect again, also advise deleting and recreating it.
     if not view.has(StatusFlag.LINK_UP | StatusFlag.SUPERSEDED):
         cause = "If both sites have taken over"
         if view.have_both_taken_over:
@@ -244,10 +245,12 @@ def _check_suspension(view: VolumeView, status: PairStatus) -> Iterator[Finding]
     is_connected = view.has(StatusFlag.LINK_UP)
 
     # The outlook: the event after which the pair resyncs by itself, or "" if it waits for none.
-    resyncs = "" if is_connected or status.state is PairState.PSUS else "resyncs when the replicas reconnect"
-    is_waiting = any(map(awaits_choice, view.group))  # the finding of that member has the commands
+    resync_outlook = "" if is_connected or status.state is PairState.PSUS else "resyncs when the replicas reconnect"
+    # The group waits if an operator must choose the resync source of a member. Only the finding of that member then
+    # suggests commands.
+    is_waiting = any(map(awaits_choice, view.group))
     if is_waiting and is_connected:
-        resyncs = f"resyncs with the rest of group {status.group_name}"
+        resync_outlook = f"resyncs with the rest of group {status.group_name}"
 
     inconsistent = [status.site_of(side) for flag, side in INCONSISTENT_SIDES.items() if view.has(flag)]
     is_stale_here = view.has(StatusFlag.STALE | StatusFlag.SUPERSEDED)
@@ -255,7 +258,7 @@ def _check_suspension(view: VolumeView, status: PairStatus) -> Iterator[Finding]
     can_resync = is_connected and not (is_waiting or list_stalled_sites(view))
 
     if status.state is PairState.PSUS and (is_connected or not is_stale_here):
-        # A split is the normal state of an armed quorum disk.
+        # An armed quorum disk is split on purpose, so that the next RESERVE can race for it.
         if not view.is_armed:
             loss = f" and discard all writes at {status.site_of('s')}" if view.has(StatusFlag.S_VOL_WRITABLE) else ""
             command = f"pairvol pair resync {_name_split(view, status)}"
@@ -267,7 +270,7 @@ def _check_suspension(view: VolumeView, status: PairStatus) -> Iterator[Finding]
     elif is_stale_here or view.has(StatusFlag.PEER_STALE | StatusFlag.PEER_SUPERSEDED):
         stale, current = (view.site, view.peer) if is_stale_here else (view.peer, view.site)
         text = f"stale: the replica at {stale} lacks writes that {current} has acknowledged"
-        outlook = resyncs and f"{stale} {resyncs}"
+        outlook = f"{stale} {resync_outlook}" if resync_outlook else ""
         if view.has(StatusFlag.SUPERSEDED | StatusFlag.PEER_SUPERSEDED):
             text = f"superseded: {current} took over without the replica at {stale}"
             if outlook and not is_connected:
@@ -280,7 +283,7 @@ def _check_suspension(view: VolumeView, status: PairStatus) -> Iterator[Finding]
     elif status.state is PairState.PSUE and (is_connected or view.volume.service is Service.READ_WRITE):
         source = "" if view.has(StatusFlag.S_VOL_WRITABLE) else status.site_of("p")
         fixes = suggest_resync(view, _IF_SUSPENDED, source) if can_resync else ()
-        outlook = resyncs and f"the volume {resyncs}"
+        outlook = f"the volume {resync_outlook}" if resync_outlook else ""
         yield view.report(Kind.SUSPENDED, "replication is suspended", outlook, *fixes, since=since)
 
 

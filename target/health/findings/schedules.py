@@ -46,11 +46,11 @@ def check_schedules(sites: Sequence[SiteFacts], diverged: Collection[str], now: 
     ``diverged`` names the pairs and groups whose connected replicas have a split brain. ``now`` is a Unix time.
     """
     for reports in _group_reports(sites):
-        site, status = reports[0]
+        site, status = reports[0]  # from the site that runs the schedule, if any does
         # If the only report is from a site that does not run the schedule, a disconnected site may be running it.
         may_run_unseen = not status.is_active and len(reports) == 1
         if not status.has_volumes and not may_run_unseen:
-            continue  # that is a conflict
+            continue  # check_conflicts reports a schedule without volumes
 
         if promoted := next((each for each in reports if each.status.promotion), None):
             yield _report_promotion(*promoted)
@@ -68,6 +68,7 @@ def check_schedules(sites: Sequence[SiteFacts], diverged: Collection[str], now: 
             damage = DamagedBackup(status.name, (latest.damaged_point,), "", site, latest.is_repairable)
             yield _report_damage(status.vault, damage)
 
+    # A site that is a vault also reports the problems of the backups that it stores.
     for facts in sites:
         if facts.vault is None:
             continue
@@ -75,7 +76,9 @@ def check_schedules(sites: Sequence[SiteFacts], diverged: Collection[str], now: 
         for damage in facts.vault.damaged:
             finding = _report_damage(facts.name, damage)
             condition = f"If it stays damaged, and you do not need its other data, run at {facts.name}"
-            deletions = (Fix(condition, f"pairvol backup delete {damage.name} {each}") for each in damage.points[-1:])
+            deletions = []
+            if damage.points:
+                deletions.append(Fix(condition, f"pairvol backup delete {damage.name} {damage.points[-1]}"))
             yield replace(finding, site=facts.name, fixes=(*finding.fixes, *deletions))
 
         for name in facts.vault.unreadable_policies:

@@ -69,8 +69,8 @@ def _is_group_served(view: VolumeView) -> bool:
 def _report_refusal(view: VolumeView, site: str, volume: VolumeFacts, level: Level, *fixes: Fix) -> Finding:
     """Return the finding for a ``volume`` that ``site`` does not serve.
 
-    ``fixes`` has the takeover, if one is possible. An offline volume gets the ways to recover its store instead, and
-    one with an unfinished restore the ways to end that.
+    ``fixes`` has the takeover command, if a takeover is possible. It is replaced in two cases: for an offline volume by
+    the commands that recover the backing store, and during an unfinished restore by those that end the restore.
     """
     kind = Kind.NOT_SERVED
     detail = volume.cause
@@ -187,8 +187,10 @@ def _find_takeover(view: VolumeView) -> Fix | None:
     status = view.status
     if status is None or status.role is PairRole.SMPL or not view.is_peer_missing:
         return None
+    # A takeover is no remedy if the peer is running (it has lost its state, has replaced this array, or refuses the
+    # link), or if this array has self-fenced.
     if view.link.rebuild_commands or view.link.retirement or view.link.greeting or status.is_isolated:
-        return None  # a takeover is not needed, or would be wrong
+        return None
 
     command = f"pairvol pair takeover {status.group_name or status.pair_name}"
     condition = f"If the volume at {view.peer} is lost" if view.link.is_up else f"If {view.peer} is certainly off"
@@ -197,7 +199,7 @@ def _find_takeover(view: VolumeView) -> Fix | None:
     members = [each for each in view.group if each.role is not PairRole.SMPL]
     images = {each.pair_name: each.image.state for each in members if each.image is not None}
     if {ImageState.RESTORING, ImageState.RESTORE_FAILED}.intersection(images.values()):
-        return None  # the takeover has happened
+        return None  # an earlier takeover has already begun to restore a resync image
     if ImageState.RESTORABLE in images.values():  # --incomplete would discard the images of the whole group
         return Fix(f"{condition}, and you accept the older data of the resync image", command)
     if any(map(_is_known_bad, members)):
@@ -234,6 +236,7 @@ def suggest_replacement(view: VolumeView, site: str) -> tuple[Fix, ...]:
     if is_other_stale:
         losses.append(Loss(LossKind.DATA, view.volume.pair, f"the writes that {other} lacks"))
         losses.append(Loss(LossKind.HOST_DISK, view.volume.pair, "the WWID"))
+    # The rebuild may revert this volume to the other site's data, while the rest of its group keeps newer data.
     if (
         view.status is not None
         and find_resync_tear([view.status], view.group, other)
@@ -270,7 +273,7 @@ def check_disks(view: VolumeView) -> Iterator[Finding]:
         elif volume.disk is DiskState.STALLED:
             fixes = suggest_replacement(view, site) if is_paired and list_stalled_sites(view) == [site] else ()
             yield view.report(Kind.DISK_STALLED, f"disk I/O is stalled at {site}", "", *fixes, site=site, since=since)
-        elif volume.disk is DiskState.FAILED and not is_paired:  # check_pair reports that of a pair
+        elif volume.disk is DiskState.FAILED and not is_paired:  # check_pair covers paired volumes
             detail = "fix the disk, then rewrite the lost blocks from a host or a backup"
             accept = f"pairvol volume accept {volume.name} {format_accept(LossKind.DATA, volume.name)}"
             fix = Fix(f"If you have checked the data, at {site}", accept)

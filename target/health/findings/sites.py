@@ -225,10 +225,12 @@ def _order_by_protocol(site: str, release: Release, peer: str, peer_release: Rel
 def _report_refusal(local: SiteFacts, peer: str, greeting: GreetingFacts) -> Finding:
     """Return the finding for a running peer that refuses this site, or whose certificate this site refuses.
 
-    The outdated site must trust its peer first. That replaces its own certificate, which may have been revoked.
+    This site is outdated if the peer has seen a later state of it, as after the restore of a backup. If each site
+    refuses the other's certificate, the outdated site must run ``site set --trust`` first, because that command also
+    replaces the outdated site's certificate, which the peer may have revoked.
     """
-    unknown = greeting.unknown_fingerprint
-    refused = greeting.refused_fingerprint
+    unknown = greeting.unknown_fingerprint  # the peer's certificate, if this site refuses it
+    refused = greeting.refused_fingerprint  # this site's certificate, if the peer refuses it
 
     if unknown and (greeting.is_outdated or not refused):
         text = "is running, but its certificate is unknown here"
@@ -249,7 +251,8 @@ def _report_refusal(local: SiteFacts, peer: str, greeting: GreetingFacts) -> Fin
 
 def check_witness(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
     """Yield the problems that ``sites`` have with the witness. A problem that both sites have is reported once."""
-    problems: dict[tuple[Kind, str, str], dict[str, float | None]] = {}  # the start of each, by site
+    # For each problem (kind, text, detail): the sites that have it, and the time at which it began there.
+    problems: dict[tuple[Kind, str, str], dict[str, float | None]] = {}
     for site in sites:
         for kind, text, detail, since in _list_witness_problems(site):
             problems.setdefault((kind, text, detail), {})[site.name] = since

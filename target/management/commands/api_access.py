@@ -51,6 +51,7 @@ async def add_token(context: Context, request: TokenAddRequest) -> TokenAddResul
         is_read_only = request.read_only or (old is not None and old.is_read_only)
         is_new = old is None or request.new_secret
         inventory = context.array.remote.inventory
+        # Check the catalog's rules with a placeholder, because the secret is generated only after the plan.
         check_change(change.catalog, inventory, change.catalog.with_token(name, ApiToken("")), inventory)
         if old is not None and not is_new and is_read_only != old.is_read_only:
             raise UserError(f"token {name} is an administrator's", fix="to replace it, add --new-secret")
@@ -64,7 +65,8 @@ async def add_token(context: Context, request: TokenAddRequest) -> TokenAddResul
             secret = API_TOKEN_PREFIX + secrets.token_hex(_TOKEN_BYTES)
             try:
                 await change.commit_token(name, ApiToken(ApiToken.hash_secret(secret), is_read_only))
-            except Unfinished as error:  # a repetition could not return the secret
+            except Unfinished as error:
+                # Only warn, because the token is stored, and repeating the command would not return its secret.
                 context.note(f"warning: {error}")
     return TokenAddResult(name, is_read_only, secret, sites, change.absent_site)
 

@@ -140,9 +140,10 @@ class CatalogChange:
 async def changing_catalog(
     context: Context, *, needs_peer: bool, is_alone: bool = False
 ) -> AsyncIterator[CatalogChange]:
-    """Exclude other commands at both sites or, unless the command ``needs_peer``, at this one if it is alone.
+    """Lock out other commands, and yield the object through which this command changes the catalog.
 
-    In the block, a connected peer has the same catalog. With ``is_alone``, the command does not involve the peer.
+    Normally both sites are locked, and their catalogs are merged first. Only this site is locked if ``is_alone`` is
+    set, or if the peer is unavailable and ``needs_peer`` is False.
     Raises UserError or PeerUnavailable.
     """
     shared = context.catalog

@@ -61,6 +61,7 @@ async def _plan_reload(context: Context, new: ArrayConfig) -> Plan:
     array = context.array
     old = context.reloader.config
     new = replace(new, iqn=new.iqn or old.iqn, serial=new.serial or old.serial)
+    # Another spelling of the same path must not count as a change of the backing store.
     equivalent = await keep_equivalent_paths(array.config, new)
     if context.is_dry_run:  # the reload itself makes these checks as it opens and drains the volumes
         await check_reloadable(array, equivalent)
@@ -96,7 +97,8 @@ def check_is_this_site(context: Context, site: str | None) -> None:
 @handles(PORTAL_SET)
 async def set_portals(context: Context, request: PortalSetRequest) -> PortalSetResult:
     """Make ``addresses`` the portals of this site."""
-    _parse(request.addresses, default_port=0)  # do not refer the user to a site that would refuse them too
+    # Check the syntax first, so that the user is not sent to the other site with addresses that are invalid anyway.
+    _parse(request.addresses, default_port=0)
     check_is_this_site(context, request.site)
 
     async with context.this_site():

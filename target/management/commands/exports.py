@@ -57,7 +57,7 @@ async def _plan_export(context: Context, request: ExportRequest) -> Plan:
     preferred = await _list_preferred_luns(context, request)
     records = find_snapshot(context.array, request.name, request.snapshot)
     exports = _choose_exports(context, request, records, preferred)
-    if records[0].export is not None:
+    if records[0].export is not None:  # already exported as requested
         return Plan()
 
     host = exports[records[0].volume].host
@@ -66,7 +66,8 @@ async def _plan_export(context: Context, request: ExportRequest) -> Plan:
         for each, export in zip(records, exports.values(), strict=True)
     )
 
-    # Without access rules, every initiator could see the live volumes, but only one that has found them is at risk.
+    # A snapshot has the file system UUIDs of its live volume, so a host that sees both may confuse them. Without access
+    # rules, every host could see the live volume, so only a host that already knows its LUN counts.
     known = context.array.server.attachments.list_known_luns(host)
     has_rules = bool(context.array.portal.access.rules)
     at_risk = [name for name, lun in _find_live_volumes(context, host, records).items() if has_rules or lun in known]

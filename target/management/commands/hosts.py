@@ -144,7 +144,7 @@ async def list_losses(context: Context, request: _HostRequest) -> Plan:
         for record in context.array.snapshots.table.list_records()
         if request.host is None and record.export is not None and record.export.host == name
     ]
-    # The addition removes duplicates, such as those of a host's several sessions.
+    # Adding plans removes duplicate losses, which arise if the host has several sessions.
     return Plan() + Plan(losses=tuple(Loss(LossKind.HOST_DISK, name, text) for text in texts))
 
 
@@ -264,7 +264,10 @@ def _has_existed(context: Context, name: str) -> bool:
 def _select_volumes(
     context: Context, sites: Sequence[_SiteFacts], volumes: Collection[str], groups: Collection[str] = ()
 ) -> Iterator[VolumeMapping]:
-    """Yield the named volumes and their replicas. A name that both sites have means this site's. Raises UserError."""
+    """Yield a mapping for each named volume, each member of a named group, and their replicas. Raises UserError.
+
+    If both sites have a volume or group of the same name, the name selects the one at this site.
+    """
     indexes = {site.serial: Groups(site.inventory.members) for site in sites}
     everything = Groups(member for site in sites for member in site.inventory.members)
 
@@ -291,7 +294,9 @@ def _select_volumes(
         yield VolumeMapping(serial, member.volume)
         if not member.pair:
             continue
-        if len(sites) == 1:  # the name of a hand-written replica is unknown, but is usually the same
+        # The peer is not connected. Assume that its replica has the same name, although a hand-written configuration
+        # may give it another.
+        if len(sites) == 1:
             yield VolumeMapping(context.array.sites.peer_serial, member.volume)
         for other in sites:
             replicas = (each for each in other.inventory.members if each.pair == member.pair)
@@ -400,7 +405,8 @@ async def add_host(context: Context, request: HostAddRequest) -> HostAddResult:
         paths = {site.serial: _select_paths(catalog, host, site) for site in sites}
         shim = _plan_shim(context, name, host, paths)
 
-        # The first rule closes an open site, which would lock out the other initiators that use it.
+        # A site without access rules admits every initiator. Its first rule would lock out the others that are logged
+        # in (the bystanders), so they get rules too.
         bystanders, plan = _keep_bystanders(sites, name)
         hosts = {**bystanders, name: host}
         for site in sites:
@@ -450,7 +456,7 @@ async def remove_host(context: Context, request: HostRemoveRequest) -> HostRemov
         mappings = frozenset() if before is None else before.mappings
         missing = {each.volume for each in mappings}.difference(*(site.volumes for site in sites))
         lost = set(_select_volumes(context, sites, set(request.volumes) - missing))
-        host = None  # which removes it
+        host = None  # None removes the whole host
         if before is not None and request.volumes:
             kept = (each for each in mappings - lost if each.volume not in request.volumes)
             host = replace(before, mappings=frozenset(kept))

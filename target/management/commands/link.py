@@ -120,6 +120,7 @@ async def reconnect(context: Context, request: Request) -> LinkReconnectResult:
                     f"pair {name} has fence level {fence.name.lower()}, so its hosts would get errors",
                     fix=f"run pairvol pair split {name}",
                 )
+
         if error := (await probe_link(context, session)).error:
             raise UserError(
                 f"a test connection failed, so the link was left as it is: {error}",
@@ -133,6 +134,7 @@ async def reconnect(context: Context, request: Request) -> LinkReconnectResult:
     if not await wait_until(lambda: peer.rpc not in (None, old), RESYNC_WAIT_SECONDS):
         raise UserError(f"the link has not reconnected yet: {peer.link.down_reason}", fix="see pairvol health")
 
+    # The link loss may have suspended the pairs that were in sync, so wait for their resync.
     def list_pending() -> list[str]:
         return [
             each.identity.name
@@ -189,7 +191,7 @@ async def _rotate_keys(context: Context, peer: PeerSession) -> None:
     This site makes the first change and the last, so that its own record shows whether the rotation is unfinished.
     """
     context.progress("exchanging new credentials")
-    ours = await context.run(generate, Request())  # the new certificate, and then the one in use
+    ours = await context.run(generate, Request())  # returns two certificates: (new, in use)
     theirs = await peer.run(generate, Request())
     await peer.run(accept, ours)
     await context.run(accept, theirs)
@@ -217,24 +219,29 @@ async def _require_working_link(context: Context, peer: PeerSession) -> None:
 async def trust(context: Context, request: LinkTrustRequest) -> LinkTrustResult:
     """Accept the certificate that the disconnected peer presents, in place of the known one.
 
-    An outdated array also replaces its own certificate, so that the peer need not accept one that it has revoked.
+    This array is outdated if the peer or the witness has seen a later state of it, as after the restore of a backup.
+    It then also gets a new certificate, because the peer may have revoked the old one. If the peer does not trust this
+    array's certificate yet, the result has the command to run there.
     """
     async with context.this_site():
         peer, link = require_link(context)
         tls = _require_generated_certificate(context)
         name = context.array.config.peer_site_name
+
         answer = await fetch_greeting(link.peer)
         if answer is None:
             raise UserError(f"{name} does not answer at {link.peer}", fix="start its array, and repeat the command")
         greeting, certificate = answer
         if greeting.identity != peer.identity or format_fingerprint(certificate) != request.fingerprint.lower():
             raise UserError(f"{name} does not present that certificate", fix="see pairvol health at both sites")
+
         is_new = certificate not in tls.trusted
-        is_renewed = is_new and peer.first_contact.hold is Hold.OUTDATED
+        should_renew_own = is_new and peer.first_contact.hold is Hold.OUTDATED
         actions = [f"accept only the certificate {request.fingerprint} from {name}"] if is_new else []
-        actions += [f"replace the link certificate and key of {context.site}"] if is_renewed else []
+        actions += [f"replace the link certificate and key of {context.site}"] if should_renew_own else []
         await context.present(Plan(tuple(actions)))
-        if is_renewed:
+
+        if should_renew_own:
             await context.run(generate, Request())
             await context.run(switch, Request())
         if is_new:

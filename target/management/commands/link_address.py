@@ -86,6 +86,7 @@ async def move(context: Context, request: LinkMoveRequest) -> LinkMoveResult:
         context.progress(f"changed at {context.site}; waiting for {other} to connect")
         await wait_until(lambda: peer.rpc is not None, CONNECT_WAIT_SECONDS)
 
+    # The link is tested again, because the change at this site may have brought it up.
     if is_complete := peer.rpc is not None:
         async with context.both_sites() as session:
             address = _parse_new_address(context, request.address, is_here=is_here)

@@ -39,7 +39,7 @@ async def list_events(context: Context, request: EventsRequest) -> EventsResult:
     names = _find_related_names(context.array.volumes.groups, request.name)
     events = select_events([*local, *remote], request.since, names)
 
-    # An empty first page may be a typing error, unless an older event has the name.
+    # If the first page is empty, the name may be mistyped. It is not checked if an event before `since` mentions it.
     is_first_page = not (after.local or after.peer)
     if request.name and is_first_page and not events and not select_events([*local, *remote], 0, {request.name}):
         _check_name_exists(context, request.name)

@@ -88,7 +88,7 @@ class _Restoration(Request, frozen=True):
 
 @handles(SNAPSHOT_RESTORE)
 async def restore_snapshot(context: Context, request: RestoreRequest) -> RestoreResult:
-    """Restore the volumes of a snapshot or abort that, and wait for the resync of their pairs."""
+    """Restore the volumes of a snapshot, or abort an unfinished restore. Then wait for the resync of their pairs."""
     array = context.array
     site = request.site
     check_names(request)
@@ -212,7 +212,7 @@ async def plan_rollback(
     array = context.array
 
     names = ", ".join(sizes)
-    first = min(sizes)  # the caller names the losses after the group
+    first = min(sizes)  # the subject of the losses; for a group, the caller substitutes the group's name
     rescan = "" if keeps_wwids else ", and the WWIDs change, so hosts must add the disks again"
     actions = [f"restore {names} to {label}", f"{'keep the' if keeps_wwids else 'assign new'} WWIDs"]
     if pairs.controls:
@@ -408,7 +408,10 @@ async def _settle_pairs(context: Context, pairs: RestoredPairs, restoration: _Re
 
 @intent("snapshot restore")
 async def resume_restore(context: Context, request: _Restoration) -> None:
-    """Undo the split and the swap of a restore that has ended or has not begun. A failover cancels the swap.
+    """Return the pairs of an interrupted restore command to their earlier states and roles.
+
+    A restore splits its pairs, and swaps those in ``request.borrowed`` to make this site their primary. This function
+    resyncs them and swaps them back. They are not swapped back if the peer stays away, or after a takeover.
 
     ``target.array.snapshots.restore`` itself continues a restore that has begun to change its volumes.
     """
@@ -424,7 +427,7 @@ async def resume_restore(context: Context, request: _Restoration) -> None:
     if any(committed.superseded or committed.empty_at for committed in epochs):  # a takeover or a rebuild came first
         return
 
-    # An error below keeps the intent, so the reconciler calls this again.
+    # If an error is raised below, the request stays stored, and the reconciler calls this function again.
     unsettled = []
     for control in controls:
         replica = control.replica

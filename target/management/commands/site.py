@@ -34,7 +34,12 @@ from target.replication.control.first_contact import Hold
 
 @handles(SITE_REPLACE)
 async def replace_site(context: Context, request: SiteRequest) -> SiteReplaceResult:
-    """Issue a token with which an empty machine can take the lost peer's place. Nothing changes until it is used."""
+    """Let an empty machine take the place of the lost peer.
+
+    Normally the result has a join token for that machine, and nothing changes until the token is used. If an empty
+    array is already trying to connect as the peer, it is accepted at once. A repetition during the rebuild does
+    nothing.
+    """
     async with context.this_site():
         config = context.reloader.config
         peer = _require_other_site(context, request.name)
@@ -60,6 +65,7 @@ async def replace_site(context: Context, request: SiteRequest) -> SiteReplaceRes
 
         await context.present(Plan((f"issue a token, whose use will {retirement}",), losses))
         directory = SiteDirectory(context.reloader.files.state_dir)
+        # The token is tied to the present generation number, so it becomes invalid if the old peer connects again.
         token = await asyncio.to_thread(directory.issue_token, setup, Outage(peer.generation.own, tuple(unusable)))
 
     paired = [volume for volume in config.volumes if volume.is_managed and config.is_paired(volume)]
@@ -149,9 +155,9 @@ async def _is_rebuilding(context: Context, peer: Peer) -> bool:
 
 
 async def check_can_rebuild(context: Context) -> dict[str, str]:
-    """Return the pairs whose replica here cannot be the source of a rebuild, each with the cause as a predicate.
+    """Return the pairs whose replica here cannot be the source of a rebuild, each with a cause like "is offline".
 
-    Raises UserError if the peer is connected or knows this array to be outdated, or if a pair needs a takeover first.
+    Raises UserError if the peer is connected or has seen a later state of this array, or if a pair needs a takeover.
     """
     config = context.array.config
     peer = context.array.peer

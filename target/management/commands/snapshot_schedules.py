@@ -96,7 +96,9 @@ def _parse_schedule(context: Context, request: ScheduleRequest, old: SnapshotSch
 
 async def _plan_schedule(context: Context, name: str, new: SnapshotSchedule, old: SnapshotSchedule | None) -> Plan:
     """Plan to replace the schedule ``old`` with ``new``. Its losses are the snapshots that only ``old`` keeps."""
-    is_held = name_entry(SCHEDULE, name) in context.catalog.version.catalog.overridden  # this command ends that
+    # After conflicting changes of the schedule at the two sites, all its snapshots are held. This command ends the
+    # hold, even if it repeats the present settings.
+    is_held = name_entry(SCHEDULE, name) in context.catalog.version.catalog.overridden
     if new == old and not is_held:
         return Plan()
 

@@ -127,7 +127,7 @@ async def add_volume(context: Context, request: VolumeAddRequest) -> VolumeResul
         return await _add_local(context, request, wanted, settings)
 
     async with changing_catalog(context, needs_peer=True) as change:
-        with suppress(UserError):  # this command cancels a removal that is stuck, or reports it
+        with suppress(UserError):  # if an earlier removal is stuck, the steps below cancel or report it
             await change.wait_for_removal(name)
         settings = parse_settings(context, request, wanted)  # again, because the group may have changed meanwhile
 
@@ -314,9 +314,9 @@ def _check_existing(site: InspectedSite, request: VolumeAddRequest, settings: Vo
     wanted["tuning"] = f"({settings.tuning.describe() or DEFAULT})" if request.tuning else None
     wanted["lun"] = request.lun if volume.has_pair or settings.mode is Mode.LOCAL else None
 
-    is_replicated_now = not volume.has_pair and settings.mode is not Mode.LOCAL
+    becomes_replicated = not volume.has_pair and settings.mode is not Mode.LOCAL
     for key, value in existing.items():
-        if wanted[key] in (None, value) or (key in _SETTABLE_KEYS and is_replicated_now):
+        if wanted[key] in (None, value) or (key in _SETTABLE_KEYS and becomes_replicated):
             continue
         fix = "repeat the original options"
         if key == "size" and settings.size_bytes > volume.settings.size_bytes:
@@ -538,9 +538,9 @@ async def plan_addition(
 
     stores: dict[str, _NewStore] = {}
     with_data: list[InspectedSite] = []
-    unchecked: list[InspectedSite] = []
-    replaced = _find_replaced(replicas)
-    dead_hosts = list_dead_hosts(sites, name, replicas)
+    unchecked: list[InspectedSite] = []  # their stores look empty, but were only sampled
+    replaced = _find_replaced(replicas)  # the site of a former S-VOL, which may be overwritten
+    dead_hosts = list_dead_hosts(sites, name, replicas)  # registered or reserving, but not logged in
     plan += Plan(losses=tuple(describe_lost_registration(name, host) for host in dead_hosts))
 
     # Each site gets a new store, or contributes its existing volume. Their content decides which is the source.
@@ -569,7 +569,8 @@ async def plan_addition(
     source = _choose_source(context, sites, with_data, name, settings)
     _check_has_no_twin(sites, source, name)
 
-    # If both sites have the volume, hosts know the one with the data, so that keeps its LUN.
+    # Choose the LUN again, now that the source is known. If both sites have the volume, the source keeps its LUN,
+    # because hosts know that one.
     source_first = sorted(sites, key=lambda site: site is not source)
     settings = replace(settings, lun=_choose_lun(change, source_first, name, requested_lun))
     for site, volume in replicas:
@@ -698,7 +699,11 @@ def _choose_source(
     name: str,
     settings: VolumeSettings,
 ) -> InspectedSite:
-    """Choose the P-VOL's site: that of the data, of the hosts, of an existing volume, of the group, or this one."""
+    """Return the site that gets the P-VOL, and is the source of the initial copy. Raises UserError.
+
+    The candidates are the sites whose store has data, or else those whose volume hosts use, or else those that have the
+    volume, or else both. Among them, the site of the group's P-VOLs is preferred, and then this site.
+    """
     replaced = _find_replaced(list_replicas(sites))
     replicas = list_replicas(site for site in sites if site is not replaced)
     if len(with_data) > 1:
@@ -753,7 +758,7 @@ async def drop_registrations(context: Context, request: _DeadHostsRequest) -> No
 
 
 async def replicate(change: CatalogChange, name: str, addition: Addition) -> None:
-    """Commit ``addition``, and wait until hosts see the volume. If a site refuses it, take it back."""
+    """Commit ``addition``, and wait until hosts see the volume. If a site refuses it, undo the addition."""
     entry = addition.entry
     volume = open_volume(change.context, name)
     is_new = name not in change.catalog.volumes
@@ -777,6 +782,7 @@ async def replicate(change: CatalogChange, name: str, addition: Addition) -> Non
         if is_new and (volume.control is None or volume.control.replica.role is PairRole.SMPL):
             # The cause of the refusal matters more than a failure here, and volume remove undoes the rest.
             with suppress(UserError), change.context.job.protected():
+                # Volumes that existed before are kept. A former S-VOL that was to be overwritten stays hidden.
                 others = (site for site in entry.adopted_at if site != entry.creation.source)
                 hidden_at = next(others) if entry.creation.should_overwrite else ""
                 undoing = Removal(entry.adopted_at, should_erase=True, hidden_at=hidden_at, group=local_group)
