@@ -48,11 +48,12 @@ class Reconnection:
     def on_link_up(self, advertised: Mapping[str, AdvertisedPair], names: Collection[str]) -> None:
         """Start the handshakes of the pairs ``names``, given all pairs that the peer advertises.
 
-        None of them connects if the peer lacks a member of the group. A pair that is not a member, such as an unpaired
-        one, may be configured at one array only.
+        The members of a group are the pairs that fail over together, so no pair connects if the peer lacks a member.
+        Any other pair (unpaired, joining or leaving) may be configured at one array only.
         """
         for name in names:
-            # Keep a member's status, because a reload may interrupt a batch and members must reconcile together.
+            # Discard a status that the peer sent earlier, unless the pair is a member. A reload may interrupt a batch
+            # of statuses, and the members must still be reconciled together.
             if not self._replicas[name].is_member:
                 self._peer_statuses.pop(name, None)
             peer_pair = advertised.get(name)
@@ -113,7 +114,8 @@ class Reconnection:
             pair.update_settings()
             pair.reserve_holder.release_if_orphaned()
 
-        # Otherwise the peer must catch up first. It then sends its status again, with any rollback flags.
+        # If the epochs differ, the peer must catch up first. It then sends another status, which reports any replica
+        # that was rolled back, and this method runs again.
         if has_same_epochs:
             self._on_connected()
 
@@ -130,7 +132,8 @@ class Reconnection:
         """
         agreed = await self._settle_divergence(pairs, statuses)
 
-        # Collect what the adoption of the peer's epochs would erase.
+        # Adopting the peer's epoch can erase two facts, so preserve them first: that the local replica is quarantined,
+        # and that it has writes that the peer lacks.
         quarantined = [name for name, pair in agreed.items() if pair.handshake.stays_quarantined(statuses[name])]
         for name, pair in agreed.items():
             # Record the unmirrored writes first, because the adopted epoch supersedes this replica.

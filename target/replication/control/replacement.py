@@ -93,7 +93,7 @@ class Replacement:
         self._candidate_seen_at = float("-inf")
         self._is_retired = False
         self.is_in_progress = False
-        """True during the three steps, when no array may connect."""
+        """True while a replacement for the peer is being accepted. No array may connect meanwhile."""
         self.retired_peers = store.load_retired_peers()
         """The identities of the peers that were replaced, oldest first."""
 
@@ -134,8 +134,10 @@ class Replacement:
     async def before_resync(self, control: PairControl, request: PairRequest) -> PairRequest:
         """Accept a waiting replacement, if any, because ``request`` names the local replica as the resync source.
 
-        Returns the request to execute, when the pair has connected or after a timeout. The acceptance advances the
-        epoch, so the expected one is checked before it. Raises PairRefused or VolumeError.
+        A replacement, or candidate, is an empty array that tries to connect with the serial number of the lost peer.
+
+        Returns the request to execute, when the pair has connected or after a timeout. Accepting advances the epoch, so
+        ``request.expected_epoch`` is checked here and cleared in the result. Raises PairRefused or VolumeError.
         """
         replica = control.replica
         deadline = self._clock() + REPLACEMENT_WAIT_SECONDS
@@ -150,7 +152,7 @@ class Replacement:
             raise PairRefused(Refusal.STALE)  # the peer's volumes, or its whole state, may still be recoverable
 
         if not self.has_candidate:
-            return request
+            return request  # the replacement was accepted earlier, and only its resync is left
         if request.expected_epoch not in (0, replica.record.committed.epoch):
             raise PairRefused(Refusal.EPOCH_CHANGED)
 

@@ -151,6 +151,7 @@ class Requests:
             return await self._lead(_Change(replica, request, {addressed: replica}, precondition=precondition))
 
         change = replace(self._make_change(replica, request), precondition=precondition)
+        # Arming splits the quorum pair, so that the next RESERVEs race for it. The owner cannot stop a prepared split.
         if claim is not None and _is_renewal_during_arming(replica, request):
             replica.saving.renew_claim(claim)
             return await self._lead(change)  # waits for the split, and then competes like any other claim
@@ -168,10 +169,14 @@ class Requests:
     def _make_change(self, replica: Replica, request: PairRequest, written: Collection[str] = ()) -> _Change:
         """Determine the pairs that ``request`` affects: the pair of ``replica``, or its whole consistency group.
 
-        The whole group is affected by a group request, and by a swap that claims the group's only quorum volume. So it
-        is by the swap of a failover-ready pair and by the takeover of a pair with automatic failover, because one
-        arbiter decides for the group and its P-VOLs stay together. A takeover that restores a resync image affects all
-        pairs of that image.
+        These requests affect the whole group:
+
+        - A request that is addressed to the group.
+        - A swap by which a host claims the group's only quorum volume.
+        - A swap or takeover under automatic failover, because one arbiter decides for all of the group's P-VOLs.
+
+        A takeover that restores a resync image (the snapshots taken before a resync) affects all pairs of that image.
+        ``written`` names the pairs whose S-VOLs have data that their P-VOLs lack.
         """
         quorum_volumes = [each for each in self._replicas.values() if each.identity.is_quorum]
         moves_group = (
@@ -257,6 +262,7 @@ class Requests:
         async with self._hold_hosts(change), quiesced:
             _check_not_superseded(replica, request)
             if request.verb in SWAP_VERBS:
+                # The request lists the S-VOLs that hosts have written, so block further writes until it is decided.
                 await self._replicas.save_swap_doubt(names)
                 # Pin the epoch, because the list of written S-VOLs is valid for this epoch only.
                 request = replace(request, expected_epoch=request.expected_epoch or replica.record.committed.epoch)
@@ -402,7 +408,8 @@ class Requests:
             asked = _with_fence_level(self._pairs[name], asked)
             asked = replace(asked, s_vol_written=name in change.written_s_vols)
 
-            # The verbs of Figure 4 name no source, and a claim must not take the disk from its host.
+            # A resync that discards acknowledged writes gives the volume a new WWID, which cuts off its hosts. Allow
+            # that only if the request names the resync source, and never for a host's claim of the quorum disk.
             may_renew_wwid = asked.good_side is not Side.NONE and asked.claim is None
             return next_epoch(
                 record,
@@ -520,7 +527,8 @@ class Requests:
         _check_not_superseded(change.replica, change.request)
         change.check_precondition()
         if change.request.serial != change.replica.identity.serial:
-            self._check_connected(epochs)  # the peer assumes that requests from a closed connection are void
+            # The peer forwarded this request, and regards it as void once the connection has closed.
+            self._check_connected(epochs)
 
         for name, value in epochs.items():
             replica = self._replicas[name]

@@ -234,7 +234,8 @@ class PairReservations:
             if not (is_in_doubt and can_hold):
                 raise
 
-            if not isinstance(error, HoldTimedOut):  # a second hold would outlast the host's timeout
+            # Wait for the outcome, unless such a wait has already timed out. Two would outlast the host's timeout.
+            if not isinstance(error, HoldTimedOut):
                 with suppress(CheckCondition, PairRefused, VolumeError):
                     if await self._has_taken_effect(request):
                         return True
@@ -317,15 +318,17 @@ class PairReservations:
         async with replica.change_lock:
             if not replica.is_leader or replica.role is PairRole.SMPL:
                 raise PairRefused(Refusal.BUSY)
-            if replica.record.is_owner_in_doubt:  # like writes, updates continue during any other in-doubt change
+            # Of the pair changes in doubt, only a change of the quorum disk's owner blocks reservation updates.
+            if replica.record.is_owner_in_doubt:
                 raise PairRefused(Refusal.IN_DOUBT)
 
-            # The suspension is imminent anyway, and allows a commit without the peer.
+            # A disconnected pair is about to be suspended. Do that now, so that the update can commit without the peer.
             if replica.is_mirror_source and not replica.is_connected:
                 await replica.group.suspend(replica, f"{replica.sites.peer} is unreachable")
             await self.resolve_in_doubt()
             if aborted():
-                raise PairRefused(Refusal.BUSY)  # the peer retries if the request arrived after the preemption
+                # BUSY lets the peer retry a forwarded request that arrived only after the PREEMPT AND ABORT.
+                raise PairRefused(Refusal.BUSY)
 
             async with unit.lock:
                 if unit.is_reserved or replica.record.committed.owner is not None:
@@ -447,10 +450,10 @@ class PairReservations:
 
         # Drop the refused update, and catch up if the peer has a later one.
         details = RefusalDetails.decode(reply.payload)
-        peer_update = self.record.committed
+        latest_update = self.record.committed
         if details.update is not None:
-            peer_update = max(peer_update, details.update, key=lambda update: update.version)
-        await self._adopt(peer_update)
+            latest_update = max(latest_update, details.update, key=lambda update: update.version)
+        await self._adopt(latest_update)
         if details.is_conflict:
             raise _ReservationConflict
         raise PairRefused(Refusal.BUSY)

@@ -25,7 +25,11 @@ _UNFIT_SOURCE = PeerStatusFlag.SUSPECT | PeerStatusFlag.LOST_POWER
 
 
 async def fence_after_restart(replicas: ReplicaGroup, *, has_lost_power: bool) -> None:
-    """Apply the restart to the records of a group, before its pairs start. Raises VolumeError."""
+    """Record in a group's pair records that the array has restarted, before the pairs start.
+
+    A P-VOL that the peer may have taken over meanwhile is fenced: it serves no host until the handshake. Raises
+    VolumeError.
+    """
     identity = next(iter(replicas.values())).identity
 
     def restart(records: RecordsByPair) -> RecordsByPair:
@@ -37,7 +41,8 @@ async def fence_after_restart(replicas: ReplicaGroup, *, has_lost_power: bool) -
             has_lost_power=has_lost_power,
         )
 
-    # Each start repeats the fence, but only the first one after a power loss can detect that loss.
+    # Every start sets the fence again, so a failed save is normally harmless. A power loss must be recorded durably,
+    # because the next start could not detect it.
     cause = "the machine stopped with unflushed writes" if has_lost_power else "the array was restarted"
     await replicas.save(restart, list(replicas), must_be_durable=has_lost_power, faults=dict.fromkeys(replicas, cause))
 

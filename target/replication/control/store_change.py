@@ -31,7 +31,10 @@ _TRANSIENT_REFUSALS = (
 
 
 def find_source_problem(replica: Replica, *, accepts_stale: bool) -> str:
-    """Return why ``replica`` cannot be the source for a new store at the peer, as a predicate, or "" if it can."""
+    """Return why ``replica`` cannot be the source for a new store at the peer, or "" if it can.
+
+    The text completes a sentence about the replica, for example "is stale".
+    """
     record = replica.record
     serial = replica.identity.serial
     prepared = replica.record.prepared

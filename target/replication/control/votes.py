@@ -100,11 +100,15 @@ class Votes:
         states_before = [pair.replica.state for pair in pairs]
 
         mirroring = [self._pairs[name] for name, value in epochs.items() if _needs_flush(self._replicas[name], value)]
-        is_leaving = any(is_handover(self._replicas[name].record.committed, value) for name, value in epochs.items())
-        if not (is_leaving and self._replicas.has_disk_fault):  # a handover must not wait for the failed disk
+        is_handing_over = any(
+            is_handover(self._replicas[name].record.committed, value) for name, value in epochs.items()
+        )
+        # A handover suspends the pair and moves the P-VOL to the peer. It must not depend on flushing a failed disk.
+        # The fault is tested twice, because the flush itself may reveal it.
+        if not (is_handing_over and self._replicas.has_disk_fault):
             are_flushed = all(await gather(*(pair.p_vol.checkpoint() for pair in mirroring)))
             # A failover-ready pair stays in PAIR after a failed flush, although either replica may have lost writes.
-            if not (are_flushed or (is_leaving and self._replicas.has_disk_fault)):
+            if not (are_flushed or (is_handing_over and self._replicas.has_disk_fault)):
                 raise PairRefused(Refusal.BUSY, "a replica could not be flushed before the prepare")
 
         if [pair.replica.state for pair in pairs] != states_before:

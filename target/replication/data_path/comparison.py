@@ -178,11 +178,13 @@ async def _read_allocated(
     """Return the offset and data of the allocated parts of ``extents``, and the parts that are unreadable."""
     is_resync = DigestFlag.RESYNC in flags
     is_p_vol = replica.role is PairRole.P_VOL
-    # In PAIR, the pair can fail over from a stalled P-VOL. The link times out the reads of an S-VOL.
+    # Only a verify at the P-VOL needs the disk watchdog, because the pair can then fail over if the disk stalls. A
+    # stalled read at an S-VOL is caught by the link's request timeout.
     disk = replica.watched_disk if is_p_vol and not is_resync else replica.volume
 
     if isinstance(disk, ScannableVolume):
         is_source_s_vol = replica.record.committed.source is Side.S_VOL
+        # The target of the copy is the P-VOL if the source is the S-VOL, and vice versa.
         is_target = is_p_vol == is_source_s_vol
         with suppress(MediumFailure):  # the reads below locate the error
             return await disk.read_allocated(extents, is_uncached=is_target and DigestFlag.UNCACHED in flags), ()

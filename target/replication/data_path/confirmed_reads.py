@@ -84,7 +84,8 @@ class ConfirmedReads:
         # No round trip is needed if the peer cannot have taken over.
         if self.is_covered_by_lease([(offset_bytes, length_bytes)]):
             return data
-        if replica.current.wins_by_default:  # even if a write to the range has started since
+        # If this array wins every tiebreak without the witness, the data is valid even if a write has started since.
+        if replica.current.wins_by_default:
             return data
 
         future: Future[Frame | LinkDown] = Future()

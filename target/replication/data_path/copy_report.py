@@ -38,7 +38,10 @@ def share_mismatches(replica: Replica) -> None:
 
 
 async def handle_report(replica: Replica, frame: Frame) -> None:
-    """Store the peer's report, unless it is from another epoch. Raises RemoteProtocolError."""
+    """Store the peer's report of its copy progress and mismatches, unless the report is from another epoch.
+
+    Mismatches are the byte ranges in which a verify has found the replicas to differ. Raises RemoteProtocolError.
+    """
     report = CopyReport.decode(frame.payload)
     if frame.epoch > replica.record.committed.epoch:
         async with replica.change_lock:  # this array may be saving that epoch

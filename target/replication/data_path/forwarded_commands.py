@@ -250,14 +250,16 @@ class CommandForwarder:
             return
 
         self._check_ranges(writes)
-        # Reply BUSY, so that the hosts retry, if the admission is outdated or too many batches are in progress.
+        # Reply BUSY, so that the hosts retry, if the peer checked their access too long ago or against an old epoch or
+        # reservation state, or if too many batches are in progress.
         is_current = self._is_admission_current(frame, reservation_version)
         size = self._incoming_limit.try_acquire(len(frame.payload)) if is_current else None
         if size is None:
             replica.link.send(Frame(FrameType.ANSWER, request=frame.request, payload=_BUSY_OUTCOME.encode()))
             return
 
-        # The peer has kept the data, so the replicated writes only refer to it.
+        # The peer has kept a copy of the batch, so mirroring need not send the data back. Instead, refer(first, count)
+        # encodes a reference to those writes of the batch.
         refer = partial(self._refer_to_kept, self._link_losses, frame.epoch, number)
         start = partial(self._p_vol.submit_writes, writes, kept=partial(refer, 0, len(writes)))
         done = partial(self._on_writes_done, frame.request, size)

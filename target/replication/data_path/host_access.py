@@ -171,8 +171,8 @@ def check_current(replica: Replica, access: MediumAccess) -> None:
     if case not in _NOT_CURRENT:
         return
 
-    # Only the data of an active/passive S-VOL is stale: reservations work over the link, and a claim decides a
-    # quorum RESERVE.
+    # A stale active/passive S-VOL lets two kinds of command pass. Commands without medium access, such as those for
+    # reservations, work over the link. On a quorum disk, a RESERVE is decided by a pair change.
     is_passive_s_vol = case is AccessCase.S_VOL_NOT_CURRENT and not replica.identity.is_active_active
     if is_passive_s_vol and (
         replica.identity.is_won_by_claim or (access is MediumAccess.NONE and replica.is_connected)

@@ -135,6 +135,7 @@ class PrimaryVolume:
             finally:
                 replica.host_gate.leave()
 
+            # Fail if the range overlaps a block (of SKIP_BYTES) that the S-VOL could not read.
             for start in skipped:
                 if offset_bytes - SKIP_BYTES < start < offset_bytes + length_bytes:
                     raise MediumFailure(_PEER_CANNOT_READ, offset_bytes=max(start, offset_bytes))
@@ -256,6 +257,7 @@ class PrimaryVolume:
         extents = await self._replica.range_lock.acquire(offset_bytes, length_bytes)  # _apply releases it
         if extents:
             writes = () if data is None else [(offset_bytes, data)]
+            # This finds an entry only for a command whose outcome is tracked, such as COMPARE AND WRITE.
             once = self.local_writes.by_offset.get(offset_bytes)
             written_bytes = length_bytes if writes or allocate else 0
             await self._apply(_Batch(writes, extents, written_bytes, flags, kept, once))
@@ -263,8 +265,11 @@ class PrimaryVolume:
     async def skip_holes(self, pieces: Pieces) -> Pieces:
         """Return the ``pieces`` of a P-VOL or an unpaired volume that need no unmap. The caller holds the write gate.
 
-        The range lock excludes writes that only one replica has yet. A hole need not be durable, because the unmap that
-        made it keeps its regions dirty until both replicas are flushed.
+        A piece needs no unmap if it is already a hole, on both replicas while mirroring. Only a volume that supports
+        snapshots is checked.
+
+        The range lock waits out writes that have reached only one replica. A hole need not be durable, because the
+        unmap that made it keeps its regions dirty until both replicas are flushed.
         """
         replica = self._replica
         if self._filter is None:
@@ -437,7 +442,9 @@ class PrimaryVolume:
             await dirty.begin_write(regions)
         dirty.count_written(batch.length_bytes)
 
-        # Send in parallel with the local write, unless the peer may rely on the P-VOL having the data.
+        # Normally the batch is sent in parallel with the local write. The local write comes first if the peer acts on
+        # the data as soon as it arrives, by serving reads under a lease or by completing a write that it has forwarded
+        # (batch.kept), and if the command's outcome is tracked.
         once = batch.once  # set if the command's outcome is tracked, as for COMPARE AND WRITE
         is_local_first = replica.current.may_use_leases or once is not None or batch.kept is not None
         if self._filter is not None and self._filter.is_checked and self._filter.must_wait(batch.extents):
@@ -488,8 +495,8 @@ class PrimaryVolume:
                 return reply
 
         offset, length = batch.extents[0]
-        # While fetching, a dirty bit means that the S-VOL has the valid data, whichever array fails. The S-VOL must
-        # therefore write with FUA. The P-VOL need not, because any data that it loses is fetched again.
+        # During a resync from the S-VOL (fetching), recovery from a crash copies every dirty region from the S-VOL. The
+        # S-VOL must therefore write with FUA. The P-VOL need not, because any data that it loses is fetched again.
         needs_fua = not replica.is_stable and replica.is_fetching
         flags = batch.flags | _FUA if needs_fua else batch.flags
 

@@ -51,8 +51,10 @@ class ReadRepair:
             fault = error
 
         if isinstance(fault, MediumFailure) and self._has_mismatch(offset_bytes, length_bytes):
-            raise fault  # the repair could overwrite the good replica
+            # A verify found that the replicas differ here, so the peer's data may be the wrong version.
+            raise fault
         if replica.role is PairRole.S_VOL and isinstance(fault, MediumFailure):
+            # The peer will rewrite the bad blocks here, so copy the range to the local snapshots first.
             await self._preserve(offset_bytes, length_bytes)
 
         end = offset_bytes + length_bytes
@@ -88,7 +90,8 @@ class ReadRepair:
         The caller holds the range lock.
         """
         if self._has_mismatch(offset_bytes, length_bytes):
-            return  # the repair could overwrite the good replica
+            # A verify found that the replicas differ here, so a repair could overwrite the correct version.
+            return
 
         replica = self._replica
         epoch = replica.record.committed.epoch
@@ -111,7 +114,9 @@ class ReadRepair:
                     replica.sites.peer,
                     start,
                 )
-                with self._snapshot_reads.sharing_lock(offset_bytes, length_bytes):  # for the peer's copy-before-write
+                # Before the peer overwrites the page, it may read it from here for its snapshots. The caller's range
+                # lock must not block that read.
+                with self._snapshot_reads.sharing_lock(offset_bytes, length_bytes):
                     await self._repair_peer(start, data)
 
     def _has_mismatch(self, offset_bytes: int, length_bytes: int) -> bool:

@@ -87,7 +87,8 @@ class SecondaryVolume:
         After False, pass the frame to :meth:`receive`, which repeats it; part of it may already have been written.
         """
         replica = self._replica
-        replica.hooks.on_peer_write(frame.length_bytes)  # a batch has its write count there, so it counts as short
+        # For a batch, length_bytes holds the number of writes, so the hook sees the batch as one short write.
+        replica.hooks.on_peer_write(frame.length_bytes)
 
         # Anything that may have to wait, or to be rejected, is left to the general path.
         direct = self._direct
@@ -216,6 +217,8 @@ class SecondaryVolume:
             if frame.epoch != replica.record.committed.epoch or replica.role is not PairRole.S_VOL:
                 return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
 
+            # A STATE frame is valid in every pair state. Other frames need a mirroring pair, except for disk probes,
+            # frames for the range that the pair is growing into, and the verify of a split quorum disk.
             if frame.type is not FrameType.STATE:
                 if frame.type is FrameType.DISK_PROBE:
                     is_expected = replica.state in _PROBED_STATES
@@ -265,6 +268,7 @@ class SecondaryVolume:
         if frame.type is FrameType.STATE:
             if frame.pair_state == PairState.COPY:
                 replica.peer.note_report(frame.epoch, CopyReport(frame.regions_left, regions_done=0))
+            # A resync may deliver the data of a forwarded command without marking it as that command's write.
             self.awaited_writes.on_resync()
             followed = await self._apply_state(PairState(frame.pair_state), frame.epoch)
             return Frame(FrameType.ANSWER, flags=Answer.DONE if followed else Answer.STALE_EPOCH)
@@ -372,6 +376,7 @@ class SecondaryVolume:
         replica = self._replica
         if replica.disk_health.has_lost_writes or replica.record.is_s_vol_writable:
             return
+        # In a probe, FUA requests the flush instead of a rewrite.
         if frame.flags & _FUA:
             await replica.volume.flush()
             return
@@ -411,7 +416,8 @@ class SecondaryVolume:
                 replica.dirty.set_cache_lost(is_lost=False)
             await replica.dirty.reset(marked=False)  # the P-VOL has merged these bits and tracks the copy
         elif state is PairState.PAIR:
-            if replica.disk_health.has_lost_writes:  # nothing was copied, or a flush would have reported the loss
+            # A resync that had nothing to copy has never flushed this disk. Flush now, so that a loss is reported.
+            if replica.disk_health.has_lost_writes:
                 await local_disk.flush(replica)
             if not await record_changes.save_copy_done(replica, epoch):
                 return False
@@ -440,7 +446,8 @@ class SecondaryVolume:
             await local_disk.flush(replica)
         except VolumeError:
             if not replica.identity.is_active_active:
-                raise  # an active/active S-VOL is now suspended, and the P-VOL has all of the host's writes
+                # Only an active/active S-VOL can ignore the error: it is now suspended, and the P-VOL has all writes.
+                raise
 
         if peer_flush is not None:
             with suppress(LinkDown):

@@ -108,7 +108,8 @@ class SnapshotReads:
         extent = frame.offset_bytes, frame.length_bytes
         refusal = Frame(FrameType.ANSWER, flags=Answer.REFUSED)
 
-        # A verify that has locked the range to repair it shares its lock, so this read then takes none.
+        # A verify that is repairing the range already holds its lock, and lists the range in _shared. This read then
+        # takes no lock of its own, but is valid only for as long as the verify keeps that lock.
         last_byte = frame.offset_bytes + frame.length_bytes - 1
         shared = next((locked for locked in self._shared if frame.offset_bytes in locked and last_byte in locked), None)
         held = [extent] if shared is None else []

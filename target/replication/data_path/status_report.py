@@ -88,6 +88,7 @@ def _build_flags(replica: Replica) -> StatusFlag:
     committed = record.committed
     is_psue = replica.state is PairState.PSUE
     may_be_stale = replica.state in (PairState.PSUS, PairState.PSUE) and not committed.superseded
+    # This array is the empty replacement of a lost one, which had writes that the surviving peer lacks.
     has_stale_survivor = committed.is_survivor_stale and committed.empty_at == identity.serial
 
     flags = StatusFlag.CONFIGURED

@@ -170,6 +170,7 @@ class ArbiterSelection:
         if current and is_uniform and is_still_suitable:
             return ""
 
+        # Even if the P-VOL's array is the arbiter, a unique name is needed to record forced takeovers at the witness.
         register = self._witness.new_register()
         return register if is_usable_by_both else p_vol_arbiter(register)
 

@@ -230,8 +230,9 @@ def enable_failover(
     """Give a group its tiebreak and start its background tasks.
 
     ``can_save`` returns False while this array cannot write to its state directory, and so must not take over.
-    ``controls`` is the live mapping of the array's pairs. A group without a quorum owner follows those of the others.
-    ``claims``, if given, is the tiebreak's access to the witness.
+    ``controls`` is the live mapping of the array's pairs. The site that owns the group's quorum disk gets a head start
+    in the tiebreak. If there is no such site, the owner of the quorum disks among ``controls`` gets it.
+    ``claims``, if given, replaces ``witness`` for the tiebreak's reads and writes of registers.
     ``busy_pairs``, if given, collects the names of the pairs whose disk watchdogs need ticks.
     """
 
@@ -255,7 +256,7 @@ def enable_failover(
 
     def preferred_serial() -> str:
         if not group.is_active_active:
-            return ""  # its hosts, and any owner, use the primary site
+            return ""  # prefer the P-VOL's array, which all hosts of an active/passive group use
         return _quorum_site(group.replicas.values()) or _quorum_site(each.replica for each in controls.values())
 
     group.attach_tiebreak(
@@ -291,7 +292,10 @@ def _quorum_site(replicas: Iterable[Replica]) -> str:
 
 
 async def flush_when_idle(replicas: ReplicaGroup, sleep: Callable[[float], Awaitable[None]]) -> None:
-    """Until cancelled, flush each failover-ready replica whose writes have stopped, which records it as clean."""
+    """Until cancelled, flush each failover-ready replica whose writes have stopped, which records it as clean.
+
+    A clean replica has no unflushed writes, so it is known to be complete after a power loss.
+    """
     while True:
         await sleep(IDLE_FLUSH_SECONDS)
         if replicas.is_isolated:  # the saves would compete with those that end the isolation

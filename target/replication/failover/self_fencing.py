@@ -126,6 +126,8 @@ class SelfFencing:
     async def recover(self) -> None:
         """End each isolation once all state has been saved. Runs until cancelled.
 
+        An array is isolated while it keeps the link down because it cannot write to its state directory.
+
         If the state directory fails again soon afterwards, the next isolation lasts twice as long, so that an
         intermittent fault does not interrupt the peer's hosts again and again. While the directory is
         slow, the array reconnects only if hosts may need it, because the peer would wait for each of its votes.

@@ -164,10 +164,12 @@ class Tiebreak:
     async def wait_for_result(self, *, inside: bool) -> None:
         """Hold a host command until the running tiebreak ends, for at most ``MAX_IO_HOLD_SECONDS``.
 
-        Raises InTransition if the result is still unknown. ``inside`` is True if the command holds the write gate. It
-        then does not wait during a handshake with the peer, which must close that gate. It also gets InTransition
-        whenever the pairs are still failover-ready, because this array may not act alone in that state. An isolated
-        array does not wait, and raises a path failure.
+        Raises HoldTimedOut after that time, and InTransition if the wait ends earlier without a result. An isolated
+        array (one that cannot save its state) does not wait, and raises a path failure.
+
+        ``inside`` is True if the command holds the write gate. Such a command does not wait during a handshake with the
+        peer, because the handshake must drain that gate. It also gets InTransition if the tiebreak has ended with the
+        pairs still failover-ready, because this array may not act alone in that state.
         """
         task = self._task
         in_handshake = any(replica.link.is_up and not replica.is_connected for replica in self._replicas.members)
@@ -182,7 +184,7 @@ class Tiebreak:
                         f"this array reaches neither {self._replicas.sites.peer} nor the witness"
                     ) from None
 
-        # Both a takeover and self-fencing suspend the pairs, so a failover-ready pair has no result.
+        # Winning and losing both suspend the pairs. If none is failover-ready any more, the tiebreak is decided.
         ready = self._ready_replicas()
         if not ready:
             return
@@ -221,6 +223,7 @@ class Tiebreak:
                 try:
                     if connected and await self._resolve_with_peer(ready, reason):
                         return
+                    # A live peer would have won by this time, so even an array with a failed disk may then compete.
                     is_overdue = disconnected_seconds >= delay + FAILED_DISK_DELAY_SECONDS
                     if not (connected or is_waiting) and await self._try_to_win(ready, reason, is_overdue=is_overdue):
                         return
@@ -249,15 +252,16 @@ class Tiebreak:
     async def _try_to_win(self, ready: Sequence[Replica], reason: str, *, is_overdue: bool) -> bool:
         """Make one attempt at the tiebreak. Return True if this array has taken over or self-fenced, False to retry.
 
-        An array with a bad disk only reads the register, so that the peer wins. It competes once a stalled disk has
-        recovered or, if the disk returns errors, once the peer's claim ``is_overdue``.
+        An array with a bad disk only reads the register, so that the peer wins. If the disk is stalled, the array
+        competes once it has recovered. If the disk returns errors, the array competes once ``is_overdue`` is True,
+        which means that a live peer would have won by now.
         """
         registers = _required_registers(ready)
         serial = ready[0].identity.serial
         has_p_vol = any(replica.role is PairRole.P_VOL for replica in ready)
 
-        # Concede if this array cannot win. `registers` is None if the peer may be the arbiter. At a P-VOL, a swap
-        # in doubt causes that, so the array waits for the peer instead.
+        # `registers` is None if the peer may be entitled to win without the witness. An array with only S-VOLs then
+        # concedes. An array with a P-VOL gets None only while a swap is in doubt, so it waits for the peer.
         if not self._can_take_over(ready) or (registers is None and not has_p_vol):
             await self._replicas.self_fence(ready[0].identity.peer_serial)
             return True
@@ -265,15 +269,16 @@ class Tiebreak:
             return False
 
         is_stalled = any(replica.watched_disk.is_stalled for replica in ready)
-        is_passive = is_stalled or (self._replicas.has_disk_fault and bool(registers) and not is_overdue)
+        is_only_reading = is_stalled or (self._replicas.has_disk_fault and bool(registers) and not is_overdue)
 
-        # A lease delays the takeover, but not the claim, because that wait would cancel the head start. If the link is
-        # up, grants continue for other pairs; an unconnected pair cannot use them.
+        # The takeover must wait until the peer's read lease has expired. The registers are claimed at once, or this
+        # array would lose its head start. Leases granted while the link is up do not count, because only connected
+        # pairs can use them.
         is_leased = self._has_granted_lease() and not any(replica.link.is_up for replica in ready)
 
         # The peer may rely on any of the registers, so the loss of one is a defeat.
         for register in registers:
-            request = self._witness.read(register) if is_passive else self._witness.set_if_absent(register, serial)
+            request = self._witness.read(register) if is_only_reading else self._witness.set_if_absent(register, serial)
             winner = await request
             if winner is None or not self._is_unchanged(ready, registers):
                 return False
@@ -287,7 +292,7 @@ class Tiebreak:
                     ready[0].group.send_status()  # the peer reconnected during the tiebreak
                 return True
 
-        return not (is_passive or is_leased) and await self._take_over(ready, registers, reason)
+        return not (is_only_reading or is_leased) and await self._take_over(ready, registers, reason)
 
     def _is_unchanged(self, ready: Sequence[Replica], registers: Collection[str]) -> bool:
         """Return True if the witness's reply still applies after the wait for it.
@@ -320,8 +325,8 @@ class Tiebreak:
         """End the tiebreak without the witness, because the link is back. Return True if it is over, False to retry.
 
         The P-VOL's array suspends the pairs at the peer, then locally, and starts a resync. The S-VOL's array only
-        checks that the peer still has the pairs in PAIR in the same epoch. That happens if it noticed the link loss
-        late, or if the resync has already finished.
+        checks that the peer still has the pairs in PAIR in the same epoch. The check succeeds if this array noticed
+        the link loss late, or if the resync has already finished.
         """
         p_vols = [replica for replica in ready if replica.role is PairRole.P_VOL]
         if self._replicas.has_disk_fault and await self._can_peer_take_over():

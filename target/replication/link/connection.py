@@ -275,8 +275,9 @@ class LinkConnection(asyncio.BufferedProtocol):
             nbytes -= count
         events = self._link.receive_data(shared[:nbytes], time.monotonic())
 
-        # First prepare the next receive, which a handoff lets begin. A large payload is probably followed by another
-        # one; if only its header is received, that payload too goes into a buffer of its own without a copy.
+        # Choose the next receive buffer before handling the events: if a handler blocks, another thread takes over the
+        # event loop and receives more. After a large payload, receive only a header, so that a further large payload
+        # can also go straight into its own buffer.
         self._payload_buffer = self._link.payload_buffer()
         self._has_received = True
         self._next_buffer = self._payload_buffer or (shared if filled is None else shared[:HEADER_LENGTH])
@@ -337,7 +338,7 @@ class LinkConnection(asyncio.BufferedProtocol):
     def _handle(self, events: Iterator[LinkEvent]) -> None:
         """Handle ``events``, and send their immediate answers together.
 
-        Requests and answers both run code that may write to a disk, so every event must be ready for a handoff.
+        Requests and answers both run code that may write to a disk, so any event can block this thread.
         """
         for event in events:
             if self.closed.done():
@@ -385,7 +386,8 @@ class LinkConnection(asyncio.BufferedProtocol):
         if kind in _WRITE_FRAMES and not self.is_congested:
             self._current_write = frame
             done = owner.write_now(frame)
-            if self._stalled_requests:  # this write may have blocked, and been tracked after a handoff
+            # If write_now blocked, the thread that took over the event loop has registered the write as stalled.
+            if self._stalled_requests:
                 owner.untrack_request(self._stalled_requests.pop(frame.request, 0))
             if done:
                 self._link.acknowledge(frame.request)

@@ -67,12 +67,13 @@ class LongWriteWindow:
         self._is_replicating = is_replicating
         self._get_link_round_trip = get_link_round_trip
 
-        self._seen_commands = 0
+        self._seen_commands = 0  # short commands to other volumes, as of the last check
         self._yield_bytes = 0  # still to be written in pieces
         self._waiting: list[YieldingTransfer] = []  # oldest first
-        self._tickets = 0
+        self._tickets = 0  # numbers the transfers in order of arrival
         self._in_flight_bytes = 0
 
+        # The window's size follows the least round trip, which small pieces (probes) measure periodically.
         self._size_bytes = WINDOW_STEP_BYTES
         self._least_round_trip = inf
         self._probes_left = _PROBE_PIECES
@@ -202,12 +203,15 @@ class YieldingTransfer:
 
     async def admit(self, length_bytes: int, *, is_divisible: bool = False) -> int:
         """Wait until the next piece may be sent, and return its length: ``length_bytes``, or a multiple of 64 KiB."""
-        assert is_divisible
+        assert is_divisible  # the parameter exists to match Transfer.admit
         window = self._window
+
+        # The caller has completed the previous piece, if any. Record its round trip and free its part of the window.
         if self.piece is not None:
             window.on_written(self.piece)
         window.withdraw(self)
 
+        # Wait for space in the pair's window, which may set self.piece and reduce self.length_bytes.
         self.length_bytes = length_bytes
         self.admitted.clear()
         window.enqueue(self)
@@ -216,6 +220,7 @@ class YieldingTransfer:
         if self._is_cancelled:
             return self.length_bytes
 
+        # Then wait for the link, which all pairs share. It may shorten the piece again.
         length_bytes = await self._link.admit(self.length_bytes, is_divisible=True)
         if self.piece is not None:
             window.on_sent(self.piece, length_bytes)

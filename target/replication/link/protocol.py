@@ -82,6 +82,7 @@ class LinkProtocol:
         self.payload_buffer = self._stream.payload_buffer
         self.payload_received = self._stream.payload_received
         """The ``FrameStream`` methods that receive a large payload in place. :meth:`receive_data` must follow them."""
+        # Pad the HELLO, so that the link does not come up on a path that drops full-size packets.
         first = hello.to_frame()
         first.payload = bytes(first.payload).ljust(_MIN_HELLO_BYTES)
         self._outgoing: list[Buffer] = first.encode()

@@ -92,8 +92,10 @@ class SendWindow:
             self._base_delay = min(self._base_delay, delay)
             self.least_round_trip = min(self.least_round_trip, round_trip)
             queueing = min(delay - self._base_delay, round_trip)
+            # `rate` averages over the probe's whole round trip, which may include idle time. A long queue shows that
+            # the link was busy since the previous probe, so the rate between the two arrivals is valid too.
             rate = (probe.position - probe.confirmed) / max(now - probe.confirmed_at, 1e-6)
-            if queueing > TARGET_DELAY_SECONDS:  # the link was busy since the last probe, but perhaps not before
+            if queueing > TARGET_DELAY_SECONDS:
                 rate = max(rate, arrival_rate)
             self._resize(rate, round_trip - queueing, queueing)
 
@@ -104,9 +106,10 @@ class SendWindow:
 
         is_drained = self._is_draining and not self._probes
         if is_drained:
-            self._probed = self._confirmed = self._sent  # less than one probe interval is left, sent before the drain
+            # Count the few bytes sent after the last probe as arrived, so that the next probe measures an empty link.
+            self._probed = self._confirmed = self._sent
         self._update_free_bytes()
-        return is_drained or self.on_sent(0)
+        return is_drained or self.on_sent(0)  # on_sent(0) only tests whether a regular probe is due
 
     def _resize(self, rate: float, latency: float, queueing: float) -> None:
         """Set the window to the bandwidth-delay product plus the target queue. ``rate`` is in bytes per second."""

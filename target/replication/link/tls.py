@@ -97,12 +97,14 @@ class TlsStream:
                 if filled == size or not incoming.pending:
                     break
             else:
-                if not filled:  # close_notify; OpenSSL would ignore, and so accumulate, all further bytes
+                # A read of 0 bytes means that the peer has sent close_notify. Fail once all data has been returned,
+                # because OpenSSL would buffer any further bytes without limit.
+                if not filled:
                     raise ssl.SSLZeroReturnError
         except ssl.SSLWantReadError:  # the rest of a record has not arrived yet
             pass
 
-        self.has_data = filled == size
+        self.has_data = filled == size  # a full buffer may have left data unread
         return filled
 
     def encrypt(self, buffers: Sequence[Buffer] = ()) -> bytes:

@@ -452,7 +452,9 @@ class LinkTransport:
 
     async def _dial(self) -> None:
         """Connect to the peer, and reconnect with backoff whenever the connection ends, until cancelled."""
-        if not self._sockets.has_address.is_set():  # a copy of a running array would displace the original's link
+        # An array that has none of its configured addresses may be a clone of a running one. It must not connect,
+        # because it would displace the original's link.
+        if not self._sockets.has_address.is_set():
             self.down_reason = "not contacted until this site has one of its addresses"
             await self._sockets.has_address.wait()
 
@@ -586,7 +588,8 @@ class LinkTransport:
         log.info("link to %s is up", self._peer_name)
 
         pairs = self._get_pairs()
-        changed = set(connection.hello.pairs).symmetric_difference(pairs)  # during the handshake
+        # If pairs have changed since this array sent its HELLO, advertise all pairs of their groups again.
+        changed = set(connection.hello.pairs).symmetric_difference(pairs)
         if changed:
             groups = {pair.group for pair in changed}  # the peer blocks a whole group if the HELLO lacks a member
             self.advertise_pairs({pair.name for pair in (*changed, *pairs) if pair.group in groups})

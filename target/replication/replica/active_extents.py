@@ -76,6 +76,9 @@ class ActiveExtents:
     def record_miss(self, extent: int, extent_count: int) -> None:
         """Make the next save store a write to ``extent``, and activate the extents that further writes will likely use.
 
+        The bitmap file shows an active extent as entirely dirty, so writes there need no save. A miss is a write to any
+        other extent. Misses are counted per zone, a fixed range of adjacent extents.
+
         The volume has ``extent_count`` extents.
         """
         if extent in self._last_used:

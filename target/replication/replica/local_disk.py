@@ -43,8 +43,8 @@ async def handle_disk_error(replica: "Replica", error: VolumeError) -> None:
     old_state = replica.state
     serial = replica.identity.serial
 
-    # With automatic failover, a P-VOL leaves the group to the peer. Without it, the disk must pass a test before it is
-    # a resync source.
+    # With automatic failover, a disk fault at the P-VOL makes the peer take over the group. Without automatic failover,
+    # the disk must pass a test before it can be a resync source.
     if replica.is_failover_mirror and replica.role is PairRole.P_VOL:
         replica.disk_health.set_fault()
     if not replica.has_auto_failover:
@@ -64,7 +64,8 @@ async def handle_disk_error(replica: "Replica", error: VolumeError) -> None:
     # A bad disk fails many requests, so notify the peer only of a change.
     if is_new_loss or replica.state is not old_state:
         if replica.disk_health.has_lost_writes:
-            await record_changes.save_lost_writes(replica, (serial,))  # a concurrent COPY -> PAIR clears the flag
+            # Save the loss again, because a resync that finished during the waits above has cleared it.
+            await record_changes.save_lost_writes(replica, (serial,))
         replica.group.send_status()
 
 

@@ -290,6 +290,7 @@ class Replica:
         self.hooks.on_access_changed()
 
         if self.wwid != old_wwid:
+            # If the peer has continued alone, it may have served the old WWID to hosts that this array never saw.
             if self._may_miss_hosts(before.committed, old_wwid):
                 self.hooks.on_hosts_unknown()
             self.hooks.on_wwid_changed()

@@ -388,6 +388,7 @@ class ReplicaGroup(dict[str, Replica]):
             else:
                 affected = {pair: record for pair, record in records.items() if replicas[pair].role is PairRole.P_VOL}
 
+            # Failover-ready pairs are left to the tiebreak, unless the faulty pair is itself failover-ready.
             now = self.now()
             return {
                 pair: suspend_record(record, now)

@@ -67,11 +67,12 @@ class CleanFlag:
         return before is not None and before is self._quiet_at_last_check
 
     async def flush(self, record: PairRecord, flush_disk: Callable[[], Awaitable[None]]) -> None:
-        """Call ``flush_disk``, then set the flag if that flush covers every write. ``record`` is the current record.
+        """Call ``flush_disk``, then save ``is_clean`` in the pair record if no unflushed write is left.
 
-        Raises VolumeError only if the flush fails.
+        ``record`` is the current record. Raises VolumeError only if the flush fails.
         """
-        # The flush covers every write only if none is in flight from its start to its end: one quiet period.
+        # The flush covers every write only if none is in flight from its start to its end. `period` is a token that any
+        # write invalidates. _saves_left limits the metadata writes for a host that keeps writing and flushing.
         is_due = self._saves_left and record.state is PairState.PAIR and not (self.may_be_set and record.is_clean)
         period = self._current_quiet_period() if is_due else None
         await flush_disk()
@@ -79,7 +80,7 @@ class CleanFlag:
             return
 
         def cleaned(now: PairRecord) -> PairRecord:
-            # Outside PAIR, a copy writes the disk without this class.
+            # The pair must have stayed in PAIR, because the writes of a resync are not all counted here.
             is_same_mirror = now.state is PairState.PAIR and now.committed == record.committed
             return replace(now, is_clean=True) if is_same_mirror and period is self._quiet_period else now
 

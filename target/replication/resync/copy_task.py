@@ -185,6 +185,7 @@ class CopyTask:
     async def _skip_hole(self, start: int, end: int) -> None:
         """Count those regions of a local hole as copied that are holes at the peer too."""
         replica = self._replica
+        # Each search covers part of the range and advances `start`. A short remainder is left to the normal copy.
         while end - start > MAX_SCAN_REGIONS * REGION_BYTES:
             await replica.host_gate.enter()
             try:
@@ -308,7 +309,7 @@ class CopyTask:
         self.progress.speed.add(len(equal) * REGION_BYTES, clock())
 
     async def _copy_differing(self, regions: list[int]) -> list[int]:
-        """Copy one chunk of the differing blocks of the first ``regions``. Return the regions that are left."""
+        """Copy the differing blocks of as many ``regions`` as fit in one chunk. Return the remaining regions."""
         replica = self._replica
         await self._window.acquire()
         try:
@@ -318,11 +319,13 @@ class CopyTask:
             batch = regions[: self._differing_per_chunk]
             step = await self._pacing.begin_step(len(batch) * REGION_BYTES, round_trips=2)  # digests, then data
             with step, replica.link.scheduler.transfer(replica.identity.name, Traffic.COPY) as transfer:
+                # Limit the data to the current chunk size. Outgoing data must also fit the link's send window.
                 limit = len(self._next_chunk(range(len(batch)))) * REGION_BYTES
                 if not replica.is_fetching:
                     limit = await transfer.admit(limit, is_divisible=True)
                 result = await self._run_locked(batch, partial(self._transfer_blocks, limit))
 
+            # There is no result if the batch has failed or no longer needs a copy. Skip the whole batch then.
             last, link_bytes = result or (batch[-1], 0)
             await replica.copy.wait_for_throttle(link_bytes)  # the amount is known only after the comparison
             return regions[regions.index(last) + 1 :]
@@ -550,7 +553,7 @@ class CopyTask:
                 replica.copy.unreadable.forget(start, start + length)
                 self.progress.hole_regions += len(chunk)
             else:
-                # A range that was taken for a hole can be longer than a chunk of data.
+                # Chunks of holes can be longer than chunks of data, so split a former hole that now has data.
                 left = chunk
                 while left:
                     part = self._next_chunk(left) if was_hole else left
