@@ -151,18 +151,21 @@ class _Pool:
             except BaseException as error:  # pass every exception on to the waiter
                 result = error
 
-            with self.lock:  # before the result, so that a call that follows it starts no second thread
+            # Count this thread as free before sending the result, so that the waiter's next call starts no new thread.
+            with self.lock:
                 self.load -= 1
             try:  # noqa: SIM105  # suppress() would add three Python calls to every flush
                 loop.call_soon_threadsafe(future.complete, result)
             except RuntimeError:  # the loop is closed
                 pass
 
-            with self.lock:  # after the result, so that the results of a user with a limit of one arrive in order
+            # ``user`` is the WorkerThreads that made the call. Its next call is released only after the result was
+            # sent, so that its results arrive in order if it runs one call at a time.
+            with self.lock:
                 user._unfinished -= 1
                 if user._backlog:
                     # The user's next call goes to the end of the queue, so that the users of a disk take turns.
-                    if self.load >= len(self.threads) < self.limit:
+                    if self.load >= len(self.threads) < self.limit:  # all threads are busy, and the pool may grow
                         self.start_thread()
                     self.load += 1
                     self.queue.put(user._backlog.popleft())

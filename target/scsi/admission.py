@@ -94,7 +94,8 @@ class Admission:
         coordinator: UnitCoordinator | None = lu.gateway
         if lu.pair is not None and not lu.pair.allows_all_access:
             coordinator = lu.pair
-            # The hold of a starting array comes first, because the replica usually becomes current during it.
+            # An offline LU is left to _check_accessible. A starting array makes such commands wait, and the replica
+            # usually becomes current meanwhile.
             if lu.offline is None and (row.operation_code, row.service_action) not in _ANY_REPLICA:
                 lu.pair.check_current(row.medium)
 

@@ -214,6 +214,7 @@ class DeviceServer:
         status = StatusCode.ALTERED_IMPLICITLY if by is None else StatusCode.ALTERED_BY_COMMAND
         cause = "implicit transition" if by is None else f"SET TARGET PORT GROUPS from {by}"
         has_changed = False
+        # ``owner`` is the LUN of an LU that has its own port groups, or None for the groups that the others share.
         for owner, groups in self.port_groups.select(lun).items():
             previous = {group: groups.state(group) for group in states}
             prefix = "" if owner is None else f"LUN {owner}: "
@@ -344,7 +345,8 @@ class DeviceServer:
         ):
             return None
 
-        # Unless the pair allows all access, a write may make its host the owner.
+        # If the pair restricts access, writes take the general path, because their admission check has a side effect:
+        # it may make the host the owner of a quorum volume.
         is_writable = (lu.pair is None or lu.pair.allows_all_access) and self._admission.admits(lu, nexus, _WRITE_ROW)
         if not (is_writable or self._admission.admits(lu, nexus, _READ_ROW)):
             return None
@@ -520,8 +522,8 @@ class DeviceServer:
             if nexus in lu.announced_groups:  # some changes have no event, such as the expiry of a gateway's lease
                 announce_change(self, lu, nexus)
 
-        # Only peek, because a unit attention stays pending if another status takes precedence. That of a reset precedes
-        # all others (SAM-5 5.3.3).
+        # Only peek, because a unit attention stays pending if another status takes precedence. The unit attention of a
+        # reset takes precedence over every other status (SAM-5 5.3.3).
         attention = None
         if lu.unit_attentions.pending and (row is None or row.reports_unit_attention):
             attention = None if isinstance(task, CopyManagerTask) else lu.unit_attentions.peek(nexus)
@@ -530,6 +532,7 @@ class DeviceServer:
             if attention is not None and attention in RESET_CONDITIONS:
                 raise CheckCondition(SenseKey.UNIT_ATTENTION, attention)
             if row is None:
+                # This raises the rejection, unless an injected fault supplies a reply to the unknown command.
                 row = self.faults.admit_unsupported(task, reject_command(cdb[0], COMMAND_ROWS, lu))
             status = self._admission.check(lu, nexus, row, cdb, attention)
         except CheckCondition as error:

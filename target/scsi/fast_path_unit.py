@@ -56,7 +56,8 @@ class FastPathUnit:
         self._lu = lu
         self._admits_writes = admits_writes
         self._activity = activity
-        self._peer_heartbeat = None if lu.pair is None else lu.pair.peer_heartbeat  # dates commands that are retried
+        # The peer's heartbeat at the batch's arrival. If a retry is forwarded, the peer derives its age from this.
+        self._peer_heartbeat = None if lu.pair is None else lu.pair.peer_heartbeat
 
         self.volume = volume
         self.block_length = lu.block_length
@@ -120,10 +121,11 @@ class FastPathUnit:
         """
         lu = self._lu
         if isinstance(result, _MEDIUM_ERRORS) and batch.command_count > 1 and is_write and not self._admits_writes():
-            # The writes may have been applied, but a RESERVATION CONFLICT for their retry would deny that.
+            # The host has lost write access, so a retry could end in RESERVATION CONFLICT. That status promises that
+            # nothing was written, but some of these writes may have been applied.
             result = CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)
 
-        # Retry the commands one by one if the batch never started, or if only that shows which of them has failed.
+        # Retry the commands one by one if the batch never started, or to find out which command caused the error.
         if isinstance(result, Exception) and _must_retry(result, batch.command_count, is_flush=is_flush):
             if lu.io_stats is not None:
                 lu.io_stats.discard(batch)  # each retry is counted

@@ -86,7 +86,7 @@ class _OutgoingCommand:
         self._sent_bytes = 0
         # The epoch and the peer's heartbeat under which the oldest piece in flight was sent.
         self._epoch = pair.epoch
-        self._date = self._task.peer_heartbeat
+        self._sent_heartbeat = self._task.peer_heartbeat
 
     async def lock_range(self) -> BlockRange | None:
         """Lock the LU's blocks if this command yields, or overlaps one that holds a lock. Otherwise return None.
@@ -137,8 +137,9 @@ class _OutgoingCommand:
             if outcome is None:
                 return None
 
-            # BUSY means that a piece was not executed. Repeat the round only with a newer epoch or heartbeat.
-            if outcome.status is ScsiStatus.BUSY and retries < _MAX_RETRIES and await self._was_overtaken():
+            # BUSY means that the peer has not executed a piece, perhaps because its epoch or heartbeat was out of date.
+            # The round is repeated only if it would now carry a newer one.
+            if outcome.status is ScsiStatus.BUSY and retries < _MAX_RETRIES and await self._can_retry_succeed():
                 self._sent_bytes = start
                 retries = retries + 1
                 continue
@@ -159,7 +160,8 @@ class _OutgoingCommand:
         data = memoryview(self._task.data_out)
         pieces: list[Awaitable[ForwardedOutcome | None]] = []
         while len(pieces) < _MAX_PIECES_IN_FLIGHT:
-            # Only a plain WRITE can be divided. After the wait, a ping of the host keeps the command from expiring.
+            # Only a plain WRITE can be divided. The peer rejects commands that are too old, so after the wait for the
+            # link, the command's age is reset if its host answers a ping.
             start = self._sent_bytes
             is_write = self._write is not None
             length = min(len(data) - start, block.MAX_VOLUME_WRITE_BYTES) if is_write else len(data)
@@ -171,14 +173,14 @@ class _OutgoingCommand:
             # The host may have lost access during the wait. A refusal promises that nothing was written, so it is
             # possible only before the first piece.
             if pieces and not self._has_access():
-                return pieces  # the command may end only after them
+                return pieces  # the command may end only after the pieces in flight
             if not pieces:
                 if not self._has_written and isinstance(refusal := self._admit_again(), TaskOutcome):
                     return refusal
                 if self._has_written and not self._has_access():
                     raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)
                 self._epoch = pair.epoch
-                self._date = task.peer_heartbeat
+                self._sent_heartbeat = task.peer_heartbeat
 
             if self._write is None:
                 command = ForwardedCommand(self._context.cdb, task.data_out, task.data_in_length)
@@ -187,7 +189,8 @@ class _OutgoingCommand:
             offset, fua = self._write
             self._sent_bytes = start + length
             piece = pair.forward_write(offset + start, data[start : start + length], fua=fua, beat=task.peer_heartbeat)
-            if self._sent_bytes == len(data) or self.is_yielding:  # a yielding WRITE has one piece in flight
+            # A WRITE that yields the link to another volume sends only one piece per round.
+            if self._sent_bytes == len(data) or self.is_yielding:
                 return [*pieces, piece]
             pieces.append(create_task(piece))
         return pieces
@@ -203,12 +206,12 @@ class _OutgoingCommand:
         self._has_written = self._has_written or not all(each.was_refused for each in outcomes)
         return next((each for each in outcomes if each.status is not ScsiStatus.GOOD), outcomes[0])
 
-    async def _was_overtaken(self) -> bool:
+    async def _can_retry_succeed(self) -> bool:
         """Return True if a retry of the refused pieces would carry a newer epoch or a newer heartbeat of the peer."""
         if not self._pair.must_forward(writes=True):
             return False
         await _renew_date(self._task, self._pair, self._transports)
-        return (self._epoch, self._date) != (self._pair.epoch, self._task.peer_heartbeat)
+        return (self._epoch, self._sent_heartbeat) != (self._pair.epoch, self._task.peer_heartbeat)
 
 
 async def _renew_date(task: ScsiTask, pair: PairCoordinator, transports: Sequence[ScsiTransport]) -> None:

@@ -80,7 +80,7 @@ class ArraySnapshots:
         self._creation_locks: defaultdict[str, Lock] = defaultdict(Lock)  # by volume name
         self._preparing: set[int] = set()  # the snapshots that are not active yet
         self._deletions: dict[tuple[int, str], Task[None]] = {}
-        self._verified: set[str] = set()  # the volumes whose stores cannot be from another time than their snapshots
+        self._verified: set[str] = set()  # the volumes whose backing stores are known to match their snapshots
         self._discards = BackgroundTasks("snapshots")
 
         self._on_changed = on_changed
@@ -188,9 +188,10 @@ class ArraySnapshots:
         right after that point. For a resync image, the volumes are not flushed, so a power loss can remove unflushed
         writes from it.
         """
-        # Flush in advance. Otherwise the first copies, for which hosts wait, would compete with a long flush.
-        is_flushed = kind is not SnapshotKind.RESYNC  # also for a transfer, because only a flush reports lost writes
-        if is_flushed:
+        # Flush in advance. Otherwise the first copy-before-write operations, for which hosts wait, would compete with a
+        # long flush. Even the short-lived snapshot of a transfer needs a flush, to detect lost writes.
+        must_flush = kind is not SnapshotKind.RESYNC
+        if must_flush:
             for volume in volumes:
                 self.check_can_create(volume, name, kind)
             await _flush_in_turn([self.volumes[each] for each in volumes])
@@ -209,7 +210,7 @@ class ArraySnapshots:
                 pause_seconds = await self._take(records, check)
                 on_active(number)
 
-            if is_flushed:  # the snapshot shares unchanged regions with the volume, so they must be durable there
+            if must_flush:  # the snapshot shares unchanged regions with the volume, so they must be durable there
                 await _flush_in_turn(filters)
             await self.table.change_state(number, SnapshotState.CREATING, SnapshotState.VALID)
         except BaseException:
@@ -269,7 +270,8 @@ class ArraySnapshots:
             check()
             self.check_not_sanitizing(each.volume for each in records)
             for volume, record in zip(volumes, records, strict=True):
-                # Hosts cannot have written the added range of a resync's target, because its pair has not grown yet.
+                # A temporary snapshot, such as a resync image, tolerates growth. Hosts cannot have written the added
+                # range of a resync's target, because its pair has not grown yet.
                 has_grown = volume.size_bytes != record.size_bytes and not record.kind.is_temporary
                 if has_grown or self.volumes.get(record.volume) is not volume:
                     raise UserError(f"volume {record.volume} has just grown, or was replaced", fix="repeat the command")

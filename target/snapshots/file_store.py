@@ -138,7 +138,8 @@ class SideFileDirectory:
             try:
                 self._open_early(number, 0 if record is None else bitmap_bytes(record.size_bytes))
             except OSError as error:
-                # The array itself deletes the file of a resync image, or of a deleted snapshot, before its record.
+                # A missing file is no error if the array may have removed it before updating the record. That applies
+                # to temporary and deleted snapshots, and to dropped ones, which leave a tombstone file.
                 is_lasting = record is not None and record.is_usable and not record.kind.is_temporary
                 is_expected = is_lasting and not os.path.exists(self._tombstone(number))
                 if is_expected or not isinstance(error, FileNotFoundError):
@@ -212,7 +213,10 @@ class SideFileDirectory:
         return self._measure()[0]
 
     async def check_space(self, length_bytes: int, *, is_low_priority: bool = False) -> None:
-        """Deduct ``length_bytes`` from the estimate of the free space, or raise ``ReserveReached``."""
+        """Deduct ``length_bytes`` from the estimate of the free space, or raise ``ReserveReached``.
+
+        The reserve is the free space that snapshots leave for other data. A low-priority copy leaves twice as much.
+        """
         reserves = 2 if is_low_priority else 1
 
         # The estimate saves a call in a thread for most copies, but only a new measurement can refuse one.

@@ -96,6 +96,7 @@ class Overlays:
 
     async def open(self, records: Sequence[SnapshotRecord], file_numbers: Collection[int]) -> None:
         """Load the overlays that ``records`` need, and delete the others among the store's ``file_numbers``."""
+        # The store numbers an overlay file with the negated number of its snapshot.
         self._stored = {-number for number in file_numbers if number < 0}
         needed = {each.number: each for each in records if each.export is not None and each.export.is_writable}
 

@@ -188,9 +188,11 @@ class SnapshotTable:
                 self._unsaved.remove(change)
 
     async def _save_waiting(self) -> bool:
-        """Save all waiting changes, which stay in doubt until they are applied. Return False if nothing was to do.
+        """Save all waiting changes in one transaction. Return False if there was nothing to save.
 
-        A save that failed or was cancelled may be on disk, so this also undoes those.
+        A record is in doubt while its value on disk may differ from that in memory: from the start of its save until
+        :meth:`save_locked` applies the change. A failed or cancelled save leaves its records in doubt, so this
+        transaction also resets those to their values in memory.
         """
         changes = self._unsaved.copy()
         saved = {key: each for change in changes for key, each in change.records.items()}

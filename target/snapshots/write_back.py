@@ -65,16 +65,17 @@ async def measure_changes(
         end = start + length
         while start < end:
             for extent in await base.block_status(start, end - start):
-                start = extent.offset_bytes + extent.length_bytes
+                extent_end = extent.offset_bytes + extent.length_bytes
+                start = extent_end  # block_status may cover only a part of the range
                 if not extent.is_mapped:
                     unmapped += extent.length_bytes
                     continue
 
                 first = max(counted_to, extent.offset_bytes - extent.offset_bytes % REGION_BYTES)
-                regions = range(first, start, REGION_BYTES)
+                regions = range(first, extent_end, REGION_BYTES)
                 counted_to = first + len(regions) * REGION_BYTES
                 overwritten += len(regions) * REGION_BYTES
-                if regions and not snapshots.is_preserved(first, start - first):
+                if regions and not snapshots.is_preserved(first, extent_end - first):
                     copied += REGION_BYTES * sum(not snapshots.is_preserved(each, 1) for each in regions)
 
     return RestoreSize(changed, min(unmapped, stored_bytes), overwritten, copied)
@@ -175,7 +176,9 @@ async def write_back(
     # Restore the marker's block with the rest of its region, because one block may be too small for a hole.
     if marker_offset_bytes is not None:
         start = marker_start - marker_start % REGION_BYTES
-        await copy(start if marker_start < size_bytes else max(start, size_bytes), marker_end)
+        if marker_start >= size_bytes:  # the marker is beyond the snapshot's end, which one copy must not span
+            start = max(start, size_bytes)
+        await copy(start, marker_end)
         await base.flush()
 
 

@@ -68,7 +68,12 @@ class WriteStreams:
         ]
 
     def predict(self, written: range) -> list[int]:
-        """Record a write, and return the next window of its stream if that is due. A repeated write has no effect."""
+        """Record a write, and return the next window of its stream if that is due. A repeated write has no effect.
+
+        A stream is a sequential writer, and a window is a list of regions that it is predicted to write. As in
+        readahead, the next window is due when a write reaches the trigger, the first region of the newest window. A
+        stream that is too short to have a window is only a candidate.
+        """
         stream = self._find_stream(written)
         if written.stop <= stream.trigger:
             return []

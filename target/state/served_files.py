@@ -47,7 +47,8 @@ class ServedFiles:
         except FileNotFoundError:
             name = self._stored_path(volume.file)
             served = self._served.get(name)
-            # Beside the metadata, a file cannot be unmounted. If its volume was removed too, the deletion was intended.
+            # A file that was served before must still exist, unless its volume was removed and it lay directly beside
+            # the metadata. No missing mount can hide such a file, so it was deleted on purpose.
             is_expected = served is not None and (served.is_configured or os.path.dirname(name))
             if is_expected and not is_missing_device(path):
                 problem = f"volume file {path} is missing: is its file system mounted?"

@@ -86,7 +86,10 @@ class StoreEvidence:
 
 
 def judge_store(evidence: StoreEvidence) -> StoreVerdict:
-    """Return the verdict on a store. The first of these cases that applies decides.
+    """Decide whether a backing store still has the data that the array left in it.
+
+    The evidence compares the store with the array's records: the volume ID, a file's mtime and version stamp, and
+    samples of the content. The first of these cases that applies decides.
 
     1. A file without any bytes is NEW, because only an operator creates one. It is EMPTY if it would cost an
        unreplicated volume its snapshots.
@@ -104,10 +107,10 @@ def judge_store(evidence: StoreEvidence) -> StoreVerdict:
     samples = evidence.samples
     is_own = evidence.id is IdMatch.OWN
     is_only_copy = evidence.is_expected and not evidence.is_replica
-    if evidence.has_no_bytes:
+    if evidence.has_no_bytes:  # case 1
         return StoreVerdict.EMPTY if is_only_copy and evidence.has_snapshots else StoreVerdict.NEW
 
-    if not evidence.is_contradicted:
+    if not evidence.is_contradicted:  # case 2
         if file is FileMatch.AS_CLOSED:
             return StoreVerdict.SAME
         if is_own and file is FileMatch.UNKNOWN:
@@ -115,15 +118,15 @@ def judge_store(evidence: StoreEvidence) -> StoreVerdict:
         if samples is SampleMatch.EQUAL or (samples is SampleMatch.CLOSED_EMPTY and evidence.is_blank):
             return StoreVerdict.UNPROVEN
 
-    if not is_own:
+    if not is_own:  # case 3
         # A blank device may be meant for something else, and have got the name at a reboot.
         can_be_filled = evidence.is_replica and evidence.is_blank and not evidence.is_device
         return StoreVerdict.NEW if can_be_filled or not evidence.is_expected else StoreVerdict.FOREIGN
 
-    if file in (FileMatch.TOUCHED, FileMatch.OTHER_VERSION):
+    if file in (FileMatch.TOUCHED, FileMatch.OTHER_VERSION):  # case 4
         is_emptied = evidence.is_blank and samples is SampleMatch.DIFFERENT
         if not (is_only_copy and (is_emptied or evidence.has_snapshots)):
             return StoreVerdict.REWRITTEN
-    elif not (evidence.is_expected or evidence.has_snapshots):
+    elif not (evidence.is_expected or evidence.has_snapshots):  # case 5
         return StoreVerdict.NEW
-    return StoreVerdict.EMPTY if evidence.is_blank else StoreVerdict.CHANGED
+    return StoreVerdict.EMPTY if evidence.is_blank else StoreVerdict.CHANGED  # case 6

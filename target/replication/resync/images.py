@@ -298,6 +298,8 @@ class ResyncImages:
     ) -> None:
         """Save ``change``, which commits ``epochs`` to the records of ``pairs``, with the images that they need.
 
+        An image is a snapshot of a resync's target, which a takeover can restore if the copy does not complete.
+
         The caller has closed the write gates of ``epochs``. Raises VolumeError only if the records cannot be saved.
         """
         targets: list[Replica] = []
@@ -306,7 +308,7 @@ class ResyncImages:
             if needs_image(replica.record, value, replica.identity.serial):
                 targets.append(replica)
 
-        # Hold the lock until the records name the new images, or a sweep would delete them.
+        # A sweep deletes the images that no record names, so hold the lock until the new ones are recorded.
         async with self._lock:
             had_images = any(replica.record.image for replica in self._replicas.values())
             assigned = await self._release_unusable(targets)
@@ -319,6 +321,7 @@ class ResyncImages:
                 if had_images or assigned:
                     self._start_sweep()
 
+        # Announce the regions that the resync will overwrite, so that snapshots can copy them in advance.
         for replica in targets:
             if (volume := self._snapshots.volumes.get(replica.identity.volume_name)) is not None:
                 volume.chain.expect_writes(replica.dirty.bitmap.copy())
@@ -363,13 +366,14 @@ class ResyncImages:
     ) -> RecordsByPair:
         """Return the records ``before`` after ``change``, with the images that they keep or are ``assigned``.
 
-        ``resumed`` has the existing images of this commit's resync targets.
+        ``resumed`` has the numbers of the images that this commit's resync targets still have from an earlier resync.
         """
         after = dict(change(before))
         for name in epochs:
             old = before[name]
             replica = self._replicas[name]
-            if self._restore.is_running(replica):  # the epoch was adopted from the peer
+            if self._restore.is_running(replica):
+                # An epoch that was adopted from the peer can arrive during a restore, which must keep its image.
                 after[name] = replace(after[name], image=old.image, is_restoring=True)
             else:
                 is_resumed = old.image in resumed
@@ -401,6 +405,7 @@ class ResyncImages:
         """Take images of the consistent ``targets`` that have none, and add the results to ``assigned``."""
 
         def lacks_image(replica: Replica) -> bool:
+            # So far, ``assigned`` has only the pairs whose old image this commit releases.
             has_image = replica.record.image and replica.identity.name not in assigned
             return replica.role is not PairRole.SMPL and not has_image and not _describe_unfit_for_image(replica)
 
@@ -414,13 +419,16 @@ class ResyncImages:
         uncovered = list(filter(lacks_image, targets))
 
         # Members of the group share one image, so that a takeover restores them to one point in time.
-        members = [each for each in uncovered if each.is_member]
-        others = filter(lacks_image, self._replicas.members)
-        shared = [each for each in others if any(belongs_with(each, target) for target in members)]
-        if len(shared) < len(self._replicas.members):  # a quorum volume must not roll back a part of the data volumes
+        member_targets = [each for each in uncovered if each.is_member]
+        candidates = filter(lacks_image, self._replicas.members)
+        shared = [each for each in candidates if any(belongs_with(each, target) for target in member_targets)]
+        # The quorum volume joins only an image of the whole group. Otherwise its restore would roll back some of the
+        # data volumes and not the others.
+        if len(shared) < len(self._replicas.members):
             shared = [each for each in shared if not each.identity.is_quorum]
 
-        images = [[each] for each in uncovered if each not in shared]  # also a joining pair, which fails over alone
+        # Every other target gets its own image. That includes a pair that is joining the group, and fails over alone.
+        images = [[each] for each in uncovered if each not in shared]
         if any(each in uncovered for each in shared):
             images.insert(0, shared)
 

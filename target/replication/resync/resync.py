@@ -84,7 +84,8 @@ class Resync:
         replica.dirty.resize(size_bytes)
         self._primary.deferral.prepare(value)
         if replica.identity.peer_serial in replica.record.quarantined and value.size_bytes > replica.size_bytes:
-            await replica.dirty.reset(marked=True)  # the added range was made equal before the rollback
+            # The volume grows, but the peer may have been rolled back since the added range was made equal.
+            await replica.dirty.reset(marked=True)
 
         # Account for writes that the local disk has lost.
         role = value.role_at(replica.identity.serial)
@@ -117,6 +118,7 @@ class Resync:
             if self._overwrites_doubted(value):
                 await replica.dirty.merge(self._list_doubted(size_bytes), is_coarse=not replica.is_quarantined)
                 await replica.hooks.end_doubt()
+            # The copy may repair the source's bad blocks from the target only if the target has missed no write.
             is_target_current = keeps_unflushed and _is_s_vol_current(replica)
             replica.copy.unreadable.set_repair_epoch(value.epoch if is_target_current else None)
         elif value.state is PairState.PAIR and replica.role is PairRole.SMPL:  # created without an initial copy
@@ -129,6 +131,7 @@ class Resync:
             # After a crash, active extents would make the replica count as written since the split.
             await replica.dirty.save_exact()
 
+        # A split S-VOL is exempt, because its bits record only its own writes.
         if value.state is not PairState.PSUS or role is PairRole.P_VOL:
             await self._mark_added_range(value)
 
@@ -194,7 +197,8 @@ class Resync:
             left = f"; {len(replica.dirty)} of {differing} regions are still out of sync" if len(replica.dirty) else ""
             log.info("pair %s: copy ended: %s%s", replica.identity.name, summary, left)
 
-        if replica.state is PairState.PSUE:  # or the peer would show COPY until a host writes
+        # Report a suspension now. Otherwise the peer would show COPY until a host writes.
+        if replica.state is PairState.PSUE:
             await peer_requests.send_suspended(replica)
         if not is_complete:
             return
@@ -205,7 +209,7 @@ class Resync:
                 if replica.is_in_doubt or not await record_changes.save_copy_done(replica, value.epoch):
                     return
             except VolumeError as error:
-                # Or the pair would stay in COPY with no copy running.
+                # Without a suspension, the pair would stay in COPY with no copy running.
                 await replica.group.suspend(replica, f"cannot save the state 'in sync': {error}")
                 return
 

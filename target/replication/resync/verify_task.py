@@ -111,7 +111,7 @@ class VerifyTask:
         return regions
 
     async def _skip_holes(self, first: int) -> tuple[Extents, int]:
-        """Count the whole chunks from region ``first`` on that are holes on both replicas as compared.
+        """Search from region ``first`` for whole chunks that are holes on both replicas, and record them as equal.
 
         Return the other runs of regions, and the region at which the search has ended. The search needs no range lock,
         because a host that changes a block between the two queries changes it on both replicas.
@@ -184,8 +184,11 @@ class VerifyTask:
         unequal, unreadable = await self._find_differences(regions)
         self._window.on_acked(pieces, in_flight, clock() - started_at)
 
-        differing = [each for each in unequal if not replica.dirty.is_out_of_sync(each)]  # else written while armed
-        recorded = [each for each in unreadable if _is_recorded(replica.record, each)]  # they may still differ
+        # An armed quorum pair is split, so the regions that a host has written are expected to be unequal. They are
+        # marked out of sync, and count as busy instead of as mismatches.
+        differing = [each for each in unequal if not replica.dirty.is_out_of_sync(each)]
+        # A mismatch from an earlier verification stays recorded if its region cannot be read now.
+        recorded = [each for each in unreadable if _is_recorded(replica.record, each)]
         await self._store_result(start, end, sorted(differing + recorded))
 
         busy = len(unequal) - len(differing)

@@ -232,7 +232,7 @@ class WitnessRegisters:
         self._random_name = random_name
         self._sleep = sleep
         self._binding = WitnessBinding(counter_store)
-        self._fast_polls = 0  # remaining
+        self._fast_polls = 0  # the number of polls that still use the short interval
 
         self._max_counter = counter_store.load_witness_counter()
         """The highest counter that this array has tried to write to the witness. That write may not have arrived."""
@@ -240,7 +240,7 @@ class WitnessRegisters:
         """The lowest counter that the witness can have unless it was rolled back."""
         self._last_read = Record()
         self._polls_until_claim = WITNESS_RETURN_POLLS
-        """The successful polls for which this array still waits, in case the peer has won while it was away."""
+        """The successful polls needed before a tiebreak, so that the peer can first restore any result that it won."""
         self._failed_polls = 0
         self._last_error = ""  # of the most recent failed poll
         self._trust = WitnessTrust.UNKNOWN
@@ -397,11 +397,13 @@ class WitnessRegisters:
         """
         try:
             counter = await self._store.read(self._counter_key)
+            # An array is retired if its peer has accepted a replacement for it.
             if await self._detect_retirement(counter):
                 return
             self._update_trust(counter)
 
-            # Write again what a restored witness may have lost.
+            # A witness that was restored from a backup may have lost the tiebreaks that this array has won (its
+            # claims), and the records of the peers that it has replaced (retirements).
             await self._restore_claims(counter)
             await self._publish_retirements(is_full=advance)
 
@@ -522,7 +524,8 @@ class WitnessRegisters:
         With ``enroll``, a missing or unexpected value is overwritten, which makes the witness trusted again. That is
         safe because the peer has just confirmed that it has not taken over, so no lost tiebreak result matters.
         """
-        # Reuse the number if the last write did not arrive.
+        # If the last write did not arrive, its number is used again. Only the first attempt of an enrolment always
+        # takes a new number.
         at_witness = _parse_counter(self._last_read)
         starts_enrolment = enroll and not self._is_enrolling
         lowest = self._max_counter + 1 if starts_enrolment else self._max_counter

@@ -172,7 +172,8 @@ def _fit_columns(table: Table, width: int) -> dict[int, int]:
     def count_free() -> int:
         return width - sum(widths.values()) - len(COLUMN_GAP) * (len(widths) - 1)
 
-    # The details move together. The widest columns follow, and the states, which have colours, go last.
+    # If the table is too wide, take all detail columns out of the rows. Then take out one column at a time, the widest
+    # first. Columns of states, which are coloured, go last, and the first column always stays.
     if count_free() < 0:
         widths = {index: each for index, each in widths.items() if table.heading[index] not in table.details}
     states = {index for row in table.rows for index, cell in enumerate(row) if isinstance(cell, Styled)}

@@ -91,7 +91,8 @@ async def write_blocks(
     Returns a GOOD outcome with ``transfer_length_bytes``, so that WRITE needs no additional coroutine.
     """
     fua = fua or lu.is_write_through
-    # A replicated write takes the ordered queue if the peer awaits its frames, or if it may have to wait for the link.
+    # A replicated write needs an exclusive lock in two cases: the peer has forwarded it and completes it as soon as the
+    # mirrored data arrives there, or it may have to wait for the replication link.
     if data and lu.pair is not None and (is_awaited(lu, task) or _must_queue(lu, lu.pair, lba, len(data), fua=fua)):
         await _write_queued(lu, lu.pair, task, lba, memoryview(data), fua=fua)
     elif data:
@@ -275,7 +276,9 @@ def write(context: CommandContext) -> Awaitable[TaskOutcome] | TaskOutcome:
         writes = [(offset, data)]
         if direct is not None and not fua and direct.write_now(writes):
             return outcome  # no range lock was needed, because no other command ran meanwhile
-        if lu.range_lock.exclusive:  # the write has stalled and failed, and those commands are waiting for this one
+        # Test the lock again. If write_now stalled on the disk before it failed, another thread has run the event loop
+        # meanwhile, and commands that requested an exclusive lock are now waiting for this write to end.
+        if lu.range_lock.exclusive:
             return _BUSY_OUTCOME
 
         completion: Completion[TaskOutcome] = Completion()

@@ -144,6 +144,8 @@ def require_pair(lu: LogicalUnit) -> PairCoordinator:
 async def request_change(lu: LogicalUnit, command: PairControlOut, claim: ITNexus | None) -> bool:
     """Change the state of a pair for an authorized sender. Return False if ``claim`` conflicts with a reservation.
 
+    ``claim`` is the I_T nexus of a host that requests ownership of the quorum volume with this change, or None.
+
     Raises PairRefused, VolumeError, or CheckCondition for an invalid command.
     """
     pair = require_pair(lu)
@@ -151,19 +153,20 @@ async def request_change(lu: LogicalUnit, command: PairControlOut, claim: ITNexu
     if pair.replicates_reserve and claim is not None:
         if request.verb is not PairVerb.TAKEOVER:
             raise PairRefused(Refusal.NOT_QUORUM)
-        request = replace(request, claim=None)  # an active/active volume goes to the next RESERVE
+        # An active/active volume needs no claim, because the next RESERVE decides which host gets it.
+        request = replace(request, claim=None)
         claim = None
 
     # A host that wins must find the LU reserved, so the reservation precedes the pair's decision.
-    hold = _ClaimReservation.UNCHANGED if claim is None else await _reserve_for_claim(lu, claim)
-    if hold is _ClaimReservation.CONFLICT:
+    reserved = _ClaimReservation.UNCHANGED if claim is None else await _reserve_for_claim(lu, claim)
+    if reserved is _ClaimReservation.CONFLICT:
         return False
 
     with _refusing_if_isolated(lu):
         try:
             await pair.request(request)
         except PairRefused:
-            is_reserved_by_takeover = request.verb is PairVerb.TAKEOVER and hold is _ClaimReservation.ACQUIRED
+            is_reserved_by_takeover = request.verb is PairVerb.TAKEOVER and reserved is _ClaimReservation.ACQUIRED
             if claim is not None and is_reserved_by_takeover and lu.reservation.holder is claim:
                 # Release the reservation of a failed TAKEOVER, because no other command would. The identity test spares
                 # a later RESERVE, whose holder is a different object. The reservation of a RESYNC claim represents its
@@ -368,7 +371,8 @@ def _build_request(command: PairControlOut, claim: ITNexus | None, serial: str) 
         no_copy=PairOption.NO_COPY in command.options,
         force=PairOption.FORCE in command.options,
         group=PairOption.GROUP in command.options,
-        # A plain resync is defined to copy from the P-VOL. A swap or a host's claim chooses no correct replica.
+        # A repair also overwrites the mismatches that a verification has found, so the correct replica must be known.
+        # --good names it, and a plain resync implies the P-VOL. A swap or a host's claim does neither.
         is_repair=claim is None and (verb is PairVerb.RESYNC or command.good_side is not Side.NONE),
     )
 

@@ -259,7 +259,7 @@ async def write_same(context: CommandContext) -> TaskOutcome:
     to_the_end = not count
     if to_the_end:
         count = lu.block_count - lba
-    if (to_the_end and lu.limits.wsnz) or count > lu.limits.maximum_write_same_length > 0:
+    if (to_the_end and lu.limits.wsnz) or count > lu.limits.maximum_write_same_length > 0:  # 0 means no limit
         raise invalid_field(7 if context.cdb[0] == OperationCode.WRITE_SAME_10 else 10)
 
     if not no_data and len(task.data_out) != lu.block_length:

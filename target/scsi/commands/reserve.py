@@ -79,7 +79,8 @@ async def reserve(context: CommandContext) -> TaskOutcome:
 
         await lu.pair.on_reserve(task.nexus)
         if task.is_aborted:
-            return TaskOutcome(ScsiStatus.RESERVATION_CONFLICT)  # no shim would withdraw the reservation
+            # Do not reserve for an aborted command, because the host's shim would never withdraw that reservation.
+            return TaskOutcome(ScsiStatus.RESERVATION_CONFLICT)
 
     async with lu.aptpl.lock:
         if not lu.reservation.reserve(task.nexus):

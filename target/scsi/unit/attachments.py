@@ -152,7 +152,8 @@ class Attachments:
     def on_nexus_lost(self, nexus: ITNexus, units: Mapping[int, LogicalUnit], *, logged_out: bool) -> None:
         """End the session. A logout also ends its attachments, except at the ``units`` at which the host is stale.
 
-        The last logout from a volume that is no longer paired counts for its former peer too, which cannot report one.
+        An attachment records the WWID that a host may have cached at a LUN. The host is stale if the LUN now has
+        another WWID.
         """
         host = nexus.initiator_name
         was_tracked = self._sessions.pop(nexus, None) is not None
@@ -173,6 +174,7 @@ class Attachments:
                 if unit.pair is not None and unit.pair.is_paired:
                     unit.pair.share_attachments({host: ""})  # "" ends the attachment
                 elif attachment.at_peer == _get_wwid(unit):
+                    # The volume is no longer paired, so its former peer cannot report a logout. Assume one there too.
                     attachment = replace(attachment, at_peer="")
             self._store(lun, host, attachment)
 

@@ -101,7 +101,8 @@ class CommandRow:
         if self.service_action is not None:
             known |= 0x1F << 8 * (length - 2)
 
-        # An unknown bit might request a different change, so a command that changes anything may have none.
+        # A command that changes anything rejects all unknown bits, because they might request a different change. Other
+        # commands reject only those in ``rejected_bits`` and in the CONTROL byte.
         changes = self.direction is DataDirection.OUT or self.medium is MediumAccess.WRITE
         all_bits = (1 << 8 * length) - 1
         checked = all_bits if changes else int.from_bytes(self.rejected_bits, "big") | _CONTROL
@@ -109,6 +110,7 @@ class CommandRow:
 
         derive(self, "length", length)
         derive(self, "forbidden_bits", forbidden)
+        # The same mask for a CDB that is padded to 16 bytes, as two 64-bit words.
         derive(self, "forbidden_words", divmod(forbidden << 8 * (16 - length), 1 << 64))
         derive(self, "decode_blocks", block_decoder(self.operation_code))
         derive(self, "writes", self.medium is MediumAccess.WRITE)

@@ -514,8 +514,9 @@ class LogicalUnit:
         """
         if self.batch_volume is None or self.range_lock.exclusive:
             return False
+        # Only the general path can replicate a long write in pieces. Such a write is always alone in its batch.
         if len(writes[0][1]) > MAX_UNDIVIDED_BYTES and self.must_yield(len(writes[0][1]), fua=fua):
-            return False  # a long write has a batch of its own
+            return False
 
         def on_written(error: Exception | None) -> None:
             self.range_lock.release(held)
