@@ -95,12 +95,13 @@ async def _decide(
     """Read the pair's status and claim the quorum volume for ``nexus``. The caller withdraws a lost claim.
 
     The host wins if the volume needs no arbitration, or if the array accepts the claim. It loses after any other
-    refusal, an abort, an error or the deadline. Numbers refer to Figure 5 of the patent.
+    refusal, an abort, an error or the deadline. ``is_wanted`` returns False once the host has aborted its RESERVE.
+    The figures are those of the patent.
     """
     epoch = 0
     try:
         for attempt in range(_MAX_CLAIM_ATTEMPTS):
-            status = await report_pair_status(executor, lun, _remaining_or_raise(deadline))  # 113
+            status = await report_pair_status(executor, lun, _remaining_or_raise(deadline))  # Figure 5, step 113
             epoch = status.epoch
             is_retry = attempt > 0
 

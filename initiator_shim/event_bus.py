@@ -68,7 +68,7 @@ class ShimEventBus:
         next_heartbeat = loop.time()
         try:
             while True:
-                if is_cancelled():
+                if is_cancelled():  # before Python 3.12, aiomqtt can swallow the CancelledError
                     raise asyncio.CancelledError
 
                 if loop.time() >= next_heartbeat:

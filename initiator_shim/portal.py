@@ -99,12 +99,12 @@ class ShimPortal:
         self._unauthenticated_log = RateLimitedLog(_log, *PRE_LOGIN_LOG_BURSTS)
         self._session_log = RateLimitedLog(_log, *SESSION_LOG_BURSTS)
         self._conflict_log = RateLimitedLog(_log, *PRE_LOGIN_LOG_BURSTS)
-        self._last_refusals: dict[_HostKey, Decision] = {}
+        self._last_refusals: dict[_HostKey, Decision] = {}  # to recognize a repeated refusal when logging
 
         self._tasks: set[asyncio.Task[None]] = set()
         self._claim_locks: dict[_HostKey, _ClaimLock] = {}
-        self._withdrawals: set[_ClaimKey] = set()
-        self._redirects: dict[str, Address] = {}
+        self._withdrawals: set[_ClaimKey] = set()  # the lost claims whose WITHDRAW is being retried
+        self._redirects: dict[str, Address] = {}  # by initiator name: the address for its next login
 
     async def listen(self, address: Address) -> Address:
         """Start accepting connections, and return the bound address and port. Raises UserError on failure."""
@@ -252,7 +252,8 @@ class ShimPortal:
             # No await may come before the response, or the host could abort a RESERVE that has already won.
             connection.on_decision(event.itt, decision)
             if not decision.is_withdrawn:
-                # A new login aborts the unanswered commands, so that they cannot take effect after a later claim.
+                # The host has lost, and the array has not confirmed the WITHDRAW that releases its reservation. A new
+                # login aborts the unanswered commands, so that they cannot take effect after a later claim.
                 control.reset()
 
         self._log_decision(key, decision)

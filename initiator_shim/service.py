@@ -99,9 +99,11 @@ async def _list_targets(config: ShimConfig) -> list[str]:
 
 
 async def _check_volumes(config: ShimConfig, controls: Collection[ControlSession]) -> None:
-    """Raise UserError if the array grants the shim no quorum disk. A hand-written shim may only relay.
+    """Check that the array grants the shim the volumes that it needs. Raises UserError.
 
-    An active/active disk needs no arbitration, but after a conversion the host's login still leads through its shim.
+    A shim with a token from ``pairvol host add`` must see a quorum disk. A shim without a token needs only some volume;
+    if none is a quorum disk, it logs a warning and merely relays. An active/active quorum disk counts although it needs
+    no arbitration, because a host still logs in through its shim after a conversion to that mode.
     """
     units = [(control, lun) for control in controls for lun in control.luns]
     for control, lun in units:

@@ -94,7 +94,11 @@ def parse_wwid(text: str) -> DiskIdentity:
 
 
 def _invert_wwid(wwid: str) -> DiskIdentity | None:
-    """Return the fields that give ``wwid``. Its first character is a designator type, or S for the serial number."""
+    """Return the INQUIRY fields from which a Linux host would derive ``wwid``.
+
+    The first character of ``wwid`` selects its form: the type of a designator in VPD page 83h, or S for the serial
+    number. Returns None if no form matches.
+    """
     rest = wwid[1:]
     model = pages.ascii_field("PAIRVOL VIRTUAL DISK", _MODEL_BYTES)
     serial = rest.encode("ascii", "replace")
@@ -111,7 +115,8 @@ def _invert_wwid(wwid: str) -> DiskIdentity | None:
         t10 = (parts[1] or parts[2]).ljust(8) + parts[3]
         return DiskIdentity(model, serial, (Designator(DesignatorType.T10_VENDOR_ID, t10),))
 
-    # These two forms contain the vendor and the product. Any split at underscores gives the same name.
+    # The forms 0 (vendor specific) and S are VENDOR_PRODUCT_ID. The parts may contain underscores themselves, but a
+    # wrong split is harmless, because the host joins them into the same WWID.
     if wwid.startswith(("0", "S")) and (parts := re.fullmatch(b"(.{1,8}?)_(.{1,16}?)_(.+)", serial)):
         designators = (Designator(DesignatorType.VENDOR_SPECIFIC, parts[3]),) if wwid[0] == "0" else ()
         return DiskIdentity(parts[1].ljust(8) + parts[2].ljust(16), parts[3], designators)

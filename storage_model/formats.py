@@ -110,7 +110,10 @@ def _list_required(kind: type[Struct]) -> list[str]:
 
 
 def _validate(value: object, document: Any) -> None:
-    """Check the :func:`required` fields of all records in ``value``, and call their ``validate`` methods."""
+    """Check the :func:`required` fields of all records in ``value``, and call their ``validate`` methods.
+
+    ``document`` is the parsed JSON from which ``value`` was converted. Only it shows whether a field was missing.
+    """
     # Each field or item of the value, with the JSON from which it was converted.
     parts: Iterable[tuple[object, object]] = ()
     if isinstance(value, _Format):
@@ -120,7 +123,7 @@ def _validate(value: object, document: Any) -> None:
         parts = ((getattr(value, attribute), document[key]) for attribute, key in names if key in document)
     elif isinstance(value, dict):
         parts = zip(value.values(), document.values(), strict=False)
-    elif isinstance(value, MappingProxyType):
+    elif isinstance(value, MappingProxyType):  # stored as a list of [key, value] pairs
         parts = zip(value.items(), document, strict=False)
     elif isinstance(value, tuple | list | frozenset):
         parts = zip(value, document, strict=False)

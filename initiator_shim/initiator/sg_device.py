@@ -39,6 +39,7 @@ class SgDevice:
         sense = ctypes.create_string_buffer(_SENSE_BYTES)
         command = ctypes.create_string_buffer(cdb)
 
+        # Build a ``struct sg_io_hdr``. The zeros are its iovec_count, flags, pack_id and usr_ptr.
         lengths = (len(cdb), _SENSE_BYTES, 0, data_in_length)
         addresses = map(ctypes.addressof, (data, command, sense))
         request = _REQUEST.pack(ord("S"), _FROM_DEVICE, *lengths, *addresses, int(timeout * 1000), 0, 0, 0)

@@ -80,6 +80,7 @@ class PduScanner:
         intercepted. ``rules`` maps iSCSI opcodes to rules. ``tags`` holds the watched task tags; it is not copied, so
         the caller may change it at any time. ``operations`` holds the watched CDB operation codes.
         """
+        # Index the rules by a PDU's whole first byte, so that the scan need not mask out the I bit.
         self._rules = bytes(rules.get(byte & 0x3F, InterceptRule.NEVER) for byte in range(_FIRST_BYTE_VALUES))
         self._tags = tags
         self._operations = operations
@@ -140,6 +141,7 @@ class PduScanner:
         position += self._bytes_to_skip
         last = end - BHS_LENGTH  # the last offset at which a complete header fits
         while position <= last:
+            # ``lengths`` is TotalAHSLength (the top byte) and DataSegmentLength. ``operation`` is byte 0 of a CDB.
             opcode_byte, lengths, itt, operation = peek(data, position)
             rule = rules[opcode_byte]
             if rule and (rule == _ALWAYS or itt in tags or (rule == _COMMAND and operation in operations)):

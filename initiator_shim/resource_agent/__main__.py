@@ -65,7 +65,9 @@ class Resource:
         """Win the quorum disk, and fence all other nodes from the data volumes."""
         if status := self.validate():
             return status
-        if self._state.exists():  # a node that has lost must not register again before it has been stopped
+        # The resource is already started. If this node has lost the quorum disk since, it must not register its key
+        # again before Pacemaker has stopped it.
+        if self._state.exists():
             return self.monitor()
 
         volumes = [linux.find_paths(multipath_map, self._quorum) for multipath_map in self._maps]
@@ -74,7 +76,7 @@ class Resource:
 
         key = int.from_bytes(os.urandom(8)) or 1  # a reservation key of 0 would unregister
         ownership.win(self._quorum, volumes)
-        self._start_defender(key)
+        self._start_defender(key)  # a process that keeps renewing the reservation of the quorum disk
 
         try:
             for multipath_map, volume in zip(self._maps, volumes, strict=True):

@@ -54,7 +54,10 @@ class Broker:
 
 
 def parse_broker(url: str, values: Mapping[str, str | None], where: Callable[[str], str] = broker_flag) -> Broker:
-    """Validate a broker URL and its settings (``values``). Raises UserError, which never contains a password."""
+    """Validate a broker URL and its settings (``values``). Raises UserError, which never contains a password.
+
+    ``where`` returns the name under which the user has set a key, such as a command-line flag, for error messages.
+    """
     if values.get(FORBIDDEN_KEY) is not None:
         raise _inline_password_error(where(FORBIDDEN_KEY), where)
 
@@ -68,7 +71,8 @@ def parse_broker(url: str, values: Mapping[str, str | None], where: Callable[[st
         raise UserError(f"{where('password_env')} must be the name of an environment variable")
 
     for key in given:
-        is_password_source = key.startswith(FORBIDDEN_KEY)  # the other keys name TLS files
+        # The keys password_file and password_env have this prefix. All other keys name TLS files.
+        is_password_source = key.startswith(FORBIDDEN_KEY)
         if is_password_source and user is None:
             raise UserError(f"{where(key)} requires a user name in {where('broker')}: mqtts://USER@HOST")
         if not is_password_source and not tls:

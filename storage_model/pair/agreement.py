@@ -115,7 +115,8 @@ def plan_catch_up(records: RecordsByPair, peer_epochs: EpochsByPair) -> CatchUp:
             for name, proposed in proposal.items():
                 adopted[name] = max(peer_epochs[name], proposed, key=lambda value: value.epoch)
         elif any(peer_epochs[name].epoch >= proposed.epoch for name, proposed in proposal.items()):
-            # The peer has used one of the proposal's numbers, so the proposal can no longer commit there.
+            # The peer has used one of the proposal's epoch numbers for another change, so the proposal cannot commit.
+            # Adopting a newer epoch discards the proposal. A pair without a newer epoch needs an abort.
             adopted |= {name: peer_epochs[name] for name in proposal}
             aborted += [name for name in proposal if peer_epochs[name].epoch <= records[name].committed.epoch]
 
@@ -140,7 +141,8 @@ def epoch_to_adopt(record: PairRecord, value: PairEpoch, serials: tuple[str, str
 
     is_unpaired = record.state is PairState.SMPL
     if value.epoch > own.epoch:
-        # This array has missed the delete. It objects only to a WWID that is left to its own volume.
+        # This array has missed the delete. The WWID holder is the array whose volume keeps the WWID of the deleted
+        # pair. A correction can be necessary only if the peer has named this array as the holder.
         if value.wwid_holder != serial:
             return value
         has_given_up_wwid = is_unpaired and own.wwid_holder != serial and record.prepared is None

@@ -86,7 +86,8 @@ def _epoch_cause(before: PairRecord, new: PairEpoch, sites: SiteNames) -> str:
         failover = "automatic failover" if new.settings.has_auto_failover else f"fence level {new.fence.name.lower()}"
         return f"the settings are now group {new.settings.group}, {failover}, reads {reads}"
 
-    # A change of the owner precedes the state, because a win is also a resync or a swap.
+    # Test the owner before the state, because the epoch in which a host wins the quorum volume is also a resync or a
+    # swap.
     if new.owner is not None and new.owner != old.owner:
         return "a host won the quorum volume"
     if new.owner is None and old.owner is not None and not is_handover(old, new):

@@ -553,11 +553,14 @@ def _begin_record(record: PairRecord, value: PairEpoch) -> PairRecord:
     stays_suspended = is_psue or value.state is record.state is PairState.PSUS
     keeps_p_vol = value.p_serial == record.committed.p_serial
 
-    # A takeover abandons the superseded replica's own writes, but the record still shows that they exist.
+    # ``ahead`` lists the arrays with unmirrored writes, and lasts while the pair stays suspended. A takeover keeps only
+    # the ``writers`` in it: the superseded array, to show that its abandoned writes exist, and the array that takes
+    # over, if that already had the P-VOL and the list is not a mere assumption.
     writers = (value.superseded, value.p_serial if keeps_p_vol and not record.is_peer_ahead_assumed else "")
     ahead = (serial for serial in record.ahead if stays_suspended and (not value.superseded or serial in writers))
 
-    # These two facts keep a resync from comparing regions, so they last until a copy has reached PAIR.
+    # After a disk failure or with a new store, a resync writes regions without comparing them first. Both flags
+    # therefore last until a copy has reached PAIR.
     awaits_copy = value.state not in (PairState.SMPL, PairState.PAIR)
     needs_rewrite = record.needs_rewrite or bool(record.disk_failed)
     has_new_store = record.has_new_store or record.state is PairState.SMPL or bool(value.empty_at)

@@ -16,10 +16,10 @@ from storage_model.pair.tiebreak import is_failover_ready
 
 
 def with_empty_peer(record: PairRecord, serials: tuple[str, str], *, rebuild: bool) -> PairRecord:
-    """Return the survivor's record once its peer has no data. ``serials`` is (this array, peer).
+    """Return this array's record after its lost peer has been replaced by an array without data.
 
-    The survivor commits one suspended epoch alone, which replaces any epoch in doubt and marks the peer as empty. With
-    ``rebuild``, the resync needs no command.
+    ``serials`` is (this array, peer). This array, the survivor, commits one suspended epoch alone, which replaces any
+    epoch in doubt and marks the peer as empty. With ``rebuild``, the resync to the peer starts automatically.
     """
     serial, peer_serial = serials
     committed = record.basis
@@ -28,11 +28,13 @@ def with_empty_peer(record: PairRecord, serials: tuple[str, str], *, rebuild: bo
 
     is_split = record.state is PairState.PSUS  # before fencing changes the state
 
-    # The replacement must not give hosts access to a replica that may lack writes of the lost peer.
-    is_fenced = is_failover_ready(record) or record.is_role_in_doubt  # the predecessor may have continued alone
-    if committed.superseded == serial:  # a superseded replica would adopt the empty peer's reservations
+    # If the lost peer has or may have continued alone, the local replica may lack its writes and must serve no host.
+    may_have_failed_over = is_failover_ready(record) or record.is_role_in_doubt
+    if committed.superseded == serial:
+        # The lost peer had taken over. Record the local replica as stale instead of superseded, because a superseded
+        # replica would adopt the empty peer's reservations.
         record = replace(record, ahead=tuple(sorted({*record.ahead, peer_serial})), is_peer_ahead_assumed=False)
-    elif is_fenced:
+    elif may_have_failed_over:
         record = fence_record(record, peer_serial)
 
     own_side = Side.P_VOL if committed.p_serial == serial else Side.S_VOL
@@ -41,7 +43,7 @@ def with_empty_peer(record: PairRecord, serials: tuple[str, str], *, rebuild: bo
         epoch=next_unused_epoch(record),
         state=PairState.PSUS if is_split else PairState.PSUE,
         source=own_side if record.was_in_sync else committed.source,  # the target of a copy stays incomplete
-        superseded=peer_serial if committed.superseded == peer_serial and not is_fenced else "",
+        superseded=peer_serial if committed.superseded == peer_serial and not may_have_failed_over else "",
         group="",
         is_forced=False,
         is_restored=False,  # an empty P-VOL would wait for the restore of an image

@@ -159,6 +159,7 @@ def compute_replica_state(
     """
     serial = identity.serial
     role = record.committed.role_at(serial)
+    # A P-VOL wins by default if it may continue after a link loss without a tiebreak at the witness.
     wins_by_default = role is PairRole.P_VOL and not record.is_role_in_doubt and registers_to_win(record, serial) == ()
     arbiter = _arbiter(record)
 
@@ -168,12 +169,13 @@ def compute_replica_state(
     may_lease = settings.uses_leases and arbiter is not Arbiter.NONE and record.prepared is None
 
     if has_auto_failover and record.state is PairState.PAIR:
-        # The peer may have taken over unnoticed. It must confirm each read, unless a lease or the arbiter forbids it.
+        # The peer may have taken over unnoticed, so it must confirm each read. That is unnecessary if the peer cannot
+        # take over: during a lease, or if this array wins by default.
         read = ReadMode.LEASE if (may_lease or wins_by_default) and not has_lost_writes else ReadMode.CONFIRM
     elif identity.is_active_active and role is PairRole.S_VOL:
         read = ReadMode.FORWARD  # outside PAIR, the S-VOL may lack data
     elif role is PairRole.P_VOL and is_copy_target(record, role):
-        read = ReadMode.FETCH
+        read = ReadMode.FETCH  # the regions that are not copied yet must come from the S-VOL
     else:
         # A change in doubt or a failed disk may move the P-VOL to the peer.
         read = ReadMode.RECHECK if record.prepared is not None or has_group_disk_fault else ReadMode.LOCAL

@@ -195,15 +195,16 @@ def _is_in_service(record: PairRecord, request: PairRequest) -> bool:
 def needs_new_wwid(record: PairRecord, source: Side, *, is_quorum: bool, is_split_brain: bool) -> bool:
     """Return True if a resync from ``source`` is known to discard writes that a P-VOL has acknowledged.
 
-    The data then stops continuing its history, and only a new WWID stops the hosts that know it on all their paths.
-    As in a takeover, a source that only may be stale keeps the WWID. So does a quorum disk, which its cluster must not
-    lose, unless a replica is quarantined. ``is_split_brain`` is True if a superseded replica has writes.
+    Hosts must not continue on the older data unawares, and only a new WWID stops them on all their paths. The WWID
+    stays if the source is merely assumed to be stale. A quorum disk also keeps its WWID, because its cluster must not
+    lose the disk, unless a replica is quarantined (may lack any region). ``is_split_brain`` is True if the replica that
+    a takeover has superseded has writes of its own.
     """
     committed = record.committed
     pending = record.pending_restore
     is_p_vol = source is Side.P_VOL
 
-    def names_source(serials: Iterable[str]) -> bool:
+    def includes_source(serials: Iterable[str]) -> bool:
         return any((each == committed.p_serial) is is_p_vol for each in serials)
 
     if is_quorum and not record.quarantined:
@@ -211,19 +212,21 @@ def needs_new_wwid(record: PairRecord, source: Side, *, is_quorum: bool, is_spli
 
     # The source is the target of an unfinished copy, is quarantined, or lacks the writes of a lost peer.
     is_complete = record.was_in_sync or committed.source is source
-    if not is_complete or names_source(record.quarantined) or committed.is_survivor_stale:
+    if not is_complete or includes_source(record.quarantined) or committed.is_survivor_stale:
         return True
 
-    # From the P-VOL: the peer's writes are lost. After a takeover, one change of the WWID is enough.
+    # A resync from the P-VOL discards any writes of the peer. After a takeover, that needs a new WWID only if neither a
+    # restore nor the takeover itself has already changed the WWID.
     if is_p_vol and committed.superseded:
         return is_split_brain and record.basis.wwid == committed.wwid and not committed.has_new_wwid
     if is_p_vol:
         return record.is_known_stale(committed.p_serial)
 
-    # From the S-VOL: the P-VOL's writes are lost. Those of an aborted restore do not count, because no host saw them.
+    # A resync from the S-VOL discards the P-VOL's writes. No host saw those of an aborted restore, so only the writes
+    # before that restore count.
     if pending is not None and pending.is_aborted and committed.p_serial in record.quarantined:
         return pending.was_peer_stale
-    return committed.p_serial in record.ahead or committed.has_new_wwid or names_source(record.disk_failed)
+    return committed.p_serial in record.ahead or committed.has_new_wwid or includes_source(record.disk_failed)
 
 
 def needs_new_wwid_without(record: PairRecord, serial: str) -> bool:
@@ -327,12 +330,13 @@ def _adjusted_epoch(
     """Return ``base`` with a new arbiter, size or settings. The state and the roles stay. Raises PairRefused."""
     if request.verb is PairVerb.SELECT_ARBITER:
         if not (is_active_active or _has_failover_setting(committed)):
-            # Its P-VOL continues without a tiebreak, so its S-VOL must not be able to win one.
+            # Without automatic failover, the P-VOL continues with no tiebreak, so the S-VOL must never win one.
             raise PairRefused(Refusal.NOT_CONFIGURED, "only a pair with automatic failover has an arbiter")
-        # Joining takes two epochs. If the first is in doubt at a failover, the group may move without the pair.
+        # A pair that is joining a group becomes a member only at its second arbiter selection. If the first is in doubt
+        # at a failover, the group may move without the pair.
         return replace(base, is_joining=committed.is_joining and not committed.arbiter)
 
-    base = replace(base, arbiter=committed.arbiter)  # like a swap in PAIR
+    base = replace(base, arbiter=committed.arbiter)  # GROW and CONFIGURE keep the arbiter
     if request.verb is PairVerb.GROW:
         return replace(base, size_bytes=max(committed.size_bytes, request.size_bytes))
     assert settings is not None
@@ -441,8 +445,9 @@ def _is_unfinished_copy(record: PairRecord, serial: str) -> bool:
 def _check_resync_source(record: PairRecord, request: PairRequest, good: Side, p_vol_written: bool) -> None:
     """Raise PairRefused if the resync source ``good`` is quarantined, inconsistent or has lost writes."""
     committed = record.committed
+    # A lost array had writes that the survivor lacks, and they may still be recoverable from its volumes.
     if committed.is_survivor_stale and request.claim is None:
-        raise PairRefused(Refusal.STALE)  # the lost array's volumes may still be recoverable
+        raise PairRefused(Refusal.STALE)
 
     # If both replicas are quarantined, neither is better, so it is enough that the operator names one.
     quarantined = {_side_at(committed, serial) for serial in record.quarantined}
@@ -455,7 +460,8 @@ def _check_resync_source(record: PairRecord, request: PairRequest, good: Side, p
         raise PairRefused(Refusal.INCONSISTENT, f"only the {committed.source.label} is complete")
 
     failed = {_side_at(committed, serial) for serial in record.disk_failed}
-    # In PSUS, only its own hosts were affected, and they got the error.
+    # A disk that failed during a split (PSUS) is accepted as the source. It has lost only writes of the hosts at its
+    # own site, and those hosts got the error.
     if good in failed and record.state is PairState.PSUE:
         raise PairRefused(Refusal.STALE, f"the disk of the {good.label} has lost writes")
 
@@ -468,11 +474,15 @@ def make_takeover_epoch(
     The peer's replica becomes superseded: when the peer adopts the epoch, it has an S-VOL in PSUE until a resync names
     the source.
 
-    Raises PairRefused if the local replica is known to be superseded, stale, inconsistent or quarantined, or has lost
-    writes, unless ``request.force`` is set. In that case the volume gets a new WWID, because a host with paths to both
-    arrays would otherwise continue on old data without an error. A replica that only may be stale is accepted and keeps
-    the WWID; with ``request.force``, it is treated as stale. A replica whose image is among ``request.images`` is
-    accepted too, and gets a new WWID. For an exception, see :func:`_hands_split_disk_to_rival`.
+    A takeover with old data changes the WWID, because a host with paths to both arrays would otherwise continue on that
+    data without an error. The cases for the local replica are:
+
+    - It is up to date: the WWID stays.
+    - Its resync image (the snapshot from before a resync) is in ``request.images``, to be restored: the WWID changes.
+    - It is superseded, stale, inconsistent or quarantined, or has lost writes: only ``request.force`` accepts it. The
+      WWID changes, except as in :func:`_hands_split_disk_to_rival`.
+
+    Raises PairRefused if force is needed but not given, or if the replica is the empty one of a replaced array.
     """
     committed = record.basis
 
@@ -488,7 +498,7 @@ def make_takeover_epoch(
 
     keeps_wwid = is_up_to_date or (not restores and _hands_split_disk_to_rival(record, request))
 
-    # A quorum disk keeps only an owner at this array.
+    # The host that owns a quorum disk stays the owner only if it has won the disk at this array.
     owner = committed.owner if committed.owner is not None and committed.owner.serial == request.serial else None
     promotes_half_copy = _is_unfinished_copy(record, request.serial) and not restores
     value = PairEpoch(
@@ -554,7 +564,8 @@ def proposed_epochs(
             if _is_win(request) and record.committed.s_vol_writable:  # the swap would keep the S-VOL's own writes
                 raise PairRefused(Refusal.WRITABLE_SPLIT, f"pair {name}")
 
-        # The transition table is for a single pair. Adapt the cases in which it would refuse a wider operation.
+        # The transition table is for a single pair, and would refuse some steps of a group operation or a planned swap.
+        # In those cases, pass it a state or a request that it accepts.
         if request.group or name != addressed or record.committed.is_joining or _is_planned_swap(request):
             needs_split = record.state is PairState.PAIR and not _is_ready_active_active(record)
             if request.verb in SWAP_VERBS and pair_request.claim is None and needs_split:
@@ -576,8 +587,9 @@ def proposed_epochs(
             ) from None
 
         if records[name].state is PairState.PAIR and _keeps_mirroring(request):
-            # The replicas are equal. In COPY, one would count as inconsistent if the other's site were lost. The
-            # arbiter stays too, so that one register decides whether or not the peer has learned of this epoch.
+            # A change of the quorum owner or a planned swap stays in PAIR, because the replicas are equal. In COPY, the
+            # target would count as inconsistent if the source were lost. The arbiter stays too, so that both arrays use
+            # the same witness register in a tiebreak, even if the peer misses this epoch.
             arbiter = record.committed.arbiter
             values[name] = replace(values[name], state=PairState.PAIR, source=Side.P_VOL, arbiter=arbiter)
 

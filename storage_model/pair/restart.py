@@ -42,8 +42,9 @@ def restart_records(
     def restart(record: PairRecord) -> PairRecord:
         is_p_vol = record.committed.role_at(serial) is PairRole.P_VOL
         has_witness = is_failover_ready(record) and bool(registers_to_win(record, serial))
+        # Fence a P-VOL from which the peer may have taken over. Either value of ``restart`` below does that.
         if is_p_vol and is_replaceable and not (has_witness or record.is_stale(serial)):
-            # The loss of an earlier start lasts until the resync.
+            # A power loss that an earlier start has recorded stays in the record until the resync.
             is_lost = has_lost_cache or record.restart is Restart.LOST_POWER
             suspended = suspend_record(record, now) if record.state in MIRRORED_STATES else record
             return replace(suspended, restart=Restart.LOST_POWER if is_lost else Restart.RESTARTED)

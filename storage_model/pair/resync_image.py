@@ -45,10 +45,11 @@ def was_suspended_with(record: PairRecord, other: PairRecord) -> bool:
 
 
 def carry_image(before: PairRecord, after: PairRecord, serial: str, *, is_resynced_with_holder: bool) -> PairRecord:
-    """Return ``after``, the result of committing an epoch to ``before``, with the image that it still needs.
+    """Return the record ``after`` with the resync image of ``before``, if the pair still needs that image.
 
-    A pair leaves its image if the epoch lets hosts use the replica independently of the resync.
-    ``is_resynced_with_holder`` is True if the same commit starts a copy to another holder.
+    A resync image is a snapshot of the replicas of a group from before a resync began to overwrite them. ``after`` is
+    the result of committing an epoch to ``before``; returning it unchanged gives up the image. ``serial`` is the local
+    array. ``is_resynced_with_holder`` is True if the same commit starts a copy to another pair with that image.
     """
     value = after.committed
 
@@ -65,7 +66,7 @@ def carry_image(before: PairRecord, after: PairRecord, serial: str, *, is_resync
     if not after.is_complete(serial):
         return replace(after, image=before.image, image_problem=before.image_problem)
     if is_partly_overwritten(before, serial):
-        return after  # an operator has accepted the data as it is
+        return after  # the replica counts as complete only because an operator has accepted its data
 
     # This replica is complete, but the group restores its image as a whole, and another pair may still be copying.
     if value.state is PairState.COPY:

@@ -102,7 +102,8 @@ def make_forced_epoch(record: PairRecord, value: PairEpoch, number: int, serials
         if is_handing_over or (is_failover_ready(record) and registers_to_win(record, serial) != ()):
             return replace(value, wwid_holder=peer_serial)
 
-    # The epoch inherits the names of the takeover logs, because the peer polls those.
+    # Here ``arbiter`` holds the names under which this operation is published at the witness. They come from the
+    # previous epochs, because the peer knows and polls only those names.
     return replace(value, is_forced=True, arbiter=" ".join(takeover_logs(record)))
 
 
@@ -116,7 +117,7 @@ def make_standalone_epoch(record: PairRecord, serial: str, other_serial: str, nu
       and acted on it.
     - A change that leaves PAIR: the epoch of that change itself, so that both arrays continue with the same epoch.
 
-    A quorum disk keeps an owner at this array, and is otherwise armed.
+    A quorum disk keeps its owner if that host is at this array. Otherwise it is armed, so that hosts can race for it.
 
     In the first two cases, raises PairRefused if the local replica is not up to date.
     """
@@ -128,6 +129,7 @@ def make_standalone_epoch(record: PairRecord, serial: str, other_serial: str, nu
     request = PairRequest(PairVerb.TAKEOVER, serial)
     value = make_takeover_epoch(newest, request, other_serial=other_serial, is_quorum=is_quorum)
 
-    # A pair that was leaving for another group is no member of it, because that group may continue at the peer.
+    # A pair that was joining another group and has no arbiter yet stays outside that group, which may continue at the
+    # peer.
     value = replace(value, is_joining=newest.committed.is_joining and not newest.committed.arbiter)
     return replace(value, epoch=number, is_forced=False, arbiter=" ".join(possible_arbiters(record)))

@@ -62,10 +62,11 @@ class ForwardedCommand:
         return self.cdb[0] not in (OperationCode.COMPARE_AND_WRITE, OperationCode.ORWRITE_16)
 
     def find_awaited_extent(self, block_length: int) -> AwaitedExtent | None:
-        """Return the range whose replicated write completes the command at its sender, or None if only the answer does.
+        """Return the range that this forwarded command writes, if the forwarding array waits for that write.
 
-        Both arrays evaluate this, so that a write has ``WriteFlag.FORWARDED`` only while the sender expects it. A long
-        UNMAP or WRITE SAME takes several round trips anyway, and should not lock its range exclusively.
+        The array that has forwarded the command can complete it when the replicated write of that range arrives. With
+        None, it must wait for the reply instead. Both arrays evaluate this, so that a write has ``WriteFlag.FORWARDED``
+        only if the forwarding array expects it.
         """
         cdb = self.cdb
         data = self.data_out
@@ -85,6 +86,8 @@ class ForwardedCommand:
         else:
             return None
 
+        # Of the repeatable commands, a long UNMAP or WRITE SAME takes several round trips anyway, and should
+        # not lock its range exclusively.
         if not count or (self.is_repeatable and count * block_length > UNMAP_PIECE_BYTES):
             return None
         return AwaitedExtent(lba * block_length, count * block_length, transfer_bytes)

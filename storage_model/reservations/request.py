@@ -123,6 +123,7 @@ class PrOutRequest(Stored, frozen=True):
         type_code = self.scope_and_type & 0x0F
 
         if action in (_Action.REGISTER, _Action.REGISTER_AND_IGNORE_EXISTING_KEY):
+            # The XOR with ``port_offset`` below converts each port to its number in the reservation state.
             ports = self.target_ports if parameters.all_tg_pt else None
             resolve_named = partial(self._resolve_transport_ids, isids, parameters.transport_ids, ports)
             return state.register(

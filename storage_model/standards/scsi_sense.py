@@ -186,7 +186,10 @@ def _decode_specific(sense: SenseData, flags: int, value: int) -> SenseData:
 
 
 def _encode_fixed(sense: SenseData) -> bytes:
-    """Encode fixed format sense data (SPC-4 4.5.3). The response of a failed copy's device follows the fixed part."""
+    """Encode fixed format sense data (SPC-4 4.5.3).
+
+    If the source or destination of an EXTENDED COPY has failed, its status and sense data follow the fixed part.
+    """
     # An INFORMATION value that four bytes cannot hold is left out, VALID cleared (SPC-4 4.5.3).
     information = sense.information
     valid = information is not None and information <= 0xFFFFFFFF

@@ -43,7 +43,7 @@ class SiteResources:
             web.get("/wait/mirrored", partial(self._wait, pair.wait_until_mirrored)),
             web.get("/wait/failover", partial(self._wait, pair.wait_for_failover)),
             web.get("/wait/protected", partial(self._wait, pair.wait_until_protected)),
-            # Without a witness, these requests get an error with the fix.
+            # ``pair.witness`` raises if there is no witness. The lambdas delay that error until a request arrives.
             web.post("/witness/stop", partial(self._change, lambda: pair.witness.stop())),
             web.post("/witness/start", partial(self._change, lambda: pair.witness.start())),
         ]

@@ -67,7 +67,8 @@ class TwoSites(ABC):
             for site in self.a, self.b:
                 self._add_hosts(site)
                 site.thread.call(site.testbed.clear_records)
-                site.thread.call(site.array.publish_health)  # the peer has a sample from the middle of the setup
+                # Replace the health report that the peer received in the middle of the setup.
+                site.thread.call(site.array.publish_health)
         except BaseException:
             self._exit_stack.close()
             raise
@@ -142,9 +143,11 @@ class TwoSites(ABC):
         self.a = self._start_site("a", state_a)
         self.a.thread.run(join(state_b, options_b, token, files={}))
         self.b = self._start_site("b", state_b)
-        self.b.testbed.faults.obscured = self.a.testbed.faults.obscured  # hosts trust a reply on every path
+        # The sites share the set of replies that faults have falsified, because a host applies a reply from one path to
+        # all its paths.
+        self.b.testbed.faults.obscured = self.a.testbed.faults.obscured
 
-        # The proxy has held the first connection of site a, which would otherwise have failed before b listened.
+        # The link is a proxy. It has held back the first connection from site a until now, when site b listens.
         self.link.restore()
         self.wait_until(lambda: _is_connected(self.a) and _is_connected(self.b), what="the link to come up")
 

@@ -66,10 +66,11 @@ class AtomicWriteLog:
         os.posix_fallocate(volume, offset_bytes, len(data))  # detect ENOSPC before modifying any data
 
         if self._descriptor < 0:
+            # The first write creates the log: beside the volume if permitted, or else in the volume's side directory.
             flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
             can_create_beside = os.access(self._paths[0].parent, os.W_OK, effective_ids=True)
             self._path = self._paths[0 if can_create_beside else 1]
-            if _is_empty(self._path):  # any other file with that name is not ours
+            if _is_empty(self._path):  # a log from an earlier run; O_EXCL refuses any other file
                 self._path.unlink()
             self._descriptor = os.open(self._path, flags, 0o600)
             sync_parent_directory(self._path)
@@ -186,8 +187,9 @@ def _replay(volume: int, path: Path, log: Path, size_bytes: int, *, read_only: b
     try:
         with log.open("rb") as file:
             header = file.read(_HEADER.size)
+            # Leave a file of another program alone. In our own log, the magic may be truncated or partly zeroed.
             if any(byte not in (0, ours) for byte, ours in zip(header, _MAGIC, strict=False)):
-                return  # not our file; our magic may be truncated or partly zeroed
+                return
             record = _decode_record(header, file)  # the offset and the data
 
         if record is not None and record[0] + len(record[1]) <= size_bytes:

@@ -37,13 +37,17 @@ class DiskContent:
 
 
 async def identify_content(sample: Path, disk_bytes: int) -> DiskContent | None:
-    """Return the content of a disk, if it is known. ``sample`` has the disk's start, and is extended here."""
+    """Return the partition table, file system or other format on a disk, or None if none is recognized.
+
+    ``sample`` is a file with a copy of the start of the disk. This function pads that file for the probes.
+    """
     start = await access_store(sample, partial(_pad_and_read, sample, disk_bytes))
     has_mbr = start[510:512] == b"\x55\xaa"
     slots = struct.iter_unpack("<4xB3xII", start[446:510])  # the MBR's partition table
     entries = [(kind, first, count) for kind, first, count in slots if has_mbr and kind]
 
-    # A GPT header is in block 1, which reveals the block size. Behind an MBR that is not protective, it is a leftover.
+    # A GPT header is in block 1, so its offset reveals the block size. If the MBR lists only ordinary partitions, and
+    # no protective one, the GPT header is left over from an earlier use of the disk.
     is_gpt_stale = bool(entries) and all(kind != _PROTECTIVE_TYPE for kind, _, _ in entries)
     for block in _BLOCK_SIZES:
         if has_mbr and not is_gpt_stale and start.startswith(b"EFI PART", block):

@@ -124,7 +124,10 @@ class DiskImage:
         return self.container is None and self.file_bytes % _SECTOR_BYTES != 0
 
     async def check(self) -> list[str]:
-        """Return the files that the image names. Raises UserError if it or one of them is encrypted or damaged."""
+        """Check the image, and return the names of the other files that it uses, such as its backing files.
+
+        Raises UserError if any of the files is encrypted, truncated or corrupt.
+        """
         if self.container is None:
             return []
 

@@ -99,7 +99,7 @@ def lock_and_size(
         ) from error
 
     current_bytes = os.fstat(descriptor).st_size  # again, because it may have changed before the lock
-    with suppress(OSError):  # hosts get the read error
+    with suppress(OSError):  # an unreadable file is still served, and its hosts get the read errors
         _check_is_raw(descriptor, path, has_right_size=size_bytes in (None, current_bytes))
 
     # Only an empty file is resized. Any other must have the volume's size already.
@@ -205,7 +205,7 @@ def extend_file(descriptor: int, path: Path, size_bytes: int, *, is_thin: bool, 
         if before < size_bytes:
             os.ftruncate(descriptor, size_bytes)
         if not is_thin and not is_block_device(path):
-            preallocate(descriptor, path, size_bytes, False)
+            preallocate(descriptor, path, size_bytes, new=False)
     except OSError as error:
         raise UserError(
             f"volume file {path}: cannot extend it to {size_bytes} bytes: {error.strerror}", fix=fix_for_file(error)

@@ -123,15 +123,18 @@ class FileVolume:
         self._block_length = block_length
 
         self._workers = WorkerThreads(_MAX_THREADS, "disk", self.disk_id)
-        # A flush may take longer than the timeout of a read or write, so those of other volumes must not wait for it.
+        # Flushes have their own threads. A flush can outlast the timeout of a read or write, so it must not occupy a
+        # thread that other volumes on this disk need for their I/O.
         self._flush_workers = WorkerThreads(_MAX_THREADS, "flush", (self.disk_id, "flush"))
 
         self._is_in_memory = is_on_memory_fs(descriptor)
         self._cache = PageCache(descriptor)
         self._supports_nowait = not self._is_in_memory  # until RWF_NOWAIT fails with EOPNOTSUPP
 
-        self._write_in_threads_until = self._detect_stalls_until = 0.0  # monotonic time
-        self._is_writing_inline = False  # other callbacks see True only after a handoff
+        # An inline write runs on the event loop. After a slow one, writes are watched for stalls, and then diverted to
+        # worker threads, until these monotonic times (see ``_record_stall``).
+        self._write_in_threads_until = self._detect_stalls_until = 0.0
+        self._is_writing_inline = False  # other callbacks see True only if another thread has taken over the loop
         self._inline_write_done: asyncio.Event | None = None  # created by close() to wait for an inline write
         self._changing_since: dict[Callable[[], None], float] = {}  # by write: when it was queued or started
         self._durable_writes: set[Callable[[], None]] = set()  # queued or running
@@ -157,7 +160,7 @@ class FileVolume:
     def inspect(cls, path: Path, block_length: int, *, is_read_only: bool) -> "FileVolume":
         """Open a store for reading, without a lock and without giving it an ID. Blocks; raises UserError or OSError.
 
-        ``is_read_only`` is the later use of the store, for the advice in an error.
+        ``is_read_only`` is True if the store will be served read-only. It affects only the advice in an error.
         """
         try:
             descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
@@ -423,7 +426,9 @@ class FileVolume:
             try:
                 handoff.blocking_calls.remove(call)
             except ValueError:
-                # The monitor has removed the call and handed the loop over, so a close or a flush may have begun.
+                # The write blocked, so the monitor has removed the call and let another thread run the loop. Meanwhile,
+                # a close may have begun to wait for this write, and a flush may have missed it. Wake the close, and
+                # record the ranges again.
                 handoff.reacquire_loop(call)
                 if self._inline_write_done is not None:
                     self._inline_write_done.set()
@@ -449,6 +454,7 @@ class FileVolume:
         for offset, data in writes:
             if (length := len(data)) > _MAX_INLINE_BYTES:
                 return None
+            # To change part of a page, the kernel must first read that page, unless it is cached.
             is_partial = (offset | length) & _PAGE_OFFSET_MASK and not self._is_in_memory
             if is_partial and not (self._supports_nowait and self._cache.has_partial_pages(offset, length)):
                 return None
@@ -507,7 +513,9 @@ class FileVolume:
                 return
             if not fua and self.write_now(writes):
                 return
-            if not fua and not (offset_bytes | length) & _PAGE_OFFSET_MASK:  # a slow read is no sign of throttling
+            # ``_write_buffered`` times the write to detect throttling. That works only for whole pages, because a write
+            # to part of a page may be slow merely from reading that page.
+            if not fua and not (offset_bytes | length) & _PAGE_OFFSET_MASK:
                 await self._modify(offset_bytes, length, partial(self._write_buffered, offset_bytes, data))
                 return
 

@@ -258,7 +258,9 @@ class NbdVolume(NetworkVolume):
                 mapped.append((at, length))
             at += length
 
-        if at - offset_bytes >= self.block_length:  # otherwise nothing is known, and the whole range counts as mapped
+        # Stop at the last whole block that the reply covers. If it covers none, report the whole range, and count the
+        # part that the server has not described as mapped.
+        if at - offset_bytes >= self.block_length:
             end = min(end, at - at % self.block_length)
         unreported = at, max(0, end - at)
         return build_extents(offset_bytes, end, [*mapped, unreported], self.block_length)
@@ -335,6 +337,7 @@ class NbdVolume(NetworkVolume):
                 self.request_reconnect()
                 await asyncio.sleep(_RECONNECT_DELAY_SECONDS)
 
+            # ``_reconnect`` clears the event. It is set again if the attempt or the new connection has failed.
             if not self.disconnected.is_set():
                 last_error = ""
                 log.warning(

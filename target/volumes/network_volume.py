@@ -75,6 +75,8 @@ class NetworkVolume:
         """Set while no request is in flight, including abandoned ones."""
         self.idle.set()
 
+        # The gate lets requests pass to the server while ``is_open``. Otherwise they fail with ``_gate_error``, or wait
+        # if that is None.
         self.is_open = self._has_logged_timeout = False
         self._gate_error: type[VolumeError] | None = None
         self._loop = asyncio.get_running_loop()

@@ -38,13 +38,16 @@ def measure_tables(descriptor: int) -> int:
         if l2_offset := l1_entry & _OFFSET_MASK:
             l2_table = os.pread(descriptor, 1 << cluster_bits, l2_offset)
             needed_bytes = max(needed_bytes, l2_offset + (1 << cluster_bits))
+            # The slice has the first byte of each L2 entry, which contains the flag for a compressed cluster.
             for match in _COMPRESSED.finditer(l2_table[::entry_bytes]):
                 start = match.start() * entry_bytes
                 last_cluster = max(last_cluster, _locate_compressed(l2_table[start : start + 8], cluster_bits))
 
+    # ``end`` is rounded up to a sector, but an intact file may have only one byte of that sector. Allow that if the
+    # cluster decompresses completely, or if it does not use deflate and so cannot be tested here.
     offset, end = last_cluster
     if _get_features(header) & _NOT_DEFLATE or _can_inflate(os.pread(descriptor, end - offset, offset), cluster_bits):
-        end -= 511  # the file may end inside the cluster's last sector
+        end -= 511
     return max(needed_bytes, end)
 
 

@@ -131,11 +131,15 @@ class SharedFlushes:
         return False
 
     async def _commit(self, group: Sequence[Writes]) -> list[_Outcome]:
-        """Execute one group. Return the error of each member's own writes; an error of the flush is raised for all."""
+        """Apply the writes of a group of commands, and make them durable with one flush of the disk.
+
+        Each member of ``group`` holds the FUA writes of one command, and is empty for a plain flush. Returns for each
+        member None, the error of its writes, or a future of that result. An error of the flush is raised for all.
+        """
         volume = self._volume
         has_backlog = self._volume.unflushed.exceeds(BACKLOG_WRITES, BACKLOG_BYTES)
-        # A FUA write must not wait for the flush of a backlog. Dissolve the group: each write becomes durable by
-        # itself, and each plain flush, which is a member without writes, joins a later group.
+        # A backlog is a large amount of unflushed data, and FUA writes must not wait for its flush. Instead, each of
+        # them is written through by itself, and each plain flush joins a later group.
         if (has_backlog or self._backlog_flushes) and any(group):
             return [
                 create_task(_apply(writes, volume.write_through)) if writes else self._groups.submit(())
@@ -147,7 +151,8 @@ class SharedFlushes:
         if any(group):
             errors = [await _apply(writes, volume.write) for writes in group]
 
-        # Report the error even if the host has rewritten the lost blocks since, but not once the loss is accepted.
+        # An early flush starts before any command asks for it. If one has failed, this group reports the error, even if
+        # the host has rewritten the lost blocks since. An accepted loss leaves no lost ranges, and is not reported.
         early_error, self._early_error = self._early_error, None
         if early_error is not None and volume.unflushed.lost_ranges:
             raise early_error

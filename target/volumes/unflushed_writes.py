@@ -42,13 +42,15 @@ class _WriteSet:
         Duplicates are removed if that frees enough. Otherwise the ranges are rounded out to granules of 1 MiB or more.
         """
         exact = self.exact
+        # Count the distinct offsets first, as a cheap estimate of the number of distinct ranges.
         if len(set(map(_OFFSET, exact))) <= MAX_EXACT_RANGES // 4:
             distinct = set(exact)
             if len(distinct) <= MAX_EXACT_RANGES // 2:
                 self.exact = list(distinct)
                 return
 
-        # Rounded ranges cannot prove that a lost range was rewritten, so the exact ones are kept for that.
+        # ``keep_rewritten`` is set while a writeback error has left lost ranges. Only an exact range proves that a host
+        # has rewritten one of those.
         if keep_rewritten:
             self.rewritten = merge_ranges([*self.rewritten, *exact])[:MAX_LOST_RANGES]
 
@@ -88,11 +90,11 @@ class UnflushedWrites:
         self.awaited_durable: list[Range] = []
         """The durable writes whose results are awaited. Until then, they count as unflushed."""
 
-        self._flushing: dict[int, _WriteSet] = {}
+        self._flushing: dict[int, _WriteSet] = {}  # by flush number: the writes that the flush will make durable
         self._flush_count = 0
         self._is_flush_required = True  # an earlier process may have left data in the page cache or the disk's cache
         self._earlier: deque[Range] = deque(maxlen=MAX_LATEST_WRITES)  # the last entries that have left ``recent``
-        self._stale_count = 0  # the first entries of ``recent``, which a compaction has left out of order
+        self._stale_count = 0  # how many entries at the start of ``recent`` a compaction has left out of order
 
         self.lost_ranges: list[Range] = []
         """The possibly lost ranges, sorted and disjoint. Read-only."""
@@ -235,13 +237,13 @@ def subtract_ranges(ranges: list[Range], taken: list[Range]) -> list[Range]:
     at = 0  # the first range of ``taken`` that does not end before the present one
     for offset, length in ranges:
         end = offset + length
-        while at < len(taken) and sum(taken[at]) <= offset:
+        while at < len(taken) and sum(taken[at]) <= offset:  # the sum of offset and length is the end
             at += 1
 
         next_taken = at
         while next_taken < len(taken) and taken[next_taken][0] < end:
-            start = taken[next_taken][0]
-            stop = sum(taken[next_taken])
+            start, taken_length = taken[next_taken]
+            stop = start + taken_length
             if start > offset:
                 result.append((offset, start - offset))
             offset = min(stop, end)
