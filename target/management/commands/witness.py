@@ -159,6 +159,7 @@ async def test(context: Context, request: _TestRequest) -> list[str]:
 
     try:
         found = await client.read(key)
+        # The site that tests second expects the random value that the first site has written.
         if request.expect not in (None, found):
             raise UserError(
                 f"the endpoints lead to another etcd cluster than at {context.array.sites.peer}",
@@ -172,6 +173,7 @@ async def test(context: Context, request: _TestRequest) -> list[str]:
                     f"{url} belongs to another etcd cluster than the rest", fix="list the members of only one"
                 )
 
+        # The operator is setting up the witness again, so stop reporting its past records with a bad signature.
         if not request.is_dry_run:
             peer.witness.clear_report()
         return [

@@ -205,10 +205,10 @@ class Context:
         self.progress(Progress(text, is_note=True))
 
     async def present(self, plan: Plan) -> None:
-        """Return if the command may execute ``plan``, and reserve its space at this site until the command ends.
+        """Check that the command may execute ``plan``, and reserve its space at this site until the command ends.
 
-        Ends the command if it is a dry run. Raises UserError if a site lacks the space, if the plan has a loss that
-        is not accepted, or if its token or its advice has expired before its first plan, as while it waits for a lock.
+        A dry run ends here, with DryRunEnded. Raises UserError if a site lacks the space, or if the operator has not
+        accepted a loss of the plan.
         """
         approval = self._approval
         assert approval is not None, "only a command that changes something has a plan"
@@ -217,6 +217,8 @@ class Context:
         if needs_at_peer := tuple(need for need in plan.space if need.site != self.site):
             await self.peer.run(check_space, _SpaceRequest(needs_at_peer))
 
+        # The command may have waited for a lock. Before its first change, raise UserError if the caller's API token is
+        # no longer valid, or if pairvol health no longer gives the advice that --advice names.
         if not approval.is_granted:
             self.check_caller()
             if approval.advice_id:
@@ -370,11 +372,13 @@ class Context:
                 await asyncio.sleep(0.05)
 
     async def _is_connection_expected(self, *, is_optional: bool) -> bool:
-        """Return True if the link is up, or if a join has begun and the link has never been up.
+        """Return True if the peer is likely to accept commands soon, so that a command should wait for it.
 
-        A link that has just come up carries no command until the array has saved the identity of a new peer.
-        A join is invisible to an issuer that was not running yet, and every new single site has an unused token. That
-        token therefore counts only for a command that would fail without a peer.
+        That is so in these cases:
+        - The link is up. It carries commands only once the array has saved the identity of a new peer.
+        - This site is joining another, or has a peer that has never connected.
+        - This site has issued a join token that is still valid, so another site may be trying to join. Every new
+          site has such a token, so this case does not count if the peer ``is_optional`` for the command.
         """
         from target.management.setup.site_directory import SiteDirectory  # see import_deferred_modules
 
@@ -389,6 +393,7 @@ class Context:
             has_valid_token = any(time.time() < token.expires_at for token in joins.issued)
             if joins.pending_token or (has_valid_token and not is_optional):
                 return True
+        # A join may have added the peer during the await above.
         return array.peer is not None and array.peer.identity is None
 
     def _require_peer(self) -> RpcConnection:

@@ -189,7 +189,9 @@ class ScheduledJob(ABC, Generic[_ScheduleT]):
             self._error = None
             self._done_period = period
 
-            # An inactive site polls for its peer's results, and any site for the end of a finding at the vault.
+            # The active site, which executes the schedule, needs no pause. The other site polls for the active site's
+            # results. While health reports a problem at the backup vault, either site polls to see whether it has
+            # ended.
             self._pause_seconds = 0 if self._status.is_active else min(REFRESH_SECONDS, every_seconds / 4)
             if self._status.has_vault_finding:
                 self._pause_seconds = min(MAX_RETRY_SECONDS, every_seconds / 4)

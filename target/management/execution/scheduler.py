@@ -93,31 +93,34 @@ class _SnapshotJob(ScheduledJob[SnapshotSchedule]):
         return [each.created_at for each in listed if (each.site, each.name, each.kind, each.state) == wanted]
 
     async def _expire(self, peer_times: Sequence[float]) -> None:
-        """Delete the snapshots that the retention does not keep, and invalid ones that have a valid successor.
+        """Delete the scheduled snapshots that are unusable or beyond the retention, if a newer usable one exists.
 
-        A snapshot in use is held. So are all while a conflict concerns the schedule, or after the schedule has changed.
+        ``peer_times`` has the creation times of the peer's snapshots. A snapshot that is being restored or exported
+        stays. Nothing is deleted if the schedule has changed, or if the sites have conflicting versions of it.
         """
         snapshots = self._array.snapshots
         listed = snapshots.table.list_snapshots(SnapshotKind.SCHEDULED).get(self.name, [])
         usable = [records[0] for records in listed if all(record.is_usable for record in records)]
         own = [(record.created_at, record.number) for record in usable]
 
-        # The retention applies to both sites' snapshots, as (time, number). The peer's get the number 0. A snapshot
-        # from the future sorts first, because it would otherwise outlast all that the peer takes.
+        # The retention applies to both sites' snapshots together, as (time, number). The peer's get the dummy number 0.
+        # A local snapshot dated in the future counts as the oldest, or it would outlast all of the peer's.
         now = max([time.time(), *peer_times])
         at_peer = [(created_at, 0) for created_at in sorted(peer_times)]
-        valid = list(heapq.merge(own, at_peer, key=lambda each: each[0] if each[0] <= now else 0))
-        selected = self.schedule.keep.select([created_at for created_at, _ in valid], self.schedule.every_seconds)
-        kept = {valid[index][1] for index in selected}
-        newest_at = valid[-1][0] if valid else None
-        self._status = replace(self._status, count=len(kept - {0}), newest_at=newest_at)
+        at_both_sites = list(heapq.merge(own, at_peer, key=lambda each: each[0] if each[0] <= now else 0))
+        selected = self.schedule.keep.select(
+            [created_at for created_at, _ in at_both_sites], self.schedule.every_seconds
+        )
+        kept_numbers = {at_both_sites[index][1] for index in selected}
+        newest_at = at_both_sites[-1][0] if at_both_sites else None
+        self._status = replace(self._status, count=len(kept_numbers - {0}), newest_at=newest_at)
 
         for records in listed:
             number = records[0].number
             is_older_than_peers = bool(peer_times) and not max(peer_times) <= records[0].created_at <= now
             has_successor = is_older_than_peers or any(other > number for _, other in own)
             is_in_use = number in self._array.restores.running or any(each.restore or each.export for each in records)
-            if number not in kept and has_successor and not is_in_use and self._may_delete:
+            if number not in kept_numbers and has_successor and not is_in_use and self._may_delete:
                 await snapshots.delete(number)
 
 

@@ -207,6 +207,7 @@ async def resync(pairs: PairAccess, operator: Operator, request: ResyncRequest) 
     losses = []
     if request.incomplete:
         losses.append(Loss(LossKind.DATA, name, f"{name} may lack writes, or be inconsistent, at both sites"))
+    # A tear is a group whose volumes end up with the data of different sites.
     if request.source is not None and (tear := await _find_tear(pairs, units, command, request.source)):
         losses.append(tear)
     is_rebuild = await _is_rebuild(pairs, units[0].status, request.source)
@@ -300,15 +301,17 @@ def build_resync(units: list[PairUnit], source: str | None, *, is_incomplete: bo
     command = PairControlOut(PairOut.RESYNC)
     changed = [unit.status for unit in select_changed(units, command)]
     first, *others = changed
-    is_here = source is not None and _is_this_site(first, "--from", source)
-    is_primary = first.role is PairRole.P_VOL
+    is_source_here = source is not None and _is_this_site(first, "--from", source)
+    is_primary_here = first.role is PairRole.P_VOL
 
-    if source is None and (is_primary or any(status.state is not PairState.PSUS for status in changed)):
+    # Without --from, the command names no source, except for split pairs whose primary is the peer.
+    if source is None and (is_primary_here or any(status.state is not PairState.PSUS for status in changed)):
         return command
     if any(status.role is not first.role for status in others):
         raise UserError(f"group {first.group_name} has primaries at both sites", fix="pairvol health has the commands")
 
-    is_from_primary = source is None or is_here is is_primary
+    # The named source is the primary if both are this site, or if both are the peer.
+    is_from_primary = source is None or is_source_here is is_primary_here
     side = PairOption.GOOD_P_VOL if is_from_primary else PairOption.GOOD_S_VOL
     inconsistent = {name for status in changed for flag, name in INCONSISTENT_SIDES.items() if flag in status.flags}
     is_only_source_inconsistent = inconsistent == {"p" if is_from_primary else "s"}
@@ -425,6 +428,7 @@ async def throttle(pairs: TwoSiteAccess, operator: Operator, request: ThrottleRe
         at_peer = []
 
     status = units[0].status
+    # The primary's rate governs a copy. An empty at_peer means that the rate could not be set at the peer.
     if not at_peer and any(unit.status.role is PairRole.S_VOL for unit in units):
         operator.note(request.name, f"no effect until a swap; set the rate at {status.peer_name}")
     only_site = None if at_peer else status.sites.of(status.serial)

@@ -93,7 +93,9 @@ async def change_pairs(
     group = _common_group_name(units)
     units = select_changed(units, command)
 
-    # Without a link, a resync may accept a rebuilt peer, which first suspends the pairs that await a tiebreak.
+    # Predict refusals from the current states, unless those may still change. They may for a resync that names its
+    # source while the link is down: if the array accepts a rebuilt peer, it first suspends the pairs that await a
+    # tiebreak.
     may_suspend = command.good_side is not Side.NONE and not any(map(_is_connected, units))
     if group and not may_suspend:
         for unit in units:
@@ -299,16 +301,14 @@ async def _take_over_group(
     """Take over all pairs of a consistency group atomically, with a single command.
 
     The command is a forced takeover if any pair needs one, and otherwise a swap resync (from PSUS or PAIR). Pairs that
-    need no takeover are skipped. The array omits a pair that is still joining the group, so a pair whose
-    epoch has not changed is then taken over by itself. So is a further quorum disk, because a command has only one
-    claim. Returns the exit status of each pair by name.
+    need no takeover are skipped. Returns the exit status of each pair by name.
     """
     results = {unit.status.pair_name: int(plan.result) for unit, plan in plans}
     pending = [(unit, plan) for unit, plan in plans if plan.method is not TakeoverMethod.NONE]
     if not pending:
         return results
 
-    # A claim applies to the addressed pair, so address the quorum pair if there is one.
+    # A claim makes ``owner`` the owner of a quorum disk. It applies only to the pair that the command addresses.
     quorum = [unit for unit, _ in pending if unit.status.flags & StatusFlag.QUORUM]
     addressed = (quorum or [unit for unit, _ in pending])[0]
     is_forced = any(plan.method is TakeoverMethod.FORCE for _, plan in pending)
@@ -319,19 +319,21 @@ async def _take_over_group(
     if exit_code := await _send_takeover_step(pairs, addressed, command, report, claim, name=group):
         return results | {unit.status.pair_name: exit_code for unit, _ in pending}
 
+    # Two kinds of pair need a command of their own: a further quorum disk, because a command has only one claim; and a
+    # pair that the array has omitted because it is still joining the group. An unchanged epoch shows the omission.
     for unit, plan in pending:
-        status = unit.status
-        needs_claim = is_forced and unit is not addressed and find_claim(status, owner) is not None
-        if status.has_auto_failover or needs_claim:
+        old_status = unit.status
+        needs_claim = is_forced and unit is not addressed and find_claim(old_status, owner) is not None
+        if old_status.has_auto_failover or needs_claim:
             unit = replace(unit, status=await pairs.read_status(unit.lun))
-        was_omitted = status.has_auto_failover and unit.status.epoch == status.epoch
+        was_omitted = old_status.has_auto_failover and unit.status.epoch == old_status.epoch
         if needs_claim or was_omitted:
             if wait_for_restore is not None:
                 await wait_for_restore()
             exit_code = await _take_over_pair(pairs, unit, plan, report, incomplete=incomplete, owner=owner)
-            results[status.pair_name] = exit_code or plan.result
+            results[old_status.pair_name] = exit_code or plan.result
         elif is_forced:
-            _warn_of_data_loss(report, status)
+            _warn_of_data_loss(report, old_status)
     return results
 
 

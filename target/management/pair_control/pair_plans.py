@@ -80,8 +80,12 @@ def _plan_resync(
     if is_swap:
         plan += _plan_swap(status, s_vol, p_vol)
 
-    may_differ = command.good_side is not Side.NONE or (not is_swap and StatusFlag.S_VOL_WRITABLE in status.flags)
-    if may_differ and (target.usage.has_own_writes or not target.is_known):
+    # The target can lose writes if the operator names the source (good_side), or if a plain resync overwrites an S-VOL
+    # that was split as writable.
+    may_discard_writes = command.good_side is not Side.NONE or (
+        not is_swap and StatusFlag.S_VOL_WRITABLE in status.flags
+    )
+    if may_discard_writes and (target.usage.has_own_writes or not target.is_known):
         writes = f"{'the' if target.is_known else 'any'} writes to {name} that only {target.site} has"
         plan += Plan(losses=(Loss(LossKind.DATA, name, f"{writes} are discarded"),))
     plan += Plan(losses=tuple(_list_unprotected(name, source, target, usage)))
@@ -117,6 +121,8 @@ def plan_promotion(method: TakeoverMethod, status: PairStatus, usage: PairUsage,
     losses = [Loss(LossKind.DATA, name, loss)]
     actions = [f"serve {name} at {local.site} without {peer.site}"]
 
+    # A resync image is a snapshot from before an unfinished resync. The takeover restores it, unless the operator
+    # accepts the partly copied data (is_incomplete).
     has_image = status.image is not None and status.image.state.is_restore_due
     if is_incomplete or has_image:
         text = f"if {name} gets a new WWID, its hosts must detach it, and need pairvol host reattach"

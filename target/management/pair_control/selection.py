@@ -45,7 +45,9 @@ async def find_selected(pairs: PairAccess, selection: Selection) -> list[PairUni
     units = await pairs.find(selection.names)
     try:
         return selection.apply(units)
-    except UserError:  # the name may be a volume whose pair has another name; otherwise the message lists all pairs
+    except UserError:
+        # Retry with all pairs, because the name may be that of a volume whose pair has another name. If the retry fails
+        # too, its error can list all pairs.
         units = await pairs.find()
 
     try:

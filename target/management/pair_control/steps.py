@@ -154,10 +154,11 @@ async def plan_takeovers(
         if claim := find_claim(status, options.owner):
             plan += plan_new_owner(status, claim)
 
-    taken = [unit.status for unit in units if StatusFlag.LINK_UP not in unit.status.flags]
-    if options.is_forced and taken:
-        group = await add_group_members(pairs, units, {taken[0].group_name})
-        if tear := find_takeover_tear(taken, [unit.status for unit in group]):
+    # A forced takeover of only part of a group tears it: the other members keep their primary at the peer.
+    disconnected = [unit.status for unit in units if StatusFlag.LINK_UP not in unit.status.flags]
+    if options.is_forced and disconnected:
+        group = await add_group_members(pairs, units, {disconnected[0].group_name})
+        if tear := find_takeover_tear(disconnected, [unit.status for unit in group]):
             plan += Plan(losses=(tear,))
     return plan
 

@@ -90,7 +90,7 @@ def plan_takeover(status: PairStatus, *, force: bool, owner: ITNexus | None = No
     """
     is_linked = bool(status.flags & StatusFlag.LINK_UP)
     peer = status.sites.peer
-    needs_force = f"{peer} is unreachable; if it is lost, take over with --force, which may lose its latest writes"
+    force_hint = f"{peer} is unreachable; if it is lost, take over with --force, which may lose its latest writes"
 
     if status.host_service is HostService.OFFLINE:
         raise _refusal_error(EX_VOLCUR, Refusal.OFFLINE, status)
@@ -101,24 +101,28 @@ def plan_takeover(status: PairStatus, *, force: bool, owner: ITNexus | None = No
     if status.image is not None and status.image.state is ImageState.RESTORING:
         return TakeoverPlan(TakeoverMethod.NONE, TakeoverResult.NOP)  # an earlier takeover has started that restore
 
-    # A P-VOL that waits for the witness, or has lost the tiebreak, blocks I/O and needs a takeover too.
+    # Without the link, a P-VOL is treated like an S-VOL if it awaits the tiebreak (it still has an arbiter), has lost
+    # the tiebreak (it is blocked), is stale, or is a quorum disk that gets a new owner.
     is_blocked = status.state is PairState.PSUE and status.host_service is HostService.NONE
     has_new_owner = find_claim(status, owner) is not None
-    is_stopped = not is_linked and (status.arbiter or is_blocked or StatusFlag.STALE in status.flags or has_new_owner)
-    if status.role is PairRole.P_VOL and not is_stopped:
+    p_vol_needs_force = not is_linked and (
+        status.arbiter or is_blocked or StatusFlag.STALE in status.flags or has_new_owner
+    )
+    if status.role is PairRole.P_VOL and not p_vol_needs_force:
+        # Any other P-VOL accepts writes, unless its fence level blocks them in PSUE.
         if status.state is not PairState.PSUE or status.fence is FenceLevel.NEVER:
             return TakeoverPlan(TakeoverMethod.NONE, TakeoverResult.NOP)
         if is_linked:
             raise _refusal_error(EX_INVSTP, Refusal.SUSPENDED_BY_ERROR, status)
         if not force:
             raise TakeoverImpossible(
-                EX_INVSTP, f"fence level {status.fence.name.lower()} blocks writes, and {needs_force}"
+                EX_INVSTP, f"fence level {status.fence.name.lower()} blocks writes, and {force_hint}"
             )
         return TakeoverPlan(TakeoverMethod.FORCE, TakeoverResult.PVOL_PSUE)
 
     if not is_linked:
         if not force:
-            raise TakeoverImpossible(EX_VOLCUR, needs_force)
+            raise TakeoverImpossible(EX_VOLCUR, force_hint)
         result = TakeoverResult.SVOL if status.role is PairRole.S_VOL else TakeoverResult.PVOL_PSUE
         return TakeoverPlan(TakeoverMethod.FORCE, result)
 

@@ -117,7 +117,10 @@ class Reconciler:
             delay_seconds = MIN_RETRY_SECONDS if is_new else min(2 * delay_seconds, MAX_RETRY_SECONDS)
 
     async def _run_pass(self) -> bool:
-        """Work on each subject once, and report the outcome to the peer. Return True if nothing is left to do."""
+        """Work on each subject once, and report the outcome to the peer. Return True if nothing is left to do.
+
+        A subject is a part of the catalog that succeeds or fails by itself: the hosts, the witness or one volume.
+        """
         catalog = self._catalog
         waiting = []
         problems: dict[str, Failure] = {}
@@ -127,7 +130,8 @@ class Reconciler:
 
         # The hosts come first, so that neither a slow peer nor a slow disk delays a revocation.
         await self._attempt(HOSTS, partial(self._apply_hosts, version.catalog), problems)
-        await self._attempt(_EXCHANGE, self._exchange, {})  # so that the peer works on a new version at the same time
+        # Send the catalog early, so that both sites work in parallel. Only the second exchange reports a failure.
+        await self._attempt(_EXCHANGE, self._exchange, {})
 
         for subject, work in self._list_work(version):
             if catalog.version.digest != version.digest:
@@ -245,7 +249,8 @@ class Reconciler:
         if control.replica.role is PairRole.SMPL:
             return await self._create_pair(volume, control, entry.creation)
 
-        # A new store stays hidden until the handshake has shown whether it has the data.
+        # A pending volume is hidden from hosts. A new store stays so until the handshake has shown whether it has the
+        # data. A volume that a removal has hidden is shown at once, because the entry no longer has that removal.
         pending = volume.require().pending
         was_removal_cancelled = pending is Pending.REMOVE or (pending is Pending.REPLACE and _is_current_p_vol(control))
         if control.replica.is_connected or was_removal_cancelled:
@@ -338,6 +343,7 @@ class Reconciler:
         serial = self._array.config.serial
         is_kept = serial in removal.kept_at
         is_ordered_by_peer_alone = removal.alone_at not in ("", serial)
+        # A pending state hides the volume from hosts. A kept volume is hidden only if a new pair will overwrite it.
         pending = None if is_kept else Pending.REMOVE
         if serial == removal.hidden_at:
             pending = Pending.REPLACE
@@ -360,8 +366,10 @@ class Reconciler:
         if control.replica.role is not PairRole.SMPL or not control.replica.has_nothing_prepared:
             await self._delete_pair(volume, control, removal)
             return True
+        # If the peer keeps the data, it finishes first. It may still be in doubt about the deletion of the pair, and
+        # would have to force that deletion if this site no longer had the pair configured.
         if self._must_wait_for_source(volume, removal):
-            return True  # the source may be in doubt, and without this pair would delete its own by force
+            return True
 
         is_left_to_peer = not is_kept and (removal.kept_at or is_ordered_by_peer_alone)
         if is_left_to_peer and control.replica.record.committed.wwid_holder == serial:
@@ -444,7 +452,10 @@ class Reconciler:
         return await self._remove(volume, Removal(kept_at, dead_hosts=tuple(volume.list_reserving_hosts())))
 
     async def _forget_removed_volumes(self) -> None:
-        """Delete the entries whose removal both sites have completed, and add the successors of reconfigured ones."""
+        """Delete the catalog entries whose removal both sites have completed.
+
+        A change of mode is a removal too. Its entry is replaced by a successor, which orders the pair of the new mode.
+        """
         version = self._catalog.version
         own = self._catalog.progress
         peer = self._catalog.peer_progress
@@ -456,7 +467,7 @@ class Reconciler:
             name: entry
             for name, entry in version.catalog.volumes.items()
             if entry.removal is not None
-            and self._concludes(name, entry.removal)
+            and self._concludes(name, entry.removal)  # only one of the sites deletes an entry
             and name_volume(name) not in unfinished
         }
         successors = {name: self._make_successor(name, entry.removal) for name, entry in removed.items()}

@@ -324,9 +324,10 @@ class SiteVolume:
         record = self._require_record()
         served = array.volumes.get(self.name)
         served_file = array.storage.served_files.find(volume)
-        erased = served.backend if should_erase and served else None
+        erased_backend = served.backend if should_erase and served else None
 
-        while should_erase and not await self.try_erase():  # first, because no record of the store will remain
+        # Erase first, because an interrupted erasure could not be resumed once the volume's record is deleted.
+        while should_erase and not await self.try_erase():
             log.info("volume %s: erasing its image", self.name)
         await self._write(None, lambda config: self._forget_recovery_state())
 
@@ -337,9 +338,9 @@ class SiteVolume:
             await array.storage.delete_region_map(served.backend)
         if served is not None and record.store.rbd is not None:
             await _release_image(record.store, served.backend.volume_id, should_remove=should_erase)
-        if erased is not None and erased.regular_file is not None:
-            await delete_erased_file(erased.regular_file)
-        if erased is not None and (erased.regular_file or record.store.rbd):
+        if erased_backend is not None and erased_backend.regular_file is not None:
+            await delete_erased_file(erased_backend.regular_file)
+        if erased_backend is not None and (erased_backend.regular_file or record.store.rbd):
             await array.storage.served_files.forget(volume)
         if served_file is not None:
             with suppress(VolumeError):  # leftover content samples only waste space
@@ -362,7 +363,7 @@ class SiteVolume:
 
 async def create_volumes(records: Mapping[SiteVolume, VolumeRecord]) -> None:
     """Add all volumes or none, and choose their LDEV numbers. If that fails, the stores that it created are deleted."""
-    first = next(iter(records))
+    first = next(iter(records))  # any one will do, because all belong to the same array
     reloader = first._reloader
     stores = {volume: make_absolute(record.store, first.base) for volume, record in records.items()}
     new: list[SiteVolume] = []

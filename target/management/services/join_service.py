@@ -186,7 +186,7 @@ class JoinService:
                 await asyncio.to_thread(self._directory.save_joins, record)
                 if not request.has_joined:
                     await self._adopt_peer(context, request, is_trusted=is_trusted)
-                elif token.outage is not None:
+                elif token.outage is not None:  # the token was issued to replace this very site
                     log.info("site %s: not replaced; it has used the token with its existing state", request.site)
                 return self._build_reply(context)
             except (UserError, VolumeError, OSError) as error:  # not a refusal: the token is now bound to the sender
@@ -206,7 +206,8 @@ class JoinService:
         if not is_certificate_for(request.certificate, self._setup.peer_serial) or request.site == config.site:
             raise UserError(f"the join request is not for the peer of {config.site}", fix="repeat pairvol join")
 
-        # Once there is a peer, only a replacement token, which has an outage, admits another certificate.
+        # Once there is a peer, only a token from pairvol site replace admits another certificate. Such a token has an
+        # ``outage``, which identifies the loss of the peer for which it was issued.
         if link is not None and token.outage is None and not is_trusted:
             raise UserError("the join token has already been used", fix=renewal_hint(config.site, link.peer_site))
         if link is not None and request.site != link.peer_site:

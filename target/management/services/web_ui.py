@@ -20,6 +20,7 @@ async def serving_web_ui(context: Context) -> AsyncIterator[None]:
     served: tuple[Address | None, str] = None, ""
 
     async def follow(config: ArrayConfig) -> None:
+        """Start, restart or stop the server if its address or the peer's URL has changed."""
         nonlocal served
         wanted = config.http.listen, config.http.peer_url
         if wanted == served:

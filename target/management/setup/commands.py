@@ -247,16 +247,18 @@ def issue_token(state_dir: Path) -> JsonObject:
 async def join(
     state_dir: Path, options: SiteOptions, token: JoinToken, files: dict[str, str], consent: Consent | None = None
 ) -> JsonObject:
-    """Set up the second site or a replacement. If the issuer is unavailable, leave the join to the array.
+    """Set up the second site, or the replacement of a lost site.
 
-    ``files`` may have data only with ``consent``. Raises UserError; a refused token changes nothing.
+    The issuer is the site that has created ``token``. If it is unavailable, the token is stored, and this site's array
+    completes the join later. ``files`` has backing stores by volume name; overwriting data in them needs ``consent``.
+    Raises UserError; a refused token changes nothing.
     """
     if options.name == token.issuer:
         raise UserError(f"{token.issuer} is the site that issued the token", fix="give this site another name")
     await asyncio.to_thread(check_options, state_dir, options)
 
     directory = SiteDirectory(state_dir)
-    with directory.try_lock() as is_stopped:
+    with directory.try_lock() as is_stopped:  # a running array holds this lock
         site = PlannedSite(
             directory, replace(options, target_name=token.target_name), token.serial, is_stopped=is_stopped
         )

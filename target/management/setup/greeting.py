@@ -74,7 +74,10 @@ async def watch_peer(array: Array) -> None:
 async def _greet(array: Array, peer: Peer) -> None:
     """Fetch the greeting of a disconnected peer, and note in ``peer.greeting`` why the link cannot open.
 
-    The peer may have retired this array, may know a later state of it, or a certificate may not be accepted.
+    The greeting is the peer's public description of itself, which is available without the link. It can show that:
+    - The peer has retired this array, that is, has accepted another array in its place.
+    - The peer has seen a higher generation number from this array, whose state was therefore rolled back.
+    - One of the arrays does not trust the other's certificate.
     """
     link = array.config.remote_copy
     tls = peer.link.tls
@@ -83,16 +86,17 @@ async def _greet(array: Array, peer: Peer) -> None:
         peer.greeting = None
         return
 
-    # A retirement is stored, so it counts only from a sender whose certificate is trusted.
+    # A retirement durably quarantines all replicas here, so it needs a sender whose certificate is trusted.
     greeting, certificate = answer
-    identity = array.metadata.identity
-    is_retired = identity in greeting.retired_peers
+    own_identity = array.metadata.identity
+    is_retired = own_identity in greeting.retired_peers
     if is_retired and certificate in tls.trusted:
         await peer.replacement.on_retired()
         return
 
-    is_rolled_back = greeting.peer_identity == identity and greeting.peer_generation > peer.generation.own
+    is_rolled_back = greeting.peer_identity == own_identity and greeting.peer_generation > peer.generation.own
     is_outdated = is_rolled_back or is_retired
+    # Even an untrusted sender may make a restarted array reject host I/O to its replicas until the link is up.
     if is_outdated:
         peer.first_contact.on_outdated(peer.sites.peer)
 
@@ -100,7 +104,7 @@ async def _greet(array: Array, peer: Peer) -> None:
     if is_retired or greeting.identity != peer.identity:
         peer.greeting = GreetingFacts(is_outdated=True) if is_outdated else None
     elif await asyncio.to_thread(is_self_signed, tls.certificate):
-        own = format_fingerprint(tls.certificate)
+        own_fingerprint = format_fingerprint(tls.certificate)
         unknown = "" if certificate in tls.trusted else format_fingerprint(certificate)
-        refused = "" if own in greeting.trusted else own
+        refused = "" if own_fingerprint in greeting.trusted else own_fingerprint
         peer.greeting = GreetingFacts(is_outdated, unknown, refused) if unknown or refused else None

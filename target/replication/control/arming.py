@@ -82,7 +82,12 @@ class Arming:
         self.update()
 
     def update(self) -> None:
-        """Take the step that is due after a new epoch, the end of a copy or a handshake."""
+        """Advance the challenge of the quorum disk's owner.
+
+        A reset or a logout challenges the owner, which must then repeat its RESERVE before a timer expires. Otherwise
+        the leader arms the disk, so that the next RESERVE of any host can win it. Call this after a new epoch, the end
+        of a copy or a handshake.
+        """
         replica = self._replica
         committed = replica.record.committed
         if committed.owner != self._owner:
@@ -91,7 +96,8 @@ class Arming:
         if replica.owner.is_logged_out:
             self._start_timer()
 
-        # A challenge from before the owner's win is void, because both hosts reset the disk before a race.
+        # A challenge waits until its epoch is committed here. One from before the owner won the disk is void, because
+        # both hosts reset the disk before they race for it.
         if self._challenged_epoch is not None and self._challenged_epoch <= committed.epoch:
             if committed.owner is None or self._challenged_epoch < self._won_epoch:
                 self._challenged_epoch = None
@@ -99,6 +105,7 @@ class Arming:
                 self._challenged_epoch = None
                 self._start_timer()
 
+        # The worker arms the disk, or forwards the challenge if the peer is the leader.
         if self._worker is None and (self.is_due or self._must_forward):
             self._worker = create_task(self._work())
             self._tasks.add(self._worker)

@@ -72,10 +72,10 @@ class ResyncBackoff:
         self._current_wait = None
 
     async def wait(self, find_due: Callable[[], Sequence[Replica]], *, is_retry: bool) -> bool:
-        """Wait until the suspended pairs that ``find_due`` returns may be resynced, and count that as an attempt.
+        """Wait for the backoff and the disk probes before a resync of the pairs that ``find_due`` returns.
 
-        Return False if the link has reconnected meanwhile, or if another caller is already waiting. Unless ``is_retry``
-        is set, there is no wait if hosts cannot write until the resync starts.
+        Return False if the link has reconnected meanwhile, or if another caller is already waiting. A first attempt is
+        delayed only if hosts can write to all these pairs in the meantime. A retry (``is_retry``) always waits.
         """
         due = find_due()
         if not due or not (is_retry or all(map(_serves_hosts_alone, due))):
@@ -96,6 +96,7 @@ class ResyncBackoff:
 
         self._current_wait = None
         self._last_wait_at = clock()
+        # A resync follows, so the next one backs off for longer.
         if find_due():
             doubled = max(2 * self._delay_seconds, RESYNC_MIN_BACKOFF_SECONDS)
             self._delay_seconds = min(doubled, RESYNC_MAX_BACKOFF_SECONDS)
@@ -162,7 +163,8 @@ async def _probe_peer(replica: Replica) -> str:
     if region is None:
         return ""  # a write that the link or the disk had failed would have left a dirty region
     if replica.record.effective_fence is FenceLevel.DATA and not replica.peer.is_suspended:
-        # No unmirrored write has notified the peer, and a mirroring S-VOL ignores the probe.
+        # The S-VOL ignores probes until it knows that the pair is suspended. It normally learns that with the first
+        # unmirrored write, but this fence level allows none.
         await peer_requests.send_suspended(replica)
 
     try:
@@ -298,7 +300,8 @@ class AutoResync:
             if not await _probe_source(replica):
                 return False
 
-        # A host may have flushed the suspended P-VOL alone. Its writes must be durable at the source too.
+        # A P-VOL that has lost power is resynced from the peer. A host may have flushed only the suspended P-VOL, so
+        # flush the peer too before its data replaces the flushed data.
         for replica in filter(_has_lost_power, self._find_due()):
             if not await peer_requests.flush_peer(replica):
                 return True
@@ -307,7 +310,8 @@ class AutoResync:
         if not suspended:
             return False
 
-        # One request has one source, and a joining pair may have writes of its own.
+        # A group request copies all pairs in one direction, so either all P-VOLs or none must have lost power. They can
+        # differ if a pair is still joining the group.
         has_one_source = len({_has_lost_power(self._pairs[name].replica) for name in suspended}) == 1
 
         # Resync a group in one commit, so that its S-VOLs stay mutually consistent until the copy starts.

@@ -83,8 +83,7 @@ async def find_usage(replica: Replica, requester: ITNexus | None = None) -> Usag
 async def check_overwrite(pairs: Sequence[Pair], request: PairRequest, requester: ITNexus) -> None:
     """Raise PairRefused if creating ``pairs`` would overwrite a volume that is in use.
 
-    Without a copy, the operator declares the volumes identical; that is refused only if it is evidently wrong.
-    The refusal is MAY_HAVE_DATA only if no other one applies.
+    A volume is in use if it has data or hosts. The refusal is MAY_HAVE_DATA only if no other one applies.
 
     This runs before the request, without locks, so that the search for data does not delay the hosts of the source.
     """
@@ -93,19 +92,20 @@ async def check_overwrite(pairs: Sequence[Pair], request: PairRequest, requester
     for pair in pairs:
         pair.handshake.check_connected()
 
-    target = await _find_combined_usage(pairs, requester, is_local=request.remote_p_vol)
-    if not target:
+    target_usage = await _find_combined_usage(pairs, requester, is_local=request.remote_p_vol)
+    if not target_usage:
         return
 
-    source = await _find_combined_usage(pairs, requester, is_local=not request.remote_p_vol)
-    if request.no_copy and (Usage.DATA in source or Usage.DATA not in target):
+    source_usage = await _find_combined_usage(pairs, requester, is_local=not request.remote_p_vol)
+    # With no_copy, the operator declares the volumes identical. Trust that, unless only the target has data.
+    if request.no_copy and (Usage.DATA in source_usage or Usage.DATA not in target_usage):
         return
-    if target == Usage.UNKNOWN_CONTENT:
+    if target_usage == Usage.UNKNOWN_CONTENT:
         raise PairRefused(Refusal.MAY_HAVE_DATA)
-    has_data_only_at_target = Usage.DATA in target and Usage.DATA not in source
-    if not source or has_data_only_at_target:
+    has_data_only_at_target = Usage.DATA in target_usage and Usage.DATA not in source_usage
+    if not source_usage or has_data_only_at_target:
         raise PairRefused(Refusal.WRONG_DIRECTION)
-    raise PairRefused(Refusal.HAS_DATA if Usage.DATA in target else Refusal.HAS_HOSTS)
+    raise PairRefused(Refusal.HAS_DATA if Usage.DATA in target_usage else Refusal.HAS_HOSTS)
 
 
 async def _find_combined_usage(pairs: Sequence[Pair], requester: ITNexus, *, is_local: bool) -> Usage:

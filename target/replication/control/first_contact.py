@@ -69,14 +69,19 @@ class FirstContact:
         self._sleep = sleep
 
         self._has_contact = self._has_contact_since_start = False
+        """Whether the peer has ever connected, and whether it has since this array started."""
         self._consulting: Task[None] | None = None
+        """The task that looks at the witness for an earlier array with this serial number."""
         self._tasks = BackgroundTasks("first contact")
         self.hold = Hold.NONE
+        """The reason why the paired volumes do not serve hosts yet."""
         self.started = Event()
         """Set when a brief hold has ended."""
         self._on_change = on_change
         self._informant = ""
+        """The name of the peer or witness that has seen a later state of this array, for messages."""
         self._is_extended = False
+        """True while :meth:`extend` prolongs the hold of a restarted array."""
 
     @property
     def problem(self) -> str:

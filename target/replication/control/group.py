@@ -195,24 +195,26 @@ class PairGroup:
         raise RemoteProtocolError(f"{frame.type.name} is not a valid frame type for a consistency group", 0)
 
     async def hand_over(self, *, to_peer: bool = True) -> bool:
-        """Let the peer, or else this array, continue alone with the P-VOLs of this group, without the witness.
+        """Let one array continue alone with the group's P-VOLs: the peer if ``to_peer``, and otherwise this one.
 
         One two-phase commit both moves the P-VOLs and ends mirroring, so the peer stays failover-ready until it has
         taken over. Returns False if no pair is in PAIR with automatic failover, or if the commit fails.
+        The witness is not needed.
         """
         replica = next((each for each in self.replicas.members if each.is_failover_mirror), None)
         if replica is None or not replica.is_connected:
             return False
 
-        role = replica.role
+        role_before = replica.role
         leaving_serial = replica.identity.serial if to_peer else replica.identity.peer_serial
         request = PairRequest(PairVerb.HAND_OVER, leaving_serial, group=True)
         self.replicas.wake_waiters()  # the commit must drain the write gates
         try:
             await self.requests.request(replica.identity.name, request)
         except (PairRefused, VolumeError):
-            # Requests has logged the cause. If a host's claim has just moved the P-VOLs, the leader has changed.
-            return to_peer and replica.role is not role and await self.hand_over()
+            # Requests has logged the cause. Retry if a host's claim of the quorum disk has just moved the P-VOLs,
+            # because the request then has another leader.
+            return to_peer and replica.role is not role_before and await self.hand_over()
         return True
 
     async def stop(self) -> None:

@@ -172,6 +172,7 @@ class Growth:
     async def _try_to_grow(self, size_bytes: int) -> bool:
         """Make the range up to ``size_bytes`` equal on both volumes, and commit that size. Return False to retry."""
         replica = self._replica
+        # Note the epoch and the connection, because the attempt is aborted if either changes.
         self._epoch = replica.record.committed.epoch
         self.copied_to = replica.size_bytes
         self._connection = replica.peer.pair

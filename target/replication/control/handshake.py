@@ -150,6 +150,8 @@ class Handshake:
         volume = replica.volume
         identity = replica.identity
         physical = identity.physical_block_length or volume.block_length
+        # An existing pair only needs the peer's volume to have at least the required size. For a new pair, required is
+        # 0, and the actual sizes are compared.
         required = replica.record.required_bytes
         local_size = required or volume.size_bytes
         peer_size = min(required, peer.size_bytes) if required else peer.size_bytes
@@ -268,7 +270,8 @@ class Handshake:
     async def merge_quarantine_flags(self, status: PeerStatus) -> None:
         """Durably record which replicas the peer reports as quarantined.
 
-        The caller holds ``change_lock``.
+        A quarantined replica may lack any region, as after a rollback, and so serves no host. In the flags, RECEIVER is
+        this array and SENDER is the peer. The caller holds ``change_lock``.
         """
         replica = self._replica
         health_flags = status.quarantine_flags
@@ -283,7 +286,8 @@ class Handshake:
         quarantined = {replica.identity.peer_serial} if PeerStatusFlag.SENDER_QUARANTINED in health_flags else set()
         await record_changes.save_quarantined(replica, quarantined)
 
-        if replica.is_quarantined and replica.state in MIRRORED_STATES:  # the state comes from an adopted epoch
+        # An epoch adopted from the peer may say that the pair is mirroring, although this replica lacks the data.
+        if replica.is_quarantined and replica.state in MIRRORED_STATES:
             await replica.group.suspend(replica, "this replica was rolled back")
 
     @property
@@ -316,12 +320,13 @@ class Handshake:
         if status.is_repaired:
             await record_changes.save_repaired(replica, replica.identity.peer_serial)
         # Ignore the peer's disk-failed flag for this replica if the disk has been repaired since.
-        replicas = (
+        loss_reports = (
             (replica.identity.peer_serial, status.sender_lost_writes),
             (replica.identity.serial, status.receiver_lost_writes and not replica.disk_health.is_repaired),
         )
-        lost = [serial for serial, is_lost in replicas if is_lost]
-        # The end of a copy clears these flags, and may have overtaken this status. A new loss is repeated in PSUE.
+        lost = [serial for serial, is_lost in loss_reports if is_lost]
+        # Ignore lost writes that were reported in COPY: the copy may have ended since, and repaired them. If the loss
+        # is a new one, the peer reports it again in PSUE.
         if lost and status.state is not PairState.COPY:
             await record_changes.save_lost_writes(replica, lost)
 
@@ -349,6 +354,7 @@ class Handshake:
             return True
 
         self.reject_reason = ""
+        # grown_bytes is 0 unless an array has enlarged the suspended pair alone.
         size_bytes = max(replica.record.grown_bytes, status.grown_bytes)
         if not size_bytes or replica.state not in SUSPENDED_STATES:
             return True
@@ -359,6 +365,7 @@ class Handshake:
         else:
             await record_changes.save_grown(replica, size_bytes)
 
+        # Even if the peer's volume is large enough, its pair record may not have the new size yet.
         is_peer_smaller = max(status.committed.size_bytes, status.grown_bytes) < size_bytes
         if self.reject_reason or is_peer_smaller:
             replica.peer.on_disconnected()
@@ -415,9 +422,12 @@ class Handshake:
         peer_epoch = status.committed
         replica.peer.note_forced(status.forced_at)
 
+        # An array is superseded if the other one has taken over from it.
         peer_is_superseded = local_epoch.superseded == replica.identity.peer_serial
-        has_own_writes = peer_is_superseded and peer_epoch.epoch <= local_epoch.epoch and status.has_unmirrored_writes
-        replica.peer.note_superseded_writes(has_any=has_own_writes)
+        peer_has_own_writes = (
+            peer_is_superseded and peer_epoch.epoch <= local_epoch.epoch and status.has_unmirrored_writes
+        )
+        replica.peer.note_superseded_writes(has_any=peer_has_own_writes)
 
         # There are three kinds of split brain: both arrays took over; one took over while the other kept committing; or
         # one epoch number has two values, which is harmless only if both are deletes.
@@ -430,8 +440,10 @@ class Handshake:
             return True
 
         replica.peer.on_diverged(peer_epoch.epoch)
+        # For an active/passive quorum disk, this array's epochs may merely have reached the number of the peer's
+        # takeover. The peer then gives its takeover a higher number, or else logs the split brain itself.
         if replica.identity.is_won_by_claim and _has_outrun(local_epoch, peer_epoch):
-            return False  # the peer renumbers its takeover, or else logs the split brain
+            return False
         log.error(
             "pair %s: split brain: both arrays changed the pair independently (local epoch %d, peer epoch %d);"
             " replication is stopped. Run pairvol cci pairsplit -S --force at an array that has the pair"
@@ -450,15 +462,18 @@ class Handshake:
         """
         replica = self._replica
         peer_serial = replica.identity.peer_serial
-        epoch = status.committed
+        peer_epoch = status.committed
         if PeerStatusFlag.SENDER_QUARANTINED in status.quarantine_flags:
-            return
+            return  # a quarantined peer serves no host
 
-        if epoch.state is PairState.SMPL:
-            is_outranked = epoch.wwid_holder == peer_serial
+        if peer_epoch.state is PairState.SMPL:
+            # The peer has deleted the pair. It serves the same disk only if it has kept the pair's WWID.
+            is_outranked = peer_epoch.wwid_holder == peer_serial
         else:
-            precedence = compute_precedence(epoch, status.forced_at, peer_serial)
-            is_outranked = epoch.p_serial == peer_serial and precedence > failover_state.get_precedence(replica)
+            peer_precedence = compute_precedence(peer_epoch, status.forced_at, peer_serial)
+            is_outranked = peer_epoch.p_serial == peer_serial and peer_precedence > failover_state.get_precedence(
+                replica
+            )
         if is_outranked:
             await record_changes.yield_to_peer(
                 replica, f"{replica.sites.peer} has continued alone too, and has precedence"

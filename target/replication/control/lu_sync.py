@@ -71,7 +71,7 @@ class LuSync:
         if replica.role is PairRole.SMPL:
             return
 
-        self.is_current = True
+        self.is_current = True  # after a reconnection, these parameters win over the peer's startup defaults
         if not replica.is_connected:
             return
 

@@ -54,7 +54,8 @@ class Pair:
         """The latest epoch since the array's start in which the replica had a new WWID."""
         self._wwid = replica.wwid
         self._applied = replica.record.committed
-        self._steady_since = self._applied.epoch  # all later epochs were transparent
+        self._steady_since = self._applied.epoch
+        """The latest epoch that may have changed the data, or the right of hosts to write it."""
 
         self.update_quorum: Callable[[], None] = lambda: None
         """Callback that releases or arms a quorum disk in the background, if the state of the pair calls for that."""
@@ -74,11 +75,14 @@ class Pair:
         Where applicable, this starts the copy, clears the reservations of a deleted pair, exchanges mode pages with the
         peer, and releases or arms a quorum disk.
         """
-        # Until it is replaced below, _applied is the previous epoch.
+        # Until it is replaced below, _applied is the previous epoch. A transparent epoch changes neither the data nor
+        # who may write it.
         if not (self.replica.state is PairState.PAIR and is_transparent(self._applied, value)):
             self._steady_since = value.epoch
+        # For a new pair or a new WWID, report to the peer under which WWIDs the hosts here know the volume.
         if self._applied.state is PairState.SMPL or self._applied.wwid != value.wwid:
             self.handshake.send_attachments(self.replica.hooks.list_attachments())
+        # After a takeover, the new P-VOL is alone, so the writes that were mirrored to it must become durable.
         if value.state is PairState.PSUE and value.p_serial != self._applied.p_serial:
             self.flush_if_standalone()
 

@@ -64,27 +64,30 @@ class QuorumOwner:
         Returns the resulting epoch. Raises PairRefused, also on timeout, or VolumeError.
         """
         replica = self._replica
-        name = request.claim
-        assert name is not None
+        claimant = request.claim
+        assert claimant is not None
         if request.verb is not PairVerb.TAKEOVER:  # a takeover may name an owner that is not logged in
-            name = replica.owner.resolve(name)
-            if name is None:
+            claimant = replica.owner.resolve(claimant)
+            if claimant is None:
                 raise PairRefused(Refusal.OWNED, "the owner's host now uses another I_T nexus")
-            request = replace(request, claim=name)
+            request = replace(request, claim=claimant)
 
-        is_renewal = self._is_owner(name)
+        # A renewal is a claim by the current owner, which defends the quorum disk against other hosts.
+        is_renewal = self._is_owner(claimant)
         if is_renewal:
-            self._begin_renewal(name)
+            self._begin_renewal(claimant)
         epoch = await self._submit(request)
         if is_renewal:
             self.arming.on_renewed()  # on an armed disk, the owner has won a new epoch
-        # A stale withdrawal on disk would revoke the ownership after a restart.
+        # If this nexus has withdrawn an earlier claim, the saved list of withdrawals must no longer have it. Otherwise
+        # a restart would revoke the new ownership.
         await record_changes.save_withdrawn(replica)
 
-        # Confirm last. If the claim waited before its request, it could undo a later withdrawal.
+        # The peer may have taken over and accepted another owner, so confirm the renewal. This wait comes last, because
+        # a claim that waited before its request could undo a withdrawal that the host has sent meanwhile.
         if is_renewal and replica.has_auto_failover:
             await check_up_to_date(replica)
-            if not self._is_owner(name):
+            if not self._is_owner(claimant):
                 raise PairRefused(Refusal.EPOCH_CHANGED)
         if replica.is_fenced:
             raise PairRefused(Refusal.SUSPENDED_BY_ERROR, f"{replica.sites.peer} may have taken over")

@@ -106,36 +106,37 @@ def describe_volume(context: Context, volume: SiteVolume) -> VolumeSurvey:
     """Collect the state of a configured volume, without any I/O to it."""
     array = context.array
     config = context.reloader.config
-    own = volume.require()
-    unit = array.units[own.lun]
+    volume_config = volume.require()
+    unit = array.units[volume_config.lun]
     control = volume.control
 
-    settings = describe_settings(own, config.find_pair(own), unit.volume.size_bytes)
+    settings = describe_settings(volume_config, config.find_pair(volume_config), unit.volume.size_bytes)
     if settings.mode is not Mode.LOCAL and control is not None:
         settings = settings.with_pair(control.replica.settings)  # the configured ones may not be in force yet
 
-    records = array.snapshots.table.list_records(volume=own.name)
+    records = array.snapshots.table.list_records(volume=volume_config.name)
     snapshots = [each for each in records if each.is_usable and not each.kind.is_temporary]
-    shared = [each for each in snapshots if len(array.snapshots.table.list_records(number=each.number)) > 1]
+    # A snapshot of a group has one record for each volume, all with the same number.
+    group_snapshots = [each for each in snapshots if len(array.snapshots.table.list_records(number=each.number)) > 1]
 
     return VolumeSurvey(
         settings,
-        location=str(volume.path or own.remote_url or "memory"),
+        location=str(volume.path or volume_config.remote_url or "memory"),
         wwid=unit.identity.linux_wwid,
-        urls=tuple(f"iscsi://{portal.address}/{config.iqn}/{own.lun}" for portal in list_portals(array)),
-        pending=own.pending,
-        is_offline=own.name not in array.volumes,
+        urls=tuple(f"iscsi://{portal.address}/{config.iqn}/{volume_config.lun}" for portal in list_portals(array)),
+        pending=volume_config.pending,
+        is_offline=volume_config.name not in array.volumes,
         pair_state="" if control is None else control.status().state_name,
         role=PairRole.SMPL if control is None else control.replica.role,
         is_current=control is None or control.replica.current.data is DataState.UP_TO_DATE,
         is_half_copied=control is not None and divergence.is_half_copied(control.replica),
-        is_managed=own.is_managed,
+        is_managed=volume_config.is_managed,
         reserved_by=tuple(volume.list_reserving_hosts()),
         used_by=tuple(volume.list_users()),
-        is_named_by_lun=any(own.lun in (rule.luns or ()) for rule in config.access),
+        is_named_by_lun=any(volume_config.lun in (rule.luns or ()) for rule in config.access),
         has_snapshots=bool(snapshots),
-        group_snapshots=tuple(each.name for each in shared),
-        pairing_obstacle=own.pairing_obstacle,
+        group_snapshots=tuple(each.name for each in group_snapshots),
+        pairing_obstacle=volume_config.pairing_obstacle,
     )
 
 

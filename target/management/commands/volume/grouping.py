@@ -100,6 +100,7 @@ def choose_fence(
     group = settings.group
     pairs = (each for each in context.reloader.config.pairs if each.group == group and not each.is_active_active)
     fences = {each.volume: Fence.of(each.settings) for each in pairs}
+    # The volume is already in the group, so it has nothing to inherit.
     if name in fences:
         return requested or fences[name]
     if not fences:

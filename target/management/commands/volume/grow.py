@@ -67,7 +67,8 @@ async def grow_volume(context: Context, request: VolumeGrowRequest) -> VolumeGro
     absent_site = None
     volume.require().check_is_managed("raise its size there or enlarge its store, and run pairvol config reload")
 
-    # Only a replicated volume has an origin in the catalog. The reconcilers then enlarge its stores.
+    # A local volume has no origin (catalog entry), and grows at once. For a replicated volume, the command commits the
+    # size to the catalog that both sites share, and the reconciler of each site enlarges its store.
     if volume.origin is None:
         async with context.this_site():
             before, size_bytes = await _present_plan(context, [context], _SizeRequest(volume.name), wanted)
@@ -91,6 +92,7 @@ async def grow_volume(context: Context, request: VolumeGrowRequest) -> VolumeGro
                 with context.job.protected():
                     await control.growth.grow_alone(size_bytes)
 
+        # Hosts see the new size only when the pair has committed it, unless this site has just grown the pair alone.
         if not absent_site or context.array.volumes.require(volume.name).unit.volume.size_bytes < size_bytes:
             await _wait_for_pair(context, volume, size_bytes)
 
@@ -166,24 +168,25 @@ async def _wait_for_pair(context: Context, volume: SiteVolume, size_bytes: int) 
     request = _SizeRequest(name)
     clock = asyncio.get_running_loop().time
     wait = Wait(context)
-    retried_at = clock() + 2 * RETRY_SECONDS  # an earlier problem may have been fixed before this command
-    pending = f"volume {name} has grown, but hosts do not see that yet"
+    # A reported problem may have been fixed before this command, so the pair first gets time to retry.
+    problems_count_after = clock() + 2 * RETRY_SECONDS
+    headline = f"volume {name} has grown, but hosts do not see that yet"
 
     while True:
         try:
             peer = await context.peer.run(measure, request)
         except UserError as error:
-            raise UserError(f"{pending}: {error}", fix="the growth completes when the link is up") from None
+            raise UserError(f"{headline}: {error}", fix="the growth completes when the link is up") from None
         local = await context.run(measure, request)
         control = volume.control
         if control is None or min(local.served_bytes, peer.served_bytes) >= size_bytes:
             return
 
-        if (problem := local.problem or peer.problem) and clock() > retried_at:
-            raise UserError(f"{pending}: {problem}", fix="remove the cause, and repeat the command")
+        if (problem := local.problem or peer.problem) and clock() > problems_count_after:
+            raise UserError(f"{headline}: {problem}", fix="remove the cause, and repeat the command")
         is_progressing = local.is_progressing and peer.is_progressing
         if not is_progressing and wait.idle_seconds > SUSPENDED_TIMEOUT_SECONDS:
-            raise UserError(f"{pending}: it grows after its resync", fix="see pairvol health")
+            raise UserError(f"{headline}: it grows after its resync", fix="see pairvol health")
 
         progress = Progress(f"waiting for the resync of {name}, which is {control.replica.state.label}")
         if control.growth.is_possible:

@@ -44,7 +44,8 @@ async def add_or_import_volume(context: Context, request: VolumeAddRequest) -> V
     image = await access_store(source, partial(DiskImage.examine, source))
     text = f"hosts can read any file of this machine that {source} names as a backing file, data file or extent"
     exposure = Loss(LossKind.DATA, str(source), text)
-    if image.has_references and not context.consent.covers(exposure):  # qemu-img opens them even to check the image
+    # Consent is needed this early, because qemu-img opens the referenced files even to check the image.
+    if image.has_references and not context.consent.covers(exposure):
         await context.present(Plan((f"import {source}",), (exposure,)))
 
     named_files = await report_while(context, image.check(), lambda: f"checking {source}")
@@ -79,7 +80,7 @@ async def add_or_import_volume(context: Context, request: VolumeAddRequest) -> V
         await report_while(context, image.copy_to(file.path), describe_progress)
         await file.close()
         if temporary == path:
-            stack.pop_all()  # its cleanup would discard the volume
+            stack.pop_all()  # the file was filled in place, so the cleanup must not delete it
         result = await _add_filled_volume(context, temporary, path, request)
     return replace(result, image=description, image_warnings=warnings)
 
@@ -179,14 +180,17 @@ def _choose_temporary(path: Path) -> Path:
 async def _open_partial(stack: AsyncExitStack, temporary: Path, path: Path, settings: VolumeSettings) -> FileVolume:
     """Open and lock the temporary file, and delete it when ``stack`` closes. Raises UserError or OSError.
 
-    It contains zeros, also if a crashed command has left one.
+    The file contains only zeros. ``path`` is the volume's final file. It equals ``temporary`` if it is a placeholder:
+    an empty file that the array cannot replace, and so fills in place.
     """
 
     def open_file() -> FileVolume:
         if temporary == path and not is_placeholder(path):
             raise UserError(f"{path} was filled during the command", fix="choose another file")
+        # Delete the leftover of a crashed import. A running import holds the lock, so its file stays, and
+        # FileVolume.open reports the conflict.
         with suppress(FileNotFoundError, BlockingIOError), temporary.open("rb") as old:
-            fcntl.flock(old, fcntl.LOCK_EX | fcntl.LOCK_NB)  # FileVolume.open reports the file of a running command
+            fcntl.flock(old, fcntl.LOCK_EX | fcntl.LOCK_NB)
             _delete(temporary)
         return FileVolume.open(temporary, settings.size_bytes, settings.block, create=True, is_thin=settings.is_thin)
 

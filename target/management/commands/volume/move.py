@@ -263,19 +263,22 @@ async def _prepare_move(context: Context, order: _Order) -> _Move:
     status = _require_status(context, name, volume, control)
 
     site_volume = open_volume(context, volume.name)
-    place = context.record.default_store
+    default_store = context.record.default_store
     old = find_store(volume, site_volume.base)
     store = order.store
     size_bytes = array.volumes[volume.name].size_bytes if control else max(status.size_bytes, volume.size_bytes or 0)
     is_intact = control is not None and await is_store_intact(array.volumes[volume.name].store)
-    if not volume.is_managed:  # only its operator may give it another path
+    # A volume from a hand-written configuration file keeps its path, because commands do not edit that file. Each
+    # check_is_managed below raises for such a volume, with the edit that the operator must make.
+    if not volume.is_managed:
         if volume.file is None:
             volume.check_is_managed(f"name a new store there, restart, and run pairvol volume accept {volume.name}")
         if store not in (None, old):
             volume.check_is_managed(_HAND_WRITTEN_FIX)
         store = old
 
-    is_generated = old is not None and _is_generated(old, volume.name, place)
+    # Detect a repeated command. Without --file, one sign is a store with a name that a move generates.
+    is_generated = old is not None and _is_generated(old, volume.name, default_store)
     is_done = control is not None and is_intact and await _is_replaced(control.replica, old, store, is_generated)
     if control is not None and not is_done and (is_intact or is_stalled(array.volumes[volume.name].store)):
         volume.check_is_managed(_HAND_WRITTEN_FIX)
@@ -284,6 +287,7 @@ async def _prepare_move(context: Context, order: _Order) -> _Move:
             volume.check_is_managed(_HAND_WRITTEN_FIX)  # nothing shows that this store is a new one
         return _Move(volume, pair, old, size_bytes, Plan(), is_done=True)
 
+    # A rebuild remains. Find out what it overwrites, and how much space it needs.
     losses = await _list_lost_writes(context, name, must_settle=not is_done)
     discards_writes = bool(losses)
     space: list[SpaceNeed] = []
@@ -292,7 +296,7 @@ async def _prepare_move(context: Context, order: _Order) -> _Move:
         store = old
         content = await scan_content(control.replica.volume)
     else:
-        store = store or await choose_new_store(site_volume, place, size_bytes)
+        store = store or await choose_new_store(site_volume, default_store, size_bytes)
         content = Content.EMPTY
         if store.file is not None:
             path = Path(store.file)
@@ -301,6 +305,7 @@ async def _prepare_move(context: Context, order: _Order) -> _Move:
             space += await list_store_needs(array, path, data_bytes)
         losses += list_snapshot_losses(array.snapshots.table.list_records(volume=volume.name), site)
 
+    # The rebuild also aborts an unfinished restore, and may leave the group with a mix of both sites' data (a tear).
     if control is not None and (restore := find_unfinished(array.volumes, volume.name)) is not None:
         losses += list_abort_losses(array, restore.volumes)
     if control is not None and not status.is_active_active:  # an active/active group moves to the peer as a whole
@@ -333,7 +338,8 @@ def _require_status(context: Context, name: str, volume: VolumeConfig, control: 
 async def _list_lost_writes(context: Context, name: str, *, must_settle: bool) -> list[Loss]:
     """Return the losses if the peer's replica becomes the only one. Raises UserError if it cannot.
 
-    Waits briefly for the automatic resync that follows a restart.
+    The automatic resync that follows a restart may remove a loss or an error, so both are rechecked for a short time.
+    With ``must_settle``, a pair that is disconnected or changing is an error too.
     """
     array = context.array
     peer = context.array.config.peer_site_name
@@ -343,13 +349,13 @@ async def _list_lost_writes(context: Context, name: str, *, must_settle: bool) -
         replica = None if control is None else control.replica
 
         # No automatic resync comes for a replica that is offline or split, so waiting would not help.
-        is_final = replica is None or replica.state is PairState.PSUS or wait.idle_seconds > CATCH_UP_SECONDS
+        is_last_attempt = replica is None or replica.state is PairState.PSUS or wait.idle_seconds > CATCH_UP_SECONDS
         try:
             defect = await context.peer.run(check_source, _PairRequest(name))
             if replica is not None and must_settle:
                 check_settled(replica)
         except UserError:
-            if is_final:
+            if is_last_attempt:
                 raise
         else:
             losses = list(list_replica_losses(array, name, replica))
@@ -357,7 +363,7 @@ async def _list_lost_writes(context: Context, name: str, *, must_settle: bool) -
                 losses.append(
                     Loss(LossKind.DATA, name, f"pair {name} keeps only the replica at {peer}, which {defect}")
                 )
-            if is_final or not losses:
+            if is_last_attempt or not losses:
                 return losses
 
         await wait.pause(f"waiting for the resync of pair {name}")
@@ -390,7 +396,7 @@ async def _switch(context: Context, move: _Move, volume_id: str) -> None:
     pair = move.pair
     force = move.discards_writes
     array = context.array
-    control = _find_control(context, pair.name)
+    control = _find_control(context, pair.name)  # None if the replica is offline
 
     @asynccontextmanager
     async def guard(control: PairControl) -> AsyncIterator[None]:
@@ -403,24 +409,25 @@ async def _switch(context: Context, move: _Move, volume_id: str) -> None:
         control is not None and control.replica.is_failover_ready and control.replica.role is PairRole.P_VOL
     )
     if is_ready_p_vol and pair.is_active_active:
-        with suppress(UserError):  # the handover in guard remains, which may fail commands at the peer
+        # If the swap fails, guard still hands the P-VOLs over, but host commands at the peer may then fail.
+        with suppress(UserError):
             await context.peer.run(take_p_vols, _PairRequest(pair.name))
 
     async with hosts_held(array, volume):
         await switch_store(context, volume, move.store, move.size_bytes, volume_id, guard)
-        if (successor := _find_control(context, pair.name)) is None:
+        if (new_control := _find_control(context, pair.name)) is None:
             raise UserError(
                 f"volume {volume.name} has its new store, but stays offline",
                 fix=f"see pairvol health. If another volume of group {pair.group} is lost too, replace that one next",
             )
         if control is not None:
             await array.restores.abandon(volume.name)
-        await start_rebuild(successor, asyncio.sleep, force=force)
+        await start_rebuild(new_control, asyncio.sleep, force=force)
     if control is not None:
         return
 
     # The group was offline until now, so the stores that earlier moves have replaced still need their rebuild.
-    for name, replica in list(successor.group.replicas.items()):
+    for name, replica in list(new_control.group.replicas.items()):
         if replica.is_quarantined and await scan_content(replica.volume) is Content.EMPTY:
             await start_rebuild(_require_control(context, name), asyncio.sleep, force=False)
 

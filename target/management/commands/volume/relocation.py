@@ -29,9 +29,10 @@ log = logging.getLogger("pairvol.management")
 
 
 async def try_relocate(context: Context, name: str, location: str) -> VolumeMoveResult | None:
-    """Serve an offline volume from its own store at ``location``. Raises UserError.
+    """Serve an offline volume from ``location``, to which the operator has moved its store. Raises UserError.
 
-    Returns None if that is no such store, and the peer may be able to fill it.
+    Nothing is copied. Returns None if the caller should instead treat ``location`` as a new store, and rebuild the
+    replica there from the peer.
     """
     array = context.array
     config = context.reloader.config
@@ -43,11 +44,13 @@ async def try_relocate(context: Context, name: str, location: str) -> VolumeMove
     old = find_store(volume, site_volume.base)
     store = _make_store(volume, location)
     can_rebuild = config.is_paired(volume) and store.file is not None
+    # A relocation needs an offline volume, a new path, and a configuration that commands may change.
     if can_rebuild and (name in array.volumes or store == old or not volume.is_managed):
         return None
 
     volume.check_is_managed("edit its path there, and run pairvol config reload")
     assert old is not None
+    # An online volume is refused, unless it already uses that store, as after a repeated command.
     if (served := array.volumes.get(name)) is not None:
         if isinstance(served.store, FileVolume) and await access_store(served.store.path, served.store.is_deleted):
             raise UserError(f"volume {name} is being served from the deleted file {old.location}", fix=DELETED_FILE_FIX)
@@ -62,9 +65,9 @@ async def try_relocate(context: Context, name: str, location: str) -> VolumeMove
             " array, and repeat this command",
         )
 
-    place = replace(volume, file=store.file, nbd=store.nbd, rbd=store.rbd)
+    moved_volume = replace(volume, file=store.file, nbd=store.nbd, rbd=store.rbd)
     try:
-        found = await _recognize(context, volume, place)
+        found = await _recognize(context, volume, moved_volume)
     except (UserError, VolumeError, OSError) as error:
         if can_rebuild:
             return None
@@ -74,7 +77,7 @@ async def try_relocate(context: Context, name: str, location: str) -> VolumeMove
 
     await context.present(Plan((f"serve volume {name} at {context.site} from its own store, now at {location}",)))
     files = array.storage.served_files
-    await site_volume.set_place(store, lambda _: files.copy_entry(volume, place, found.volume_id))
+    await site_volume.set_place(store, lambda _: files.copy_entry(volume, moved_volume, found.volume_id))
     log.info("volume %s: place of its store %s -> %s", name, old.location, location)
     state = f"still offline: {cause}" if (cause := find_cause(array, name)) else "online"
     return VolumeMoveResult(name, context.site, location, old.location, is_changed=True, state=state, is_copied=False)

@@ -64,7 +64,7 @@ async def remove_volume(context: Context, request: VolumeRemoveRequest) -> Volum
     is_unpaired = volume.config is not None and context.reloader.config.find_pair(volume.config) is None
     async with changing_catalog(context, needs_peer=False, is_alone=is_unpaired) as change:
         sites = await inspect_sites(change.sites, name)
-        own = sites[0].facts.volume
+        own = sites[0].facts.volume  # the first site is this one
         entry = change.catalog.volumes.get(name)
         is_local = own is not None and not own.has_pair
         # A local volume of this name at the peer is another volume, and stays.
@@ -78,12 +78,15 @@ async def remove_volume(context: Context, request: VolumeRemoveRequest) -> Volum
 
         await check_disks(replicas, name)
         plan = Plan()
+        # Dead hosts have a registration or reservation, but no session.
         dead_hosts = list_dead_hosts(sites, name, replicas)
         for site, survey in replicas:
             check_is_removable(site, survey, name)
             plan += await plan_removal(site, survey, name, should_erase=request.erase)
         plan += Plan(losses=tuple(describe_lost_registration(name, host) for host in dead_hosts))
+        # A volume that is neither local nor replicated has already been removed, and the command is a repetition.
         is_replicated = not is_local and bool(replicas or entry)
+        # The schedules of the volume, and of its group if that becomes empty, end with the volume.
         emptied = _list_emptied_names(change, name, replicas)
         plan += _plan_schedule_ends(change.catalog, emptied)
         if is_replicated:
@@ -194,6 +197,7 @@ async def check_removal(context: Context, request: _RemovalRequest) -> tuple[Los
         text = f"the store of volume {volume.name} at {context.site} becomes unusable, because it is not flattened"
         losses.append(Loss(LossKind.DATA, volume.name, text))
 
+    # The peer has ordered the removal while disconnected, and this site has continued to serve hosts.
     if find_imposed_removal(context, volume.name) is not None and volume.has_served_alone:
         text = f"volume {volume.name} loses any writes that {context.site} has acknowledged alone"
         losses.append(Loss(LossKind.DATA, volume.name, text))
@@ -289,7 +293,11 @@ async def _remove_hidden(context: Context, volume: SiteVolume, removal: _LocalRe
 async def unpair(
     change: CatalogChange, name: str, replicas: Sequence[tuple[InspectedSite, VolumeSurvey]], removal: Removal
 ) -> None:
-    """Commit ``removal``, and wait for it. If a site refuses it while the pair exists, serve the volume as before."""
+    """Commit ``removal`` to the catalog, and wait until the sites have executed it. Raises UserError.
+
+    If a site refuses the removal while the pair still exists, the old catalog entry is restored, so that the volume is
+    served as before.
+    """
     context = change.context
     if (before := change.catalog.volumes.get(name)) is None:
         raise UserError(f"an earlier command has already removed the pair of {name}", fix="see pairvol health")
@@ -300,14 +308,15 @@ async def unpair(
 
     with_snapshots = tuple(site.facts.serial for site, volume in replicas if volume.has_snapshots)
     removal = replace(removal, loses_snapshots_at=with_snapshots)  # the plan has listed them
+    # If the peer has made its replica a local volume while disconnected, this order must not remove that volume.
     if (earlier := find_imposed_removal(context, name)) is not None and earlier.is_kept_alone:
-        removal = replace(removal, kept_at=(*removal.kept_at, earlier.alone_at))  # with its hosts and the WWID
+        removal = replace(removal, kept_at=(*removal.kept_at, earlier.alone_at))
     if change.peer is None:
         removal = replace(removal, alone_at=context.array.config.serial)
 
     try:
         await change.remove_volume(name, replace(before, removal=removal))
-    except Unfinished:
+    except Unfinished:  # only the wait has ended; the removal continues in the background
         raise
     except UserError:
         control = open_volume(context, name).control

@@ -62,6 +62,8 @@ async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResul
     if request.new_wwid:
         return await _renew_wwid(context, request)
 
+    # A group that is local or changes its mode is changed one volume at a time. Any other request for a whole group is
+    # a single change of the catalog.
     group = context.array.volumes.groups.find_group(name)
     if group and request.group in (None, name) and _needs_each_member(group, request.mode):
         return await _set_members(context, group, request)
@@ -78,6 +80,7 @@ async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResul
         before = await inspect_sites(change.sites, name)
         replicas = list_replicas(before)
         modes = [request.mode or each.settings.mode for _, each in replicas]
+        # A volume that is to be local must exist at this site, which is the first in the list.
         if not replicas or (modes[0] is Mode.LOCAL and before[0].facts.volume is None):
             raise UnknownName(
                 f"there is no volume {name} at {context.site}{suggest_name(name, context.array.volumes)}", name
@@ -98,31 +101,37 @@ async def _change_volume(
 ) -> VolumeSettings:
     """Plan and apply ``request`` for one existing volume, and return its new settings. Raises UserError.
 
-    A volume that is to be local abandons an interrupted change of its mode, or loses its pair, or only gets another
-    record. One that is to be replicated gets a new pair for a new mode, or keeps its pair, or gets its first.
+    The cases, in the order of the branches:
+    - The volume is to be local, and a change of its mode was interrupted: abandon that change.
+    - It is to be local, and has a pair: delete the pair.
+    - It stays local: store its new settings.
+    - Its pair has another mode: replace the pair.
+    - Its pair has, or is about to get, other settings: commit the requested ones.
+    - It is to be replicated, and is not yet: create the pair.
     """
     context = change.context
     name = request.name
     replicas = list_replicas(sites)
     volume = replicas[0][1]
-    ordered = _find_ordered(change, name, volume.settings)
-    settings = _merge_settings(context, ordered, request)
-    ends_local = settings.mode is Mode.LOCAL
-    if request.tuning and ends_local and name in change.catalog.volumes:
+    # The catalog may have settings from an earlier command that are not in force yet.
+    in_catalog = _find_ordered(change, name, volume.settings)
+    settings = _merge_settings(context, in_catalog, request)
+    will_be_local = settings.mode is Mode.LOCAL
+    if request.tuning and will_be_local and name in change.catalog.volumes:
         raise UserError(f"volume {name} cannot become local and change its tuning at once", fix="run two commands")
 
-    if ends_local and not volume.is_paired and _find_reconfiguration(change, name):
+    if will_be_local and not volume.is_paired and _find_reconfiguration(change, name):
         await _abandon_reconfiguration(change, name)
-    elif ends_local and volume.has_pair:
+    elif will_be_local and volume.has_pair:
         await _stop_replicating(change, sites, name, settings)
-    elif ends_local and settings != volume.settings:
+    elif will_be_local and settings != volume.settings:
         await _configure_local(change, replicas[0], name, settings)
     elif volume.has_pair and settings.mode is not volume.settings.mode:
         await _replicate_again(change, sites, name, settings)
-    elif volume.has_pair and not settings == ordered == volume.settings:
+    elif volume.has_pair and not settings == in_catalog == volume.settings:
         await context.present(await _plan_settings(change, sites, name, settings))
         await _commit_settings(change, {name: settings})
-    elif not ends_local and (addition := await add.plan_addition(change, sites, name, settings)):
+    elif not will_be_local and (addition := await add.plan_addition(change, sites, name, settings)):
         await context.present(addition.plan)
         await add.replicate(change, name, addition)
     else:
@@ -218,12 +227,14 @@ async def _set_group(context: Context, request: VolumeSetRequest) -> VolumeResul
         for name in names:
             sites = await inspect_sites(change.sites, name)
             in_force = _list_paired(sites, name)[0][1].settings
-            ordered = _find_ordered(change, name, in_force)
-            own_request = replace(request, name=name)
-            if request.name in names and request.name != name:  # only the fence spreads from a volume to its group
-                own_request = replace(own_request, reads=None, tuning={})
-            settings = _merge_settings(context, ordered, own_request)
-            if not settings == ordered == in_force:
+            # The catalog may have settings from an earlier command that are not in force yet.
+            in_catalog = _find_ordered(change, name, in_force)
+            member_request = replace(request, name=name)
+            # If the request names one volume, the other members get only its failover setting.
+            if request.name in names and request.name != name:
+                member_request = replace(member_request, reads=None, tuning={})
+            settings = _merge_settings(context, in_catalog, member_request)
+            if not settings == in_catalog == in_force:
                 plan += await _plan_settings(change, sites, name, settings)
                 changed[name] = settings
 
@@ -435,10 +446,11 @@ async def _plan_settings(
 ) -> Plan:
     """Plan to give the pair another group, failover setting, read mode or tuning. Raises UserError."""
     context = change.context
-    own = list_replicas(sites)[0][1].settings
-    plan = Plan()
-    if not settings.tuning == _find_ordered(change, name, own).tuning == own.tuning:
-        plan = _plan_tuning(context, sites, name, settings)
+    local_settings = list_replicas(sites)[0][1].settings
+    tuning_plan = Plan()
+    # The tuning is unchanged only if it equals both the one in the catalog and the one in force.
+    if not settings.tuning == _find_ordered(change, name, local_settings).tuning == local_settings.tuning:
+        tuning_plan = _plan_tuning(context, sites, name, settings)
 
     replicas = _list_paired(sites, name)
     in_force = replicas[0][1].settings
@@ -448,8 +460,8 @@ async def _plan_settings(
 
     # Unlike the tuning, the other settings come into force with an epoch, which needs a pair that is in sync.
     needs_epoch = replace(settings, tuning=in_force.tuning) != in_force
-    if plan.actions and not needs_epoch:
-        return plan
+    if tuning_plan.actions and not needs_epoch:
+        return tuning_plan
 
     if needs_epoch and control.replica.state is not PairState.PAIR:
         raise UserError(
@@ -465,7 +477,7 @@ async def _plan_settings(
 
     action = f"give volume {name} group {settings.group}, {settings.fence.describe()} and {settings.reads} reads"
     losses = add.list_read_losses(name, settings, in_force.reads)
-    return _plan_group(change, sites, name, settings) + Plan((action,), losses) + plan
+    return _plan_group(change, sites, name, settings) + Plan((action,), losses) + tuning_plan
 
 
 async def _commit_settings(change: CatalogChange, settings: Mapping[str, VolumeSettings]) -> None:

@@ -41,7 +41,8 @@ def encode_openapi(commands: Iterable[CommandHandler[Any, Any]]) -> bytes:
     kinds = list(dict.fromkeys([Failure, Plan, StreamLine, *command_kinds]))
 
     references, components = schema_components(kinds, ref_template=_SCHEMAS + "{name}")
-    components["Loss"]["required"].append("text")  # msgspec takes formats.required for a default
+    # Loss.text is declared with formats.required, which uses a default factory, so msgspec lists it as optional.
+    components["Loss"]["required"].append("text")
     schemas = dict(zip(kinds, references, strict=True))
 
     paths = {
