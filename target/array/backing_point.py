@@ -10,9 +10,10 @@ from target.snapshots.copy_on_write import measure_map
 
 
 async def open_backed_volume(storage: Storage, config: VolumeConfig, backend: Backend) -> BackedVolume | None:
-    """Return the store of ``backend`` over the volume's point. Raises UserError if its map is unusable.
+    """Return a promoted volume, which reads from its recovery point the regions that ``backend`` does not have yet.
 
-    A volume that hosts have not seen yet gets an empty map.
+    A map file records which regions the store has. A volume that hosts have not seen yet gets an empty map. Raises
+    UserError if the map is unusable.
     """
     point = config.source_point
     assert point is not None
@@ -22,11 +23,13 @@ async def open_backed_volume(storage: Storage, config: VolumeConfig, backend: Ba
             raise NotReady(f"the vault with {point.describe()} has not started")
         return storage.vault.open_point(point)
 
+    # The writes of a recovery drill must not use up the space that the vault keeps in reserve.
     is_limited = point.use is PointUse.DRILL and backend.regular_file is not None
     space = backend.side_files if is_limited else None
     is_new = config.pending is Pending.RESTORE
     try:
         file = await storage.open_region_map(backend, measure_map(point.size_bytes), is_new=is_new)
+        # A mere check of the configuration opens no map.
         if file is None:
             return None
 

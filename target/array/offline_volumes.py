@@ -187,9 +187,10 @@ def _extend_to_groups(
     volume_of: Mapping[str, str],
     causes: Mapping[str, OfflineCause],
 ) -> dict[str, OfflineCause]:
-    """Return ``causes``, by volume name, with every volume that shares a group of existing pairs with one of them.
+    """Return ``causes``, by volume name, extended to the whole consistency group of each offline replica.
 
-    A part of a group must not take over or resync alone. An offline volume that is not paired yet affects no other.
+    The whole group goes offline, because a part of it must not take over or resync alone. An offline volume whose pair
+    has not been created (is not in ``stored``) affects no other. ``volume_of`` maps pair names to volume names.
     """
     groups = {pair.group for pair in config.pairs if pair.name in stored}
     members = [(pair.group, pair.volume) for pair in config.pairs if pair.group in groups]

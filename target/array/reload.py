@@ -261,10 +261,14 @@ class Reloader:
     async def _replace_sources(
         self, new: Sources, prepare: Preparation | None, undo: Undoing | None, *, should_retry_ceph: bool
     ) -> None:
-        """Build, store and apply the configuration of ``new``, or else return to the old one. The lock is held."""
+        """Build, store and apply the configuration of ``new``, or else return to the old one. The lock is held.
+
+        ``new.file`` is the hand-written configuration, and ``new.record`` has the settings that commands manage.
+        """
         old = self.sources
         config = await self._threads.run(partial(self._build_config, new))
-        if (peer := self._array.peer) is not None and new.file != old.file:  # commands check their own changes
+        # The peer's release must support the pairs that an edit of the file changes. Commands check their own changes.
+        if (peer := self._array.peer) is not None and new.file != old.file:
             known = {(pair.name, pair.settings) for pair in self._config.pairs}
             changed = (pair for pair in config.pairs if (pair.name, pair.settings) not in known)
             check_supports_pairs(peer.sites.peer, peer.release.latest, changed)
@@ -286,6 +290,7 @@ class Reloader:
                 await _reload_array(self._array, without_moved)
             await _reload_array(self._array, config, should_retry_ceph=should_retry_ceph)
         except Exception:
+            # Return to the old configuration, except that a volume which has already grown keeps its new size.
             self.sources = replace(old, record=self._keep_grown_volumes(old.record, new.record, old_sizes))
             await self._save_record(self.record, new.record)
             await self._notify_followers(self._config)
@@ -295,6 +300,7 @@ class Reloader:
                 await undo()
             raise
 
+        # An array is closed if its access rules admit no initiator. Warn only when it becomes so.
         was_closed = is_closed(self._config)
         self.sources = new
         self._config = config
@@ -391,9 +397,11 @@ async def _reload_array(array: Array, config: ArrayConfig, *, should_retry_ceph:
     sizes = await volumes.find_new_sizes(changes.retained, config.source)
     pairs = pair_changes(old, config)
 
-    # Take the steps that can be refused. On failure, the context managers close what they have opened.
+    # Note the unpaired hand-written volumes, because hosts may already use one to which this reload adds a pair.
     for existing in volumes.values():
         existing.predates_pair |= existing.pair is None and not existing.config.is_managed
+
+    # Take the steps that can be refused. On failure, the context managers close what they have opened.
     async with _changing_connections(array, config, secrets), volumes.staging(config, changes.added, sizes, offline):
         await _change_pairs(array, config, pairs, sizes)
 

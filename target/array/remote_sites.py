@@ -55,9 +55,10 @@ class RemoteSites:
         self.catalog = Catalog()
         """The latest stored catalog, which may not be in effect yet."""
         self._conflicts: tuple[object, tuple[Conflict, ...]] | None = None
+        """The cache of :attr:`conflicts`: its inputs and its result."""
         self.schedules: tuple[ScheduleStatus, ...] = ()
-
         """The state of the scheduled snapshots and backups, at most a second old."""
+
         self.vault: VaultFacts | None = None
         """None unless the array is a vault."""
         self.has_connected = asyncio.Event()

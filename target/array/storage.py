@@ -104,10 +104,15 @@ class Storage:
     async def open_backend(
         self, config: VolumeConfig, array: ArrayConfig, old_size_bytes: int | None, free_space: Callable[[int], None]
     ) -> Backend:
-        """Open a backing store as ``backends.open_backend`` does, with the writes that it had lost when it closed."""
+        """Open a backing store with ``backends.open_backend``, and apply the state directory's records of it.
+
+        These are its volume ID, and the ranges in which it has lost writes. A persistent store that only this array
+        writes also gets an empty record for content samples, by which it is recognized later.
+        """
+        # Create an RBD image only for a new volume. If a lost image were created again, hosts would read zeros.
         served = self.served_files.find(config)
         if config.rbd is not None and config.size_bytes is not None and not (served and served.is_configured):
-            await create_image(config, array)  # but never again, because hosts would read zeros instead of their data
+            await create_image(config, array)
         backend = await open_backend(config, array, old_size_bytes, free_space)
 
         is_device = backend.path != backend.regular_file

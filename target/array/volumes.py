@@ -174,9 +174,11 @@ class ServedVolumes(Mapping[str, ServedVolume]):
     async def start(self, peer: Peer | None) -> None:
         """Open all volumes that can be served, and start their pairs. Raises UserError, VolumeError or OSError."""
         async with self._opening_stores(self.config, self.config.volumes) as (offline, backends):
-            has_doubt = any(isinstance(cause.error, ACCEPTABLE) for cause in offline.volumes.values())
-            needs_commands = has_doubt or any(volume.is_managed for volume in offline.volumes)
-            if offline.volumes and not (backends or offline.pairs or needs_commands):  # nothing to serve or repair
+            # Fail the start only if there is nothing to serve, no pair, and no offline volume that a command such as
+            # `pairvol volume accept` could repair, because commands need a running array.
+            can_be_accepted = any(isinstance(cause.error, ACCEPTABLE) for cause in offline.volumes.values())
+            needs_commands = can_be_accepted or any(volume.is_managed for volume in offline.volumes)
+            if offline.volumes and not (backends or offline.pairs or needs_commands):
                 raise next(iter(offline.volumes.values())).error
 
             self.config = config = offline.remove_from(self.config)
@@ -268,10 +270,11 @@ class ServedVolumes(Mapping[str, ServedVolume]):
     ) -> AsyncIterator[None]:
         """Create the ``added`` volumes of ``config``, unseen by hosts, and close them again if the body raises.
 
-        ``retained_sizes`` gives the new size in bytes of every other volume, by name. ``config`` lacks the volumes that
-        stay ``offline``. Raises UserError.
+        ``config`` is the new configuration without the volumes that stay ``offline``; ``self.config`` is still the old
+        one. ``retained_sizes`` gives the new size in bytes of each volume that is already served, by name. Raises
+        UserError.
         """
-        whole = replace(config, volumes=(*config.volumes, *offline.volumes))
+        with_offline = replace(config, volumes=(*config.volumes, *offline.volumes))
         context = self._context
         backends: dict[VolumeConfig, Backend] = {}
         stored = context.storage.metadata.load_known_pairs()
@@ -279,9 +282,10 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         try:
             async with self._allowing_allocation(config, added):
                 for volume in added:
-                    backends[volume] = await open_store(context, volume, whole, stored, self.config.volumes)
+                    backends[volume] = await open_store(context, volume, with_offline, stored, self.config.volumes)
             sizes = await self._check_wwids_and_sizes(config, backends, retained_sizes)
 
+            # Only a new pair needs a new dirty bitmap.
             attached = {volume.pair.config.name for volume in self.values() if volume.pair is not None}
             for pair in config.pairs:
                 if pair.name not in attached and pair.name not in stored:
@@ -306,13 +310,16 @@ class ServedVolumes(Mapping[str, ServedVolume]):
     ) -> AsyncIterator[tuple[OfflineSet, dict[VolumeConfig, Backend]]]:
         """Yield the offline part of ``config``, and the stores of those ``volumes`` that can be served.
 
-        Closes the stores that the body leaves in the dictionary. Raises the error of a hand-written volume that the
-        array has never served, because that is a mistake in the file. ``unreachable`` has the errors of the Ceph
-        clusters that are not to be tried, by configuration file.
+        The caller takes ownership of a store by removing it from the dictionary; the others are closed on exit.
+        ``unreachable`` has the errors of the Ceph clusters that are not to be tried, by configuration file.
+
+        A volume that fails to open goes offline. Raises its error instead if it is hand-written, has never been served
+        and cannot be repaired by ``pairvol volume accept``, because that is a mistake in the file.
         """
         check_state_directory(config)
         context = self._context
 
+        # A volume whose configuration contradicts its stored pair stays offline, and its store is not opened.
         stored = context.storage.metadata.load_known_pairs()
         volume_of = {name: pair.parameters.volume_name for name, pair in stored.items()}
         volume_of |= {pair.name: pair.volume for pair in config.pairs if pair.name in stored}
@@ -382,7 +389,10 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         return sizes
 
     async def _create_volumes(self, config: ArrayConfig, backends: dict[VolumeConfig, Backend]) -> None:
-        """Build a volume on each store, and remove the store from ``backends``. Then clear the recorded mtimes."""
+        """Build a volume on each store, and prepare it for its first write.
+
+        Each store is removed from ``backends`` as soon as its volume owns it, so the caller closes only the others.
+        """
         storage = self._context.storage
         stored = storage.metadata.load_known_pairs()
         volume_ids = {}
@@ -399,7 +409,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             elif backend.gateway is not None:  # samples from the image's time as a replica would become wrong
                 contents[backend.volume_id] = ContentRecord()
 
-        # Both records must be durable before the first write, which a replay can be.
+        # Store the content samples and clear the mtimes before the replay, because a write makes the old ones wrong.
         await storage.metadata.save_contents(contents)
         await storage.closed_volumes.clear(volume_ids)
         for name in volume_ids:
@@ -467,9 +477,10 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         self.update_visibility(volume.config)
 
     def set_offline(self, offline: OfflineSet, peer: Peer | None) -> None:
-        """Replace the placeholder LUs with those of ``offline``. Call before volumes that have returned are added.
+        """Record the new set of offline volumes, and give each a placeholder LU.
 
-        Their placeholders stay until :meth:`add`, because a host fails I/O to a LUN without an LU instead of retrying.
+        A volume that has come back online keeps its placeholder until the caller passes it to :meth:`add`, because a
+        host fails I/O to a LUN without an LU instead of retrying.
         """
         before = self.offline
         self.offline = offline
@@ -478,6 +489,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         for problem in offline.list_problems():
             log.error("%s", problem)
 
+        # Remove the placeholders of the offline volumes that have left the configuration.
         served_luns = {each.config.lun for each in self.values()}
         for volume in before.volumes.keys() - offline.volumes.keys():
             if volume.lun not in served_luns:
@@ -567,7 +579,11 @@ class ServedVolumes(Mapping[str, ServedVolume]):
     async def on_state_rolled_back(self) -> None:
         """Invalidate the snapshots that a rollback of the state directory may have falsified. Raises MediumFailure.
 
-        Served replicas do their own. A closed file keeps its snapshots if its record can verify it when it is opened.
+        Three kinds of volume are skipped:
+
+        - A served replica, because its pair handles the rollback.
+        - A closed file with a recorded size and mtime, because the next open verifies those.
+        - A closed volume that may be an RBD image, because Ceph's snapshots do not depend on the state directory.
         """
         reason = "the state directory was rolled back to a backup"
         closed_volumes = self._context.storage.closed_volumes
@@ -583,5 +599,5 @@ class ServedVolumes(Mapping[str, ServedVolume]):
             closed = closed_volumes.find_record(name)
             may_be_rbd = offline[name].rbd is not None if name in offline else closed is not None
             can_be_verified = closed is not None and closed.stat
-            if not (may_be_rbd or can_be_verified):  # Ceph's snapshots do not depend on the state
+            if not (may_be_rbd or can_be_verified):
                 await self.snapshots.table.abandon(self.snapshots.table.list_records(volume=name), reason)

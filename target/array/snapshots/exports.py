@@ -202,12 +202,14 @@ class SnapshotExports:
         await gather_all(map(self.unexport, revoked.values()))
 
     async def discard_overlays(self, volume: str) -> bool:
-        """Delete the overlays with data in the file system of the side files of ``volume``. Their exports fail.
+        """Free space for the snapshots of ``volume`` by deleting the overlays in the same file system.
 
-        Return True if that may have freed space.
+        An overlay holds the writes of hosts to an exported snapshot, and the export fails without it. Return True if
+        space may have been freed.
         """
+        # If another call is discarding overlays, wait for it, and count the space that it frees.
         has_freed = self._discard_lock.locked()
-        async with self._discard_lock:  # so that a second caller also returns only when the space is free
+        async with self._discard_lock:
             for record in self.list_luns().values():
                 if not self.shares_space(volume, record.volume):
                     continue

@@ -33,7 +33,9 @@ def find_volumes(array: Array, name: str) -> list[str]:
 def find_snapshot(array: Array, name: str, snapshot: str, *, may_be_deleted: bool = False) -> list[SnapshotRecord]:
     """Return the records, one per volume, of the snapshot ``snapshot`` of ``name``. Raises UserError.
 
-    With ``may_be_deleted``, a deleted snapshot whose space is not free yet is found too.
+    ``name`` is a volume or a group. A record's ``scope`` is the name of which the snapshot was taken, and all records
+    of one snapshot have the same ``number``. With ``may_be_deleted``, a deleted snapshot whose space is not free yet is
+    found too.
     """
     volumes = find_volumes(array, name)
     site = array.config.site_name

@@ -138,12 +138,13 @@ class RestoredPairs:
 
     async def resync(self, controls: Sequence[PairControl], sleep: Callable[[float], Awaitable[None]]) -> None:
         """Resync ``controls`` as soon as the peer is connected, except those that an operator changes until then."""
-        split = {each: each.replica.record.committed.epoch for each in controls if _is_split_p_vol(each.replica)}
+        split_epochs = {each: each.replica.record.committed.epoch for each in controls if _is_split_p_vol(each.replica)}
         if any(each.replica.state is PairState.PSUE for each in controls):
-            self.controls[0].group.start_auto_resync()  # it was refused during the restore
+            # Pairs that a fault has suspended are left to the automatic resync, which the restore has blocked.
+            self.controls[0].group.start_auto_resync()
 
-        # Any new epoch ends a pair's turn, whether this resync or an operator has caused it.
-        while due := [each for each, epoch in split.items() if each.replica.record.committed.epoch == epoch]:
+        # A split pair is due until its epoch changes, either through this resync or through an operator's command.
+        while due := [each for each, epoch in split_epochs.items() if each.replica.record.committed.epoch == epoch]:
             try:
                 if due[0].replica.is_connected and not any(each.replica.hooks.is_busy() for each in due):
                     await self._request(due[0], PairVerb.RESYNC, as_group=len(due) == len(self.controls))
@@ -183,10 +184,11 @@ class RestoredPairs:
                 )
 
     async def copy_from_peer(self, sleep: Callable[[float], Awaitable[None]]) -> None:
-        """Start the resync of the connected replicas that :meth:`mark_damaged` has marked. Raises UserError.
+        """After an aborted restore, start to resync the half-restored replicas from the peer. Raises UserError.
 
-        An active/active group moves to the peer if it can as a whole, so that its hosts do not depend on the local
-        disk. The peer does not learn of the marks, and so copies only the dirty regions.
+        This covers the connected replicas that :meth:`mark_damaged` has quarantined. The peer does not learn of that
+        quarantine, and so copies only the dirty regions. If a whole active/active group is affected, its P-VOLs also
+        move to the peer, so that its hosts do not depend on the local disk.
         """
         is_whole = self._is_whole_group and self.paired == self.controls
         for control in self.paired:
@@ -238,7 +240,11 @@ def _is_split_p_vol(replica: Replica) -> bool:
 
 
 def _check_usable(replica: Replica, *, can_swap: bool) -> None:
-    """Raise UserError unless ``replica`` accepts writes that the peer lacks, or will after a swap or a split."""
+    """Raise UserError if the state of ``replica`` rules out a restore at this site.
+
+    A restore writes without mirroring, so it needs an unpaired replica, or a current P-VOL that accepts writes while it
+    is split. An S-VOL qualifies if it is in sync and ``can_swap`` allows it to become the P-VOL.
+    """
     name = replica.identity.name
     peer = replica.sites.peer
     case = classify_access(replica)

@@ -117,10 +117,11 @@ class Restores:
         return self.running[source.key]
 
     async def hold(self, source: RemoteSource, *, may_lapse: Collection[str]) -> None:
-        """Durably keep hosts from the volumes of ``source``, which may be offline, until its restore has ended.
+        """Durably block host I/O to the volumes of ``source``, which may be offline, until its restore has ended.
 
-        :meth:`release` can undo this for the replicas ``may_lapse``, which need a takeover. Any others are suspended
-        first, because a pair that is being restored cannot swap. Raises UserError or VolumeError.
+        ``may_lapse`` names the volumes that need a takeover first. If the takeover does not happen, :meth:`release`
+        unblocks them. If none needs a takeover, the pairs are swapped to this site and split first, because a pair that
+        is being restored cannot swap. Raises UserError or VolumeError.
         """
         self.check_can_replace(source.volumes)
         await self._stop_others(source)
@@ -129,11 +130,12 @@ class Restores:
 
         earlier = {name: find_unfinished(self._volumes, name) for name in source.volumes}
         try:
+            # A volume that an earlier restore has left half restored must never be released.
             await source.hold([name for name in may_lapse if earlier[name] is None])
         finally:
             self._update_readiness(source.volumes)
 
-        # A snapshot's restore ends only now, so that a crash cannot leave half-restored volumes ready.
+        # End a replaced snapshot restore only now, so that a crash cannot expose its half-restored volumes.
         for other in earlier.values():
             if isinstance(other, SnapshotSource):
                 await other.end()
@@ -192,10 +194,10 @@ class Restores:
         restore.task.add_done_callback(partial(self._on_ended, restore))
 
     async def abort(self, key: Hashable) -> None:
-        """Stop the restore with ``key``. If it has changed its volumes, give them up. Raises UserError or VolumeError.
+        """Stop the restore with ``key``, and end it without completing its volumes. Raises UserError or VolumeError.
 
-        A replica counts as quarantined, and is resynced from the peer if that is connected. An unpaired volume is
-        served half restored, under a new WWID.
+        A half-restored replica is quarantined, and is resynced from the peer if that is connected. An unpaired volume
+        is served half restored, under a new WWID.
         """
         if (restore := self.running.get(key)) is not None:
             if not await _try_stop(restore):
@@ -208,9 +210,10 @@ class Restores:
                     f"{restore.label}: the restore has just finished", fix="to undo it, restore another snapshot"
                 )
 
-        # Only a restore that is stored can have changed the volumes.
+        # A restore is recorded as unfinished before its first write. Without that record, there is nothing to repair.
         if subject := next((each for each in list_unfinished(self._volumes) if each.key == key), None):
             restore = Restore(subject, is_aborted=True)
+            # Another command may have started the restore again during the wait above.
             if key in self.running:
                 raise UserError(f"{restore.label}: its restore has been started again", fix="repeat the command")
             self._start_task(restore, self._give_up)
@@ -219,19 +222,23 @@ class Restores:
     async def abandon(self, volume: str) -> None:
         """Abort the restore of ``volume``, if it has one, after its store has been replaced.
 
-        I/O that hangs on the old store is left behind. Raises UserError or VolumeError.
+        Unlike :meth:`abort` alone, this succeeds even if the restore's I/O hangs on the old store. Raises UserError or
+        VolumeError.
         """
         for restore in [each for each in self.running.values() if volume in each.volumes]:
             if await _try_stop(restore):
                 continue
 
+            # The restore hangs in I/O. That is harmless on the replaced store, but a late write would damage a store
+            # that is still in use.
             for other in restore.volumes:
-                if other != volume and self._volumes.require(other).is_stalled:  # a late write would damage it
+                if other != volume and self._volumes.require(other).is_stalled:
                     raise UserError(
                         f"volume {volume} has its new store, but its restore still waits for the disk of {other}",
                         fix="replace that one next, or repeat the command when it responds",
                     )
 
+            # Treat the restore as ended, although its task still runs.
             restore.abandoned.set_result(None)
             restore.task.cancel()  # a blocking write delays this until the old disk responds
             self.running.pop(restore.subject.key, None)

@@ -45,9 +45,10 @@ async def restore_backup(context: Context, request: BackupRestoreRequest) -> Bac
 async def _restore(
     context: Context, vault: VaultAccess, point: RecoveryPoint, request: BackupRestoreRequest
 ) -> BackupRestoreResult:
-    """Restore the volumes of ``point`` that exist in place, and add the missing ones.
+    """Restore ``point``: overwrite those of its volumes that exist at this site, and add the missing ones.
 
-    If an earlier command is still adding them, ``join_restore`` waits for that instead.
+    If an earlier command is still adding the missing volumes, ``join_restore`` waits for it and returns its result.
+    Otherwise ``join_restore`` returns None, and this command adds them.
     """
     existing = _list_existing(context, point, request)
     missing = [each.name for each in point.volumes if each.name not in existing]

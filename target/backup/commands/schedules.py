@@ -80,6 +80,7 @@ async def add_backup(context: Context, request: BackupAddRequest) -> ScheduleRes
     async with changing_catalog(context, needs_peer=False) as change:
         check_can_schedule(context, name, change.catalog.backups, change.catalog.with_backup(name, backup))
         entry = name_entry(BACKUP, name)
+        # Both sites have defined this backup, and the conflict has paused it. This command resumes it.
         if entry in change.catalog.overridden and entry in list_held(context.array.remote.conflicts):
             text = f"any recovery points of the other site's {name} expire as new ones arrive"
             losses.append(Loss(LossKind.SNAPSHOTS, name, text))
@@ -177,6 +178,7 @@ async def remove_backup(context: Context, request: BackupRemoveRequest) -> Sched
             # The volumes were restored from a vault, so health expects a new backup of them.
             await context.present(Plan((f"stop warning that {name} has no backup",)))
         elif _lacks_backup(context, name):
+            # There is no backup to remove. Succeed, so that the command can be repeated.
             await context.present(Plan())
         else:
             raise explain_no_backup(context, name, "backup", "see pairvol backup list")

@@ -89,25 +89,27 @@ class Copier:
         await self._run_batches(copy_batch, regions)
 
     async def upload(self, source: SourceImage, target: Image, regions: DirtyBitmap, offload: Offload) -> None:
-        """Like :meth:`copy`, for a local source, which would have to read its data to supply a digest.
+        """Copy those of ``regions`` that differ from a local ``source`` to ``target``.
 
-        Each region is read once, and released at once. ``offload`` hashes it, if the target has a digest to compare.
+        Unlike :meth:`copy`, this requests no digests from the source, which would then read its data twice. Each region
+        is read once, and then released, so that the source need not preserve it. ``offload`` hashes the data outside
+        the event loop, but only if the target has a digest to compare.
         """
         hashing = Lock()  # more threads would take the CPUs, and the GIL, from the event loop
 
         async def upload_batch(batch: list[int]) -> None:
-            present = await target.hash(batch)
+            target_digests = await target.hash(batch)
             data = await source.read(batch)
             source.release(_select(batch))
 
             # A region of zeros has no digest, and data over a hole differs without being hashed.
             pieces = _find_data_regions(batch, data)
-            wanted = dict.fromkeys(pieces, _NOT_HASHED)
-            if compared := {region: piece for region, piece in pieces.items() if region in present}:
+            source_digests = dict.fromkeys(pieces, _NOT_HASHED)
+            if compared := {region: piece for region, piece in pieces.items() if region in target_digests}:
                 async with hashing:
-                    wanted |= await offload(partial(_hash_pieces, compared))
+                    source_digests |= await offload(partial(_hash_pieces, compared))
 
-            if changed := await _clear_and_compare(target, batch, present, wanted):
+            if changed := await _clear_and_compare(target, batch, target_digests, source_digests):
                 if len(changed) < len(batch):
                     data = b"".join(pieces[region] for region in changed)
                 await self._throttle.acquire(len(data))

@@ -63,7 +63,10 @@ class RestoredImage(_DamagedImage):
     writes: RestoreWrites
 
     async def write(self, regions: list[int], data: bytes | None) -> None:
-        """Write all ``regions`` but the marker's. Raises UnexpectedData if the volume may only be compared."""
+        """Write ``data``, or zeros if it is None, to ``regions``. Raises UnexpectedData if writes are not allowed.
+
+        The data for the region with the restore's marker is kept back for :meth:`write_marker_region`.
+        """
         writes = self.writes
         if not writes.is_allowed:
             raise UnexpectedData
@@ -77,6 +80,7 @@ class RestoredImage(_DamagedImage):
             data = data and data[:start] + data[start + REGION_BYTES :]
 
         if regions:
+            # If the caller is cancelled, the write continues, and stays in `running` so that it can be awaited.
             task = asyncio.create_task(super().write(regions, data))
             writes.running.add(task)
             await asyncio.shield(task)

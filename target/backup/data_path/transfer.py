@@ -126,7 +126,11 @@ class Upload:
     offload: Offload = run_inline
 
     async def run(self, now: float) -> RecoveryPoint:
-        """Add a recovery point, and return it. ``now`` is the Unix time. Raises UserError or VolumeError."""
+        """Add a recovery point, and return it. ``now`` is the Unix time. Raises UserError or VolumeError.
+
+        The data comes from a temporary snapshot. Each volume has a tracker, which records the regions that were written
+        since an earlier recovery point (its base), so that the other regions need no comparison.
+        """
         shapes = self.list_volumes()
         bases = filter(None, (self._find_base(volume, shape) for volume, shape in shapes.items()))
         tracked = {each.volume: each.id for each in bases}
@@ -136,7 +140,7 @@ class Upload:
         begun = await self.vault.call(BEGIN, request)
 
         # The peer must track changes before the snapshot point, or it could not use the new point as its base.
-        followed = await self._start_at_peer(begun.id, shapes.values())
+        tracked_at_peer = await self._start_at_peer(begun.id, shapes.values())
         plans: list[_VolumePlan] = []
 
         def on_snapshot_point() -> None:
@@ -156,7 +160,7 @@ class Upload:
         point = await self.vault.call(COMMIT, PointRequest(self.name, begun.id))
         for plan in plans:
             plan.tracker.on_committed(plan.point)
-        await self._commit_at_peer(point.id, [each for each in plans if each.point.volume in followed])
+        await self._commit_at_peer(point.id, [each for each in plans if each.point.volume in tracked_at_peer])
         return point
 
     def _release_unplanned(self, plans: Sequence[_VolumePlan], number: int) -> None:

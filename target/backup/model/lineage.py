@@ -107,13 +107,14 @@ def continue_line(
     source_epochs: Mapping[str, Collection[int]],
     serial: str,
 ) -> tuple[Provenance, Mark]:
-    """Return ``present`` with its place among ``points``, and the mark that makes this decision final.
+    """Decide which of the vault's ``points`` the next one continues. Return its provenance, and the updated ``mark``.
 
-    ``present.line`` must be unused. ``source_epochs`` has, by volume, epochs that have kept the local replica's data.
-    ``serial`` is the local array's.
+    A line is an unbroken history of points, and ``mark`` is this site's durable record of its place in one. ``present``
+    describes the local data, and has an unused name in ``line``. ``source_epochs`` has, by volume, epochs that have
+    kept the local replica's data. ``serial`` is the local array's.
 
-    There are three cases: the vault has no readable point; this site lacks the data of every line, and starts a new
-    one; or it continues a line.
+    There are three cases: the vault has no readable point; the local data includes the last point of no line, so a new
+    line starts; or it includes such a point, and continues that line.
     """
     newest = next((each for each in reversed(points) if each.volumes), None)
     if newest is None:
@@ -121,8 +122,8 @@ def continue_line(
     if (continued := find_continued(points, mark, present.sender)) is None:
         return replace(present, number=mark.number + 1), replace(mark, rejected=newest.id)
 
-    # A new WWID normally starts a new branch. It inherits the old one if the replica had the data of the last
-    # point, and has kept it through a new epoch or the deletion of its pair.
+    # A new WWID normally breaks the history of a volume (starts a new branch). The WWID inherits the old branch if the
+    # replica had the data of the last point, and has kept it through a new epoch or the deletion of its pair.
     last = continued.provenance
     first_wwids = {}
     inherited = set()
@@ -136,6 +137,7 @@ def continue_line(
         if new in mark.inherited or ((is_renewed or is_unpaired) and had_data):
             inherited.add(new)
 
+        # A branch is named after its first WWID, so record that one if it differs from the present one.
         first = last.first_wwids.get(volume, old)
         keeps_branch = new == old or new in inherited
         if keeps_branch and first != new:
@@ -200,33 +202,37 @@ def find_ends(points: Sequence[RecoveryPoint]) -> list[End]:
 def _find_ends(points: Sequence[_Branches]) -> Iterator[End]:
     """Yield the last point of each branch of each volume, except for the newest of ``points``.
 
-    Such an end is resolved, and so is no sign of lost data, in these cases:
+    A branch is an unbroken history of one volume, so its end may have data that later points lack. An end is resolved,
+    which means that it is no sign of lost data, in these cases:
 
     - No later point mentions the volume, so it has left the group.
     - The volume was restored later, with a new WWID or with the same.
     - The volume has only zeros in that point, or the same data in the next.
     """
+    # First find the last position in `points` at which each branch, volume and restore appears.
     last_positions: dict[str, int] = {}  # by branch, without ``restored_at``
     ends: dict[tuple[str, int], int] = {}  # by branch and ``restored_at``
     last_mentions: dict[str, int] = {}  # by volume
     last_restores: dict[str, int] = {}  # by volume
-    wwids: set[str] = set()
+    seen_wwids: set[str] = set()
     for position, (provenance, _) in enumerate(points):
         branches = _list_branches(provenance).values()
         last_positions |= dict.fromkeys(branches, position)
         ends |= {(each, provenance.restored_at): position for each in branches}
         last_mentions |= dict.fromkeys((*provenance.wwids, *provenance.lacks), position)
         for volume, wwid in provenance.wwids.items():
-            if wwid not in wwids and is_restored_wwid(wwid):
+            if wwid not in seen_wwids and is_restored_wwid(wwid):
                 last_restores[volume] = position
-        wwids.update(provenance.wwids.values(), provenance.first_wwids.values())
+        seen_wwids.update(provenance.wwids.values(), provenance.first_wwids.values())
 
     for position in set(ends.values()) - {len(points) - 1}:
         provenance, contents = points[position]
         for volume, branch in _list_branches(provenance).items():
             if ends[branch, provenance.restored_at] == position:
                 has_left_group = last_mentions[volume] == position
+                # A restore shows as a new WWID of the restored kind, or as the same branch with a later restored_at.
                 was_restored = max(last_restores.get(volume, 0), last_positions[branch]) > position
+                # A content is a fingerprint of the data, or "" for only zeros. An unknown one ("?") equals nothing.
                 is_redundant = contents.get(volume, "?") in ("", points[position + 1].contents.get(volume))
                 is_resolved = has_left_group or was_restored or is_redundant
                 yield End(position, volume, f"{branch}/{provenance.restored_at}", not is_resolved)
@@ -238,7 +244,9 @@ def _find_ends(points: Sequence[_Branches]) -> Iterator[End]:
 def choose_latest(points: Sequence[RecoveryPoint]) -> RecoveryPoint:
     """Return the point that ``latest`` means, for the volumes that ``points`` list. Raises UserError.
 
-    That is the newest, unless only empty disks have followed an unresolved end.
+    An unresolved end is a point after which a volume's history breaks, so that later points may lack its data. Without
+    such an end, the result is the newest point. If there is one, and all later points have only zeros, the result is
+    that end. In any other case the operator must choose.
     """
     ends = [point for point in points if any(each.name in point.unresolved for each in point.volumes)]
     if not ends:

@@ -87,7 +87,12 @@ class Policy(Stored, frozen=True):
         return min(filter(None, announced), default=0)
 
     def update(self, points: Sequence[RecoveryPoint]) -> "Policy":
-        """Return the policy with the facts that must outlive some of ``points``, and without obsolete ones."""
+        """Return the policy with the facts that ``points`` show, and without its entries for deleted points.
+
+        The facts are stored because the points that prove them will expire. They are the shortest interval, the time of
+        the first point, and the time at which each break in a volume's history (the end of a branch) was resolved, for
+        example by a restore.
+        """
         names = {each.point for each in points}
         readable = _list_readable(points)
 
@@ -96,7 +101,8 @@ class Policy(Stored, frozen=True):
         for end in find_ends(readable):
             if end.branch in self.resolved:
                 resolved[end.branch] = self.resolved[end.branch]
-            elif not end.is_unresolved and end.volume in readable[-1].provenance.wwids:  # else it may return
+            elif not end.is_unresolved and end.volume in readable[-1].provenance.wwids:
+                # A volume that the newest point lacks may return, so its end is not recorded as resolved yet.
                 resolved[end.branch] = _find_hold_start(end, readable, _list_steady_times(readable))
 
         return replace(
@@ -138,9 +144,10 @@ class Policy(Stored, frozen=True):
         )
 
     def explain(self, points: Sequence[RecoveryPoint], rules: Rules) -> list[RecoveryPoint]:
-        """Return ``points`` with ``kept``, ``kept_until`` and ``unresolved``. Those without ``kept`` have expired.
+        """Return ``points``, each with the reason (``kept``) and the time (``kept_until``) for which it is kept.
 
-        A damaged point displaces no intact one. One with an unreadable manifest stays, because that may be temporary.
+        A point without a reason has expired. This also sets ``unresolved``. A damaged point never makes an intact one
+        expire. A point with an unreadable manifest is kept, because the error may be temporary.
         """
         readable = _list_readable(points)
         intact = [each for each in readable if not each.problem]
@@ -176,7 +183,8 @@ class Policy(Stored, frozen=True):
     ) -> Iterator[tuple[int, Reason]]:
         """Yield the index and the reason of each hold on ``points`` that is in force.
 
-        ``steady`` has the times of the points without jumps of the clock.
+        A hold keeps a point that the retention would delete. ``steady`` has the times of the points without jumps of
+        the clock. A branch is an unbroken history of one volume, and a break is unresolved while it may have lost data.
         """
         manual = {}
         unresolved = {}
@@ -205,7 +213,8 @@ class Policy(Stored, frozen=True):
                     steady[end.position] + delay_seconds + hold_seconds,
                 )
 
-        # A source can cause these four kinds, so each is limited. The oldest win, so a flood displaces none.
+        # The sending site can cause these four kinds of hold, so each kind is limited. The oldest holds take
+        # precedence, so that a flood of new points cannot end them.
         now = find_confirmed_time(steady) if points else 0
         for holds in (manual, unresolved, resolved, restored):
             in_force = [(index, hold) for index, hold in holds.items() if hold.until is None or hold.until > now]

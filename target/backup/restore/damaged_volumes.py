@@ -188,6 +188,7 @@ async def _plan_new_store(
         store = old  # it is the volume's own, and has nothing to lose
     elif not volume.is_managed:  # only its operator may give it another path
         if old is None or old.file is None or request.file not in (None, old.file) or name in array.volumes:
+            # This always raises, because the volume is not managed.
             volume.check_is_managed("give it a new file or device there, restart the array, and repeat the command")
         assert old is not None
         store = old
@@ -197,6 +198,7 @@ async def _plan_new_store(
         place = context.record.default_store if request.directory is None else DefaultStore(request.directory)
         store = await choose_new_store(site_volume, place, size_bytes)
 
+    # A store that is being served cannot replace itself. If it is intact, the restore simply overwrites it.
     if store == old and name in array.volumes:
         if await is_store_intact(array.volumes[name].store):
             return
@@ -233,6 +235,7 @@ async def bring_online(context: Context, names: Sequence[str], stores: Mapping[s
             size_bytes = get_size(array, volume)
             error = None if cause is None else cause.error
             if isinstance(error, StoreRefused) and error.found.store_id and stores[name] == old:
+                # The volume reuses its refused store, which already has an ID.
                 volume_id = error.found.store_id
             else:
                 volume_id = await create_store(volume, stores[name], size_bytes)
@@ -380,7 +383,7 @@ def _plan_takeover(context: Context, replicas: Sequence[Member]) -> Plan:
     risk = f"{context.site} takes over {names}: if {peer} still serves hosts, both sites accept writes (split brain)"
     losses = [Loss(LossKind.DATA, peer, risk)]
 
-    # The followers are not restored, so hosts get the data that this site has of them.
+    # The other pairs are taken over but not restored, so hosts get the data of their local replicas.
     for other in others:
         record = array.metadata.load_pair(other.pair)
         serial = array.config.serial

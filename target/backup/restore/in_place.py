@@ -134,9 +134,11 @@ async def restore_in_place(
         await _presume_forgotten_hosts(context, vault, point, names)
     outcome = RestoreOutcome(context, names, plan)
     source = PointSource(array.volumes, vault, order.point, order.restore)
-    pairs = array.restores.find_pairs([] if order.takeover_epochs else names)  # a takeover is not undone
+    # These pairs return to their present roles and states afterwards. After a takeover, none does.
+    pairs = array.restores.find_pairs([] if order.takeover_epochs else names)
 
-    # After an interruption of this block, the intent completes the restore. The hold keeps the point until then.
+    # The order is stored as an intent, so `resume_in_place` completes it if this block is interrupted. The hold at the
+    # vault keeps the point from expiring until then.
     async with (
         returning_pairs(context, pairs, outcome.notes),
         context.intending(resume_in_place, order.subject, order),
@@ -362,9 +364,10 @@ async def _plan_snapshots(
     repair: Repair,
     space: tuple[SpaceNeed, ...],
 ) -> tuple[PointOrder, Plan]:
-    """Choose the snapshots that the space allows: a new one and the existing ones, only those, or not even those.
+    """Plan which snapshots fit beside the restored data. Return ``restore`` with any new snapshot, and the plan.
 
-    ``space`` is the need of the new stores. Only scheduled snapshots are given up, so any other can prevent a restore.
+    ``space`` is the need of the new stores. Existing snapshots are evicted only if all are scheduled ones, so any other
+    snapshot can make the restore fail for lack of space.
     """
     array = context.array
     volumes = [array.volumes[name] for name in sizes if name in array.volumes and name not in repair.stores]
@@ -464,16 +467,17 @@ async def _run(context: Context, source: PointSource, order: _Order) -> int:
 
 @intent("backup restore in place")
 async def resume_in_place(context: Context, request: _Order) -> None:
-    """Complete a restore for the volumes that have stored it. Those that still need a takeover are left out.
+    """Complete an interrupted restore, for the volumes on which it is still recorded as unfinished.
 
-    Raises UserError if the rest must wait.
+    Raises UserError if the restore cannot continue yet.
     """
     array = context.array
     subject = UnfinishedPoint(array.volumes, request.restore.record, list(request.restore.volumes))
     if (running := array.restores.running.get(subject.key)) is not None:  # its command was cancelled
         await report_while(context, running.wait(), lambda: running.progress)
 
-    # Only the command takes over, after its check that the peer is lost. Without that, the restore lapses.
+    # Only the operator's command may take over, because it checks that the peer is lost. If it was interrupted before
+    # the takeover, the restore of those volumes is dropped.
     names = list(subject.list_stored())
     untaken = [name for name in names if name in request.takeover_epochs and not _was_taken(array, request, name)]
     if untaken:
@@ -488,7 +492,8 @@ async def resume_in_place(context: Context, request: _Order) -> None:
     if names:
         await _resume(context, replace(request, restore=request.restore.select(names)))
 
-    with suppress(UserError):  # the backup has been removed
+    # Let the vault expire the point again. This fails if the backup has been removed meanwhile.
+    with suppress(UserError):
         for connection in connect(context, request.point.name, request.token):
             with connection as vault:
                 await release_after_restore(vault, request.point, request.restore.record.id)

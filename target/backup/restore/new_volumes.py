@@ -127,7 +127,11 @@ def name_volumes(point: RecoveryPoint, new_name: str | None) -> dict[str, Volume
 async def plan_new_volumes(
     context: Context, vault: VaultAccess, point: RecoveryPoint, request: PromoteRequest, use: PointUse
 ) -> NewVolumes:
-    """Plan a volume for each one of ``point``. Only a copy takes a time that depends on the data. Raises UserError."""
+    """Plan a new local volume for each volume of ``point``. Raises UserError.
+
+    ``use`` selects whether the volumes get a copy of the data, or read it from the point on demand (a promotion or a
+    drill). Only a copy needs the data to be measured, so the other plans are fast at any size.
+    """
     shapes = name_volumes(point, request.new_name)
     restore_id = uuid.uuid4().hex[:12]
     records: dict[str, VolumeRecord] = {}
@@ -414,11 +418,17 @@ class _HiddenImage(VolumeImage):
 
 
 async def _fill(context: Context, vault: VaultAccess, order: _Order) -> RecoveryPoint:
-    """Make the hidden volumes durably equal to the point, and return that with its damage."""
-    if order.token is None:  # at the vault itself, the volumes pin the point, but it may have expired before that
+    """Durably copy the recovery point into the new volumes, which hosts cannot see yet.
+
+    Return the point with any damage that the copy has found.
+    """
+    # Keep the point from expiring. Without a token, this site is the vault, where the new volumes already pin the
+    # point, so the lease only checks that it still exists. A remote vault needs a hold.
+    if order.token is None:
         await vault.call(LEASE, PointRequest(order.point.name, order.point.id))
     else:
         hidden = _list_volumes(context, order, Pending.RESTORE)
+        # Volumes under new names (--as) need no backup. They are copies, and do not replace the originals.
         is_copy = not any(context.record.volumes[name].needs_backup for name in hidden)
         await hold_for_restore(context, vault, order.point, order.restore_id, is_copy=is_copy)
 
@@ -482,7 +492,8 @@ async def join_restore(
             fix=f"give {source.point} to wait for that, or first remove those volumes",
         )
 
-    # Give the stored intent this command's vault and consent. The intent does the work.
+    # The earlier command's stored intent completes the restore in the background. Update it with this command's vault,
+    # and with whether the operator accepts damage.
     earlier = context.find_intent(resume_restore, _name_subject(point, source.restore_id))
     ends_backup = earlier is not None and earlier.ends_backup
     order = _Order(source.restore_id, point, _find_token(vault), is_damage_accepted(context, point), ends_backup)
@@ -494,7 +505,8 @@ async def join_restore(
     wait = Wait(context)
     while hidden := _list_volumes(context, order, Pending.RESTORE):
         problems = (each.point_problem for name, each in context.array.volumes.items() if name in hidden)
-        problem = max(problems, default="its volumes are offline")  # "" if none has one
+        # max() selects any problem over the empty string, which a volume without a problem has.
+        problem = max(problems, default="its volumes are offline")
         if problem and wait.idle_seconds > STUCK_SECONDS:
             raise UserError(f"the restore cannot continue: {problem}", fix="see pairvol health")
         await wait.pause("waiting for the restore; pairvol job list shows its progress", has_advanced=not problem)

@@ -88,7 +88,11 @@ class PointSource(UnfinishedPoint, RemoteSource):
         return replace(self._order.record, volume_id=self._stored.by_volume.get(name, self._order.record).volume_id)
 
     async def begin(self, mark_changes: Callable[[ListChanges], Awaitable[None]], wwids: Mapping[str, str]) -> None:
-        """Durably store the restore, save the present data as a snapshot if ordered, and mark the volumes."""
+        """Durably record the restore, save the present data as a snapshot if ordered, and write the markers.
+
+        ``mark_changes`` sets the dirty bits of the pairs. ``wwids`` has the new WWIDs by volume name, and is empty with
+        ``--keep-wwid``.
+        """
 
         async def list_all(name: str) -> list[tuple[int, int]]:
             return [(0, _get_size(self._volumes[name]))]  # the resync compares them, and sends only the differences
@@ -113,8 +117,8 @@ class PointSource(UnfinishedPoint, RemoteSource):
                 await self.end()
             raise
 
-        # A marker in the last block shows that a volume is half restored. It follows the snapshot, which must not have
-        # it. Storing its offset makes `has_begun` true.
+        # A marker in the last block shows that a volume is half restored. The markers are written after the snapshot,
+        # which must not contain them. Storing their offsets makes `has_begun` true.
         offsets = {name: _get_size(self._volumes[name]) - self._volumes[name].config.block_length for name in records}
         for name, offset_bytes in offsets.items():
             await self._make_marker(offset_bytes).write(self._volumes[name].filter)
@@ -144,14 +148,17 @@ class PointSource(UnfinishedPoint, RemoteSource):
     async def write_back(self, progress: RestoreProgress) -> None:
         """Copy the differing regions of the point to the volumes, and overwrite their markers last. Raises UserError.
 
-        If no volume has its marker, they are either restored already or have other data. They are then only compared.
+        A marker is a block that shows that its volume is half restored. If no volume has its marker, they are either
+        restored already or have other data. They are then only compared, and any difference is an error.
         """
         may_write = await self.is_half_restored()
         targets: dict[str, RestoredImage] = {}
         for name, marker in self._list_markers().items():
             volume = self._volumes.require(name)
             if may_write:
+                # An interrupted attempt may already have overwritten some of the markers.
                 await marker.write(volume.filter)
+            # A disk that has lost writes is rewritten in full, because a cache may hide the loss from a comparison.
             is_compared = name not in self._order.rewritten or not may_write
             writes = RestoreWrites(marker.offset_bytes // REGION_BYTES, may_write)
             targets[self._order.volumes[name]] = RestoredImage(_get_size(volume), volume.filter, is_compared, writes)

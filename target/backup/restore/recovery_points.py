@@ -82,10 +82,13 @@ class FoundPoint(NamedTuple):
 async def find_point(
     vaults: Sequence[VaultAccess], request: PromoteRequest, destinations: Collection[tuple[str, str]] = ()
 ) -> FoundPoint | None:
-    """Return the point whose name is or starts with the requested one, or None if there are none. Raises UserError.
+    """Return the point that ``request`` selects, or None if no vault has points of that backup. Raises UserError.
 
-    ``destinations`` has the name and the vault of each running backup. If several vaults have the name, ``latest`` must
-    be the newest point of all, and belong to such a backup. Only the full name of a point needs no reply from all.
+    ``request.point`` is a point's name, a prefix of one, or ``latest``. Unless it is a full name, all ``vaults`` must
+    reply, because any of them could have another match.
+
+    ``destinations`` has the name and the vault of each running backup. If several vaults have points, ``latest`` is
+    accepted only if the newest point of all belongs to a running backup.
     """
     name = request.name
     listed: list[tuple[VaultAccess, Inventory]] = []

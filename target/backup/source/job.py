@@ -100,22 +100,31 @@ class BackupJob(ScheduledJob[BackupSchedule]):
         super().__init__(array, tasks, name, schedule)
         self._status = replace(self._status, vault=schedule.vault)
         self.turns = turns
+        """The limit on concurrent queries of the vault."""
         self.slots = slots
+        """The limit on concurrent transfers to the vault."""
         self._marks = marks
         self._peer_trackers = peer_trackers
 
         self._copier: Copier | None = None
         self._is_requested = False
+        """True if an operator has requested a manual point from the next attempt."""
         self._newest: RecoveryPoint | None = None
         self._transferred_at = -math.inf  # monotonic
         self._observed: list[tuple[str, DataState | None]] = []
+        """The WWID and the replica's data state of each volume, as :meth:`tick` last noted them."""
         self._identities: list[tuple[str, bool]] = []
+        """The WWID of each volume and whether it is being restored, at the last tick."""
         self._compared_at = 0.0  # monotonic
         self.inventory: Inventory | None = None
         """The latest reply of the vault."""
 
     def tick(self, members: Sequence[ServedVolume]) -> None:
-        """Also note damage of the data, and compare the data with the vault's points after each change of its state."""
+        """Run the schedule, and request an early attempt if the state of the volumes ``members`` has changed.
+
+        Each attempt begins by checking whether the vault has newer data than this site.
+        """
+        # Record any damage or foreign writes in the backup's mark. That consumes `has_foreign_writes`.
         self._marks.set(self.name, observe(self._marks.get(self.name), members))
         for volume in members:
             volume.has_foreign_writes = False
@@ -124,11 +133,12 @@ class BackupJob(ScheduledJob[BackupSchedule]):
         identities = [(volume.wwid, volume.unit.is_restoring) for volume in members]
         if identities != self._identities:
             self._identities = identities
-            self._error = None  # like the comparison, it concerns other data
+            self._error = None  # it concerned the previous data
             self._status = replace(self._status, newer=self._find_reported_newer())
             self._look_again()
 
-        # This waits for a running attempt, which would mark the period as done when it ends.
+        # A new data state also needs an attempt. Note it only after a running attempt has ended, because that attempt
+        # marks the schedule's period as done, which would cancel the new one.
         observed = [(each.wwid, each.control.replica.current.data if each.control else None) for each in members]
         if observed != self._observed and not self._is_running:
             self._observed = observed
@@ -221,17 +231,21 @@ class BackupJob(ScheduledJob[BackupSchedule]):
         self.inventory = inventory
         self._compared_at = time.monotonic()
 
-        # Find the line of points that the local data continues. Only the site that sends them records that.
+        # Find the line (unbroken history) of points that the local data continues. Only the active site, which sends
+        # the points, records the result in its mark.
         points = inventory.points
         self._note_damage(points)
         provenance, mark = self._place(points)
         if self._status.is_active and provenance.wwids:
             self._marks.set(self.name, mark)
             has_sent_last = bool(points) and points[-1].provenance.sender.identity == provenance.sender.identity
+            # A site that lacks the data of its own last point may have been rolled back. It has then also lost the
+            # records of later logins, so assume that every allowed host uses the volumes.
             if has_sent_last and not provenance.continues:
                 for volume in find_served(self._array, self.name):
-                    self._array.server.presume_attached(volume.unit)  # a rollback has lost the later logins
+                    self._array.server.presume_attached(volume.unit)
 
+        # Find the time of the newest point that counts for the schedule.
         intact = [each for each in points if each.satisfies_schedule]
         if self._status.is_active and provenance.continues:  # the points of a superseded peer do not count
             intact = [each for each in intact if each.provenance.line == provenance.line]
@@ -296,7 +310,8 @@ class BackupJob(ScheduledJob[BackupSchedule]):
         provenance = replace(await self._compare(vault), is_manual=is_manual)  # again, after the wait for a slot
         self._list_volumes(provenance)  # raises if they cannot be backed up now
 
-        # The mark is durable before the vault has the point, so an older mark later proves a rollback of this site.
+        # Durably record the point's number (the mark) before sending the point. If the vault ever has a higher number
+        # from this site than the mark, this site has been rolled back.
         self._marks.set(self.name, replace(self._marks.get(self.name), line=provenance.line, number=provenance.number))
         await self._marks.flush()
         get_priority = partial(_find_priority, array, list_members(array, self.name))
@@ -324,6 +339,7 @@ class BackupJob(ScheduledJob[BackupSchedule]):
             self._copier = None
 
         self._transferred_at = time.monotonic()
+        # The new point may have resolved a problem that the last comparison with the vault reported.
         if self._status.has_vault_finding:
             with suppress(UserError):  # the next attempt repeats it
                 await self._compare(vault)

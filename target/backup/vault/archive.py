@@ -66,13 +66,16 @@ class Archive:
         self.scrubbed_at = 0.0
         self._directory = f"{name}/points"
         self._tombstones: list[StoredPoint] = []
+        """The deleted manifests whose data has not been freed yet."""
         self._is_loaded = False
         self._has_files = False
         self._last_number: int | None = None  # of all packs and manifests; None until the packs have been listed
         self._open_number = 0
+        """The number of the pack that a transfer is writing, or 0."""
         self._lock = Lock()
         self._tasks = RunningTasks()
         self._collection: Task[None] | None = None
+        """The task that frees the data of the tombstones."""
 
     @property
     def points(self) -> list[StoredPoint]:
@@ -116,24 +119,29 @@ class Archive:
     # Loading
 
     async def load(self, max_volumes: int = MAX_STORED_VOLUMES) -> None:
-        """Read the records that were unreadable, and new manifests, such as one whose write has reported an error."""
+        """Read the backup's manifests and records from its directory.
+
+        A repeated call reads only the manifests and the policy that were unreadable, and new manifests. A manifest can
+        be new because its write reached the disk although it reported an error.
+        """
         suffixes: dict[str, set[str]] = {}  # by the file name of each manifest
         for match in filter(None, map(_FILE_NAME.fullmatch, await self.files.list_names(self._directory))):
             suffixes.setdefault(match[1], set()).add(match[2])
 
         known = {each.file_name: each for each in (*self.manifests, *self._tombstones)}
-        count = 0
+        volume_count = 0
         for name in sorted(suffixes):
             if (point := known.get(name) or parse_file_name(self.name, name)) is None:
                 continue
             if point.manifest is None:
                 await self._load_manifest(point)
             known[name] = point
-            count += len(point.roots) + 1
-            if count > max_volumes:
+            volume_count += len(point.roots) + 1
+            if volume_count > max_volumes:
                 raise MediumFailure(f"the manifests of {self.name} exceed the limit of {MAX_STORED_VOLUMES} volumes")
 
-        # A tombstone overrides any remaining copy of its manifest. One with _ALL_DELETED covers all earlier ones.
+        # A tombstone is a manifest file that a deletion has renamed. It overrides any remaining copy of that manifest,
+        # and with the suffix _ALL_DELETED also all earlier manifests.
         last_deleted = max((name for name in suffixes if _ALL_DELETED in suffixes[name]), default="")
         deleted = {name for name in suffixes if _DELETED in suffixes[name] or name <= last_deleted}
         deleted.update(each.file_name for each in self._tombstones)
@@ -343,13 +351,15 @@ class Archive:
         earlier = (each for each in reversed(self.manifests) if each.number < tombstone.number)
         previous = self._find_first(earlier, volume)
         previous_number = previous.number if previous else 0
+        # If no later manifest exists, `remove_orphans` deletes the tombstone's pack files as a whole.
         if previous_number == self._newest_number:
-            return  # all of its packs are orphans
+            return
 
         heirs = [each.roots.get(volume, LOST) for each in self._list_heirs(tombstone, volume)]
 
         def is_owned(reference: Reference, rivals: Sequence[Reference]) -> bool:
-            # Below an unreadable node, an heir may share anything.
+            # `rivals` are the heirs' references at the same place in the tree; the walk skips equal ones. If one is
+            # LOST (unreadable), that heir may share the data.
             return Slot.of(reference).pack > previous_number and LOST not in (reference, *rivals)
 
         # The nodes lead to the regions, so they are freed in a second pass.
@@ -363,7 +373,12 @@ class Archive:
             await free(owned)
 
     async def _remove_tombstone(self, tombstone: StoredPoint) -> None:
-        """Remove the files of a manifest whose data is free, and with the last one the backup. Needs the lock."""
+        """Remove the files of a deleted manifest whose data has been freed. Needs the lock.
+
+        If the backup has nothing else left, also remove its records and directories.
+        """
+        # Remove the packs that are newer than all manifests (orphans). Load first, because a manifest whose write has
+        # reported an error may exist and need its pack.
         if tombstone.number > self._newest_number:
             await self.load()
             await self.remove_orphans()

@@ -192,7 +192,8 @@ async def flatten_volume(context: Context, request: VolumeFlattenRequest) -> Vol
     await context.present(Plan((action,), losses))
 
     async with context.this_site():
-        if volume.require().source_point == point and point.use is PointUse.DRILL:  # so that the array continues it
+        # Turn a drill into a normal promotion, so that the array continues the copy if this command is interrupted.
+        if volume.require().source_point == point and point.use is PointUse.DRILL:
             await volume.set_source_point(replace(point, use=PointUse.BACKING))
     zeroed = await report_while(context, flattening.zero_damage(), lambda: "replacing the damaged data")
     await report_while(context, flattening.copy(is_background=False), lambda: flattening.progress)

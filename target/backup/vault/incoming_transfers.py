@@ -85,9 +85,10 @@ class IncomingTransfers:
             raise explain_shortage() from None
 
     async def _start_transfer(self, backup: VaultBackup, request: BeginRequest) -> Begun:
-        """Replace the transfer of ``backup``, and return the regions that differ from its source's bases.
+        """Start a transfer for ``backup``, in place of any running one. The caller holds the lock of the archive.
 
-        The caller holds the lock of the archive.
+        ``request.tracked`` names, by volume, the point since which the sender has tracked its writes. The result has
+        the regions in which the vault's newest data differs from that point, because the sender must compare them too.
         """
         archive = backup.archive
         self._check_precedence(backup, request)
@@ -142,7 +143,9 @@ class IncomingTransfers:
             try:
                 with _dropped_on_error(backup):
                     return await work(transfer)
-            except SpaceExhausted:  # its data would also stop all other backups
+            except SpaceExhausted:
+                # Discard the transfer, because a full vault would stop all other backups. Record the space that it
+                # needed, so that for a while a retry is refused unless that much is free.
                 until = self._clock() + _SHORTAGE_PAUSE_FACTOR * (self._clock() - transfer.started_at)
                 needed_bytes = transfer.received_bytes + BATCH_REGIONS * REGION_BYTES
                 backup.shortage = Shortage(transfer.id, needed_bytes, until)

@@ -52,8 +52,10 @@ class Receiver:
             if base is not None and len(base.regions[shape.name]) <= self.region_counts[shape.name]:
                 self._bases[shape.name] = StoredVolume(archive, base, shape.name)
 
-        resumed = [each.manifest for each in archive.manifests[-1:] if each.is_checkpoint and each.manifest]
-        self.received_bytes = resumed[0].sent_bytes if resumed else 0
+        # If the newest manifest is a checkpoint, this transfer resumes an interrupted one.
+        newest = archive.manifests[-1] if archive.manifests else None
+        checkpoint = newest.manifest if newest is not None and newest.is_checkpoint else None
+        self.received_bytes = checkpoint.sent_bytes if checkpoint else 0
         """The data that has arrived since the newest point."""
 
     async def compare(self, volume: str, tracked: StoredPoint) -> Base:
@@ -144,21 +146,26 @@ class Receiver:
         return point
 
     async def _add_manifest(self, label: str) -> StoredPoint:
-        """Add the point ``label``. Add a checkpoint instead if that is "", or if the vault has damaged it."""
+        """Store the data received so far as the recovery point ``label``, and return it.
+
+        If ``label`` is "", or if the vault has lost some of the data, store a checkpoint instead. A checkpoint cannot
+        be restored, but the next transfer builds on it.
+        """
         roots = {}
         damage = {}
         for name, changes in self._changes.items():
             base = self._bases.get(name)
             count = self.region_counts[name]
             base_root = base.root if base else HOLE
-            roots[name], runs = await self._archive.trees.update(base_root, count, changes, self._pack)
+            roots[name], unreadable_runs = await self._archive.trees.update(base_root, count, changes, self._pack)
 
             # The regions below unreadable nodes, and the base's lost ones, stay lost unless they were sent again.
             damage[name] = lost = DirtyBitmap(count * REGION_BYTES)
-            for run in (*runs, *(list_marked(base.lost) if base else ())):
+            for run in (*unreadable_runs, *(list_marked(base.lost) if base else ())):
                 lost.set_range(run)
-            for region in changes if lost else ():
-                lost.clear(region)
+            if lost:
+                for region in changes:
+                    lost.clear(region)
             lost.union(self._missing[name])
 
         # A recovery point may lack only what its source could not read.

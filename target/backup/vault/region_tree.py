@@ -70,7 +70,11 @@ class RegionTrees:
             return reference != HOLE and reference not in rivals and is_wanted(reference, rivals)
 
         async def visit(own: Reference, rivals: Sequence[Reference], height: int, first: int) -> AsyncIterator[Visit]:
-            """Walk the subtree ``own``, which starts at the region ``first``. ``rivals`` are those of ``others``."""
+            """Yield the selected nodes of the subtree ``own``, which starts at the region ``first``, children first.
+
+            ``rivals`` are the references at the same place in the other trees. A leaf has the ``height`` 1, and its
+            children are data regions. An unreadable node loads as None, and is yielded without children.
+            """
             await asyncio.sleep(0)  # cached nodes must not keep the event loop
             step = FAN_OUT ** (height - 1)  # the regions below one child
             covered = range(max(first, regions.start), min(first + step * FAN_OUT, regions.stop))

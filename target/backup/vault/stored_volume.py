@@ -74,9 +74,10 @@ class StoredVolume:
     # Verification
 
     async def verify(self, first: int, verified: "StoredVolume | None") -> int:
-        """Read some regions and nodes from ``first`` on, and return the next region.
+        """Verify one batch of regions and tree nodes from the region ``first`` on. Return the start of the next batch.
 
-        This omits the data that is shared with ``verified``, and restores the second copy of metadata.
+        ``verified`` is this volume in a point that has already been verified; data shared with it is skipped. Manifests
+        and nodes are stored twice, and a damaged copy is written again.
         """
         regions = self.point.regions[self.volume][first:]
         count = 0
@@ -92,7 +93,8 @@ class StoredVolume:
             await self._verify_node(visit)
             await self._verify_data(visit.data)
 
-        # Regions that this walk has skipped may still be marked as lost, although their node is readable again.
+        # Regions that the walk has skipped may still be marked as lost, although their node is readable again. Clear
+        # the marks of the holes first, and then those of the data that is shared with `verified`.
         if self.lost.next_dirty(regions.start, regions.stop) is not None:
             await self.archive.run(partial(self._clear_unread, regions, None))
             if verified is not None:
