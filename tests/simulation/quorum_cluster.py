@@ -20,7 +20,7 @@ from storage_model.pair.states import FenceLevel, PairState, PairVerb
 from storage_model.pair.timeouts import HOST_PATH_TIMEOUT_SECONDS
 from target.replication.replica import failover_state
 from tests.chaos.quorum.history import ClusterHistory
-from tests.chaos.quorum.nodes import Cluster, Node
+from tests.chaos.quorum.nodes import ChaosCluster, Node
 from tests.simulation.arrays import LUNS, PORTAL, SimulatedArray
 from tests.simulation.changes import edit_files
 from tests.simulation.clients import Client
@@ -45,7 +45,7 @@ _PAIRS = {lun: pair for pair, lun in LUNS.items()}
 class _CheckedNode(Node):
     """A node that also reports its writes to the checkers of durability and of resync images."""
 
-    def __init__(self, name: str, array: SimulatedArray, sites: SimulatedSites, cluster: Cluster) -> None:
+    def __init__(self, name: str, array: SimulatedArray, sites: SimulatedSites, cluster: ChaosCluster) -> None:
         connect = partial(Client, f"iqn.2026-11.org.pairvol:{name}", DEFAULT_ISID, keepalive=HOST_PATH_TIMEOUT_SECONDS)
         super().__init__(name, array.name, connect(name, SHIM), connect(array.peer, PORTAL), cluster)
         self._durability = Durability(sites.journal, sites.arrays, sites.order)
@@ -57,7 +57,7 @@ class _CheckedNode(Node):
 
 
 class _NodeMachine(HostMachine):
-    def __init__(self, name: str, array: SimulatedArray, sites: SimulatedSites, cluster: Cluster) -> None:
+    def __init__(self, name: str, array: SimulatedArray, sites: SimulatedSites, cluster: ChaosCluster) -> None:
         super().__init__(name, array.name, sites.network)
         self._nodes = cluster.nodes
         self._make_node = partial(_CheckedNode, name, array, sites, cluster)
@@ -77,7 +77,7 @@ class QuorumCluster:
         self._features = features = sites.features
         self._history = ClusterHistory(journal.violated)
         luns = [LUNS[pair] for pair in features.data_pairs]
-        self._cluster = Cluster(
+        self._cluster = ChaosCluster(
             self._history, sites.random, journal.note, journal.outcomes, luns, BLOCK, _CALM_PAUSE_SECONDS
         )
         if features.writes_through:

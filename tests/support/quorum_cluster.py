@@ -19,7 +19,7 @@ DATA = 1
 
 
 @dataclass
-class Cluster:
+class HandWrittenCluster:
     """Two sites, each with an array, a shim and one host."""
 
     arrays: HandWrittenSites
@@ -40,7 +40,7 @@ class Cluster:
 
 
 @asynccontextmanager
-async def cluster(directory: Path, *data: PairSpec, group: str = "") -> AsyncIterator[Cluster]:
+async def cluster(directory: Path, *data: PairSpec, group: str = "") -> AsyncIterator[HandWrittenCluster]:
     """Run a cluster with the quorum pair in PSUS (Figure 7 of the patent) and the data pairs in PAIR."""
     pairs = (PairSpec("quorum0", quorum=True, fence="data", group=group), *(data or [PairSpec("data0")]))
     deadline = ("--deadline", str(DEADLINE))
@@ -53,7 +53,7 @@ async def cluster(directory: Path, *data: PairSpec, group: str = "") -> AsyncIte
             await arrays.create(lun)
         host_a = await shim_a.host("a")
         host_b = await shim_b.host("b")
-        running = Cluster(arrays, shim_a, shim_b, host_a, host_b)
+        running = HandWrittenCluster(arrays, shim_a, shim_b, host_a, host_b)
         await running.split()
         try:
             yield running

@@ -26,7 +26,7 @@ from target.testing.harness.processes import free_port, running
 from target.testing.harness.waiting import wait_until
 from tests.chaos.pairs.journal import Journal
 from tests.chaos.quorum.history import ClusterHistory
-from tests.chaos.quorum.nodes import QUORUM_LUN, Cluster, Node
+from tests.chaos.quorum.nodes import QUORUM_LUN, ChaosCluster, Node
 from tests.simulation.clients import Client
 
 T = TypeVar("T")
@@ -66,7 +66,7 @@ class Races:
         self._random = Random(seed)
         self._outages: defaultdict[Fault, list[float]] = defaultdict(list)
         self._history = ClusterHistory(journal.violated)
-        self._cluster = Cluster(
+        self._cluster = ChaosCluster(
             self._history, Random(seed), journal.note, journal.counts, (_DATA_LUN,), block_bytes=512, pause=0.2
         )
 

@@ -40,7 +40,7 @@ _POLL_SECONDS = 0.1
 
 
 @dataclass
-class Cluster:
+class ChaosCluster:
     """The settings and the state that all nodes share. ``pause`` is the mean time between commands, in seconds."""
 
     history: ClusterHistory
@@ -85,7 +85,7 @@ class Cluster:
 class Node:
     """A node at ``site``, from its boot on. ``near`` leads through its shim, and ``far`` to the other site's array."""
 
-    def __init__(self, name: str, site: str, near: Client, far: Client, cluster: Cluster) -> None:
+    def __init__(self, name: str, site: str, near: Client, far: Client, cluster: ChaosCluster) -> None:
         self.name = name
         self.site = site
         self.is_idle = True

@@ -35,7 +35,7 @@ async def execute(session: IscsiSession, lun: int, cdb: bytes, data: bytes = b""
         await asyncio.sleep(ROUND_SECONDS)
 
 
-class Cluster:
+class RunningShop:
     """The group ``shop``, whose owner at berlin renews its reservation and writes a new block in each round."""
 
     def __init__(self, sites: QuorumSites, quorum: IscsiSession, data: IscsiSession) -> None:
@@ -72,19 +72,19 @@ class Cluster:
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
+async def cluster(tmp_path: Path) -> AsyncIterator[RunningShop]:
     async with ManagedSites(tmp_path) as managed, AsyncExitStack() as cleanup:
         sites = QuorumSites(managed, cleanup)
         await sites.run("volume add quorum 1M --quorum --group shop")
         await sites.run("volume add data 4M --active-passive --group shop")
         host = await sites.add_host("node1", "berlin", "--group shop")
-        cluster = Cluster(sites, await host.log_in(), await host.log_in(managed.berlin))
+        cluster = RunningShop(sites, await host.log_in(), await host.log_in(managed.berlin))
         cleanup.callback(cluster.owner.cancel)
         await cluster.check_service("the start")
         yield cluster
 
 
-async def test_one_command_changes_the_whole_group_under_its_owner(cluster: Cluster) -> None:
+async def test_one_command_changes_the_whole_group_under_its_owner(cluster: RunningShop) -> None:
     async def collect_settings() -> set[tuple[str, str]]:
         sites = cluster.sites.sites
         statuses = [await site.status(lun) for site in (sites.berlin, sites.paris) for lun in (QUORUM_LUN, DATA_LUN)]
@@ -136,7 +136,9 @@ SLOW_COMMANDS = {
         *(pytest.param(lines, id=name, marks=pytest.mark.slow) for name, lines in SLOW_COMMANDS.items()),
     ],
 )
-async def test_command_keeps_the_owner_in_service_and_ends_protected(cluster: Cluster, lines: tuple[str, ...]) -> None:
+async def test_command_keeps_the_owner_in_service_and_ends_protected(
+    cluster: RunningShop, lines: tuple[str, ...]
+) -> None:
     for line in lines:
         await cluster.run(line)
         await cluster.run("pair wait shop protected -t 30")

@@ -25,7 +25,7 @@ from tests.support.pair_reservations import (
     WRITE_EXCLUSIVE_REGISTRANTS_ONLY,
     equal_tables,
 )
-from tests.support.quorum_cluster import QUORUM, Cluster, cluster
+from tests.support.quorum_cluster import QUORUM, HandWrittenCluster, cluster
 from tests.support.shims import CHECK_CONDITION, GOOD, RESERVATION_CONFLICT, RESERVE_6, UNIT_ATTENTION
 
 DATA = 1
@@ -71,7 +71,7 @@ async def owner(array: ArrayUnderTest) -> str:
     return "" if nexus is None else nexus.initiator_name.rpartition(":")[2]
 
 
-async def settled(c: Cluster) -> None:
+async def settled(c: HandWrittenCluster) -> None:
     """Wait until the arrays agree and no change is in doubt. Assert invariant I9: one array has all P-VOLs."""
 
     async def agree() -> bool:
@@ -84,7 +84,7 @@ async def settled(c: Cluster) -> None:
     assert [await roles(c.arrays.a), await roles(c.arrays.b)] in ([ALL_P_VOLS, ALL_S_VOLS], [ALL_S_VOLS, ALL_P_VOLS])
 
 
-async def mirror(c: Cluster) -> None:
+async def mirror(c: HandWrittenCluster) -> None:
     """Wait for the automatic resync, then arm the quorum pair for the next failure (Figure 10)."""
     p_vols = c.arrays.a if await roles(c.arrays.a) == ALL_P_VOLS else c.arrays.b
 
@@ -103,7 +103,7 @@ async def mirror(c: Cluster) -> None:
 
 
 @asynccontextmanager
-async def owned_by_a(directory: Path) -> AsyncIterator[Cluster]:
+async def owned_by_a(directory: Path) -> AsyncIterator[HandWrittenCluster]:
     """Yield a cluster whose armed quorum pair is owned by host A.
 
     Host A holds a Write Exclusive, Registrants Only reservation on the data volume, and both hosts are registered.

@@ -73,7 +73,7 @@ class Node:
         return bytes(outcome.data_in)
 
 
-class Cluster:
+class RacingNodes:
     """Four nodes, and the record that the latest owner has written to the quorum disk and to the data volume."""
 
     def __init__(self, running: QuorumSites, nodes: Sequence[Node]) -> None:
@@ -112,14 +112,14 @@ class Cluster:
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
+async def cluster(tmp_path: Path) -> AsyncIterator[RacingNodes]:
     async with quorum_sites(tmp_path, "--group cluster") as running:
         await running.run("volume add data 1M --active-passive --group cluster")
         nodes = []
         for number, site in enumerate(("berlin", "berlin", "paris", "paris"), 1):
             host = await running.add_host(f"node{number}", site, "--group cluster")
             nodes.append(Node(site, host, await host.log_in()))
-        yield Cluster(running, nodes)
+        yield RacingNodes(running, nodes)
 
 
 async def list_winners(challengers: Sequence[Node], deadline: float) -> list[Node]:
@@ -135,7 +135,7 @@ async def list_winners(challengers: Sequence[Node], deadline: float) -> list[Nod
     return winners
 
 
-async def test_every_race_has_exactly_one_winner(cluster: Cluster) -> None:
+async def test_every_race_has_exactly_one_winner(cluster: RacingNodes) -> None:
     berlin1, berlin2, paris1, paris2 = cluster.nodes
     fields = (berlin1, paris1), (berlin1, berlin2), cluster.nodes, (paris1, paris2), (berlin2, paris2)
     wins: Counter[str] = Counter()
@@ -155,7 +155,7 @@ async def test_every_race_has_exactly_one_winner(cluster: Cluster) -> None:
     print(f"\n{RACES} races, each with one winner: {dict(wins)}")
 
 
-async def challenge_owner(cluster: Cluster, owner: Node, fate: Fate, resetter: Node) -> tuple[Node, float]:
+async def challenge_owner(cluster: RacingNodes, owner: Node, fate: Fate, resetter: Node) -> tuple[Node, float]:
     """Return the owner after a challenge, and the seconds from the reset to the end of the challenge."""
     others = [node for node in cluster.nodes if node is not owner]
     if fate is Fate.CLOSED:
@@ -184,7 +184,7 @@ async def challenge_owner(cluster: Cluster, owner: Node, fate: Fate, resetter: N
 
 
 @pytest.mark.slow
-async def test_only_an_owner_that_renews_survives_a_challenge(cluster: Cluster) -> None:
+async def test_only_an_owner_that_renews_survives_a_challenge(cluster: RacingNodes) -> None:
     owner = cluster.nodes[0]
     assert await owner.reserve()
     durations: dict[str, list[float]] = defaultdict(list)
@@ -199,7 +199,7 @@ async def test_only_an_owner_that_renews_survives_a_challenge(cluster: Cluster) 
         print(f"\n{case}: {len(values)} times, median {statistics.median(values):.2f} s, at most {max(values):.2f} s")
 
 
-async def test_challenger_at_the_owners_site_cannot_make_a_renewal_fail(cluster: Cluster) -> None:
+async def test_challenger_at_the_owners_site_cannot_make_a_renewal_fail(cluster: RacingNodes) -> None:
     """A reset clears the owner's reservation, so the challenger holds one until its shim has withdrawn it."""
     owner, challenger, *_ = cluster.nodes
     assert await owner.reserve()
@@ -210,7 +210,7 @@ async def test_challenger_at_the_owners_site_cannot_make_a_renewal_fail(cluster:
     await cluster.check_only_owner(owner)
 
 
-async def test_reset_by_the_loser_does_not_abort_the_claim_of_the_winner(cluster: Cluster) -> None:
+async def test_reset_by_the_loser_does_not_abort_the_claim_of_the_winner(cluster: RacingNodes) -> None:
     """The loser at the winner's array gets its conflict at once, and challenges while the arrays still vote."""
 
     async def reserve_or_reset(node: Node) -> bool:

@@ -61,7 +61,7 @@ class Host(Session):
         await self.site.server.manage_tasks(self.nexus, function, 0, 0)
 
 
-class Cluster(Group):
+class QuorumGroup(Group):
     """A quorum disk and a data volume in one group. ``disks`` has the quorum disk by site."""
 
     def __init__(self, *, auto_failover: bool = False) -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from target.testing.harness.processes import ProcessFailed
 from target.testing.harness.waiting import WaitTimeout
-from tests.system.clusters.cluster import KINDS, Cluster, System
+from tests.system.clusters.cluster import KINDS, GuestCluster, System
 from tests.system.clusters.faults import FAULTS, Outcome, can_suffer, suffer
 from tests.system.clusters.table import row, table
 from tests.system.linux.guest import StepFailed
@@ -35,7 +35,7 @@ class Runs:
 
     async def work(self) -> None:
         """Run queued test cases, reusing the cluster until a case fails or needs a different kind."""
-        cluster: Cluster | None = None
+        cluster: GuestCluster | None = None
         name = ""
         try:
             while self._cells:
@@ -62,11 +62,11 @@ class Runs:
             if cluster is not None:
                 await cluster.stop()
 
-    async def _start(self, name: str) -> Cluster:
+    async def _start(self, name: str) -> GuestCluster:
         self._clusters += 1
         directory = self._directory / str(self._clusters)
         directory.mkdir()
-        return await Cluster.start(KINDS[name], self._files[KINDS[name].system], directory)
+        return await GuestCluster.start(KINDS[name], self._files[KINDS[name].system], directory)
 
 
 async def _run(options: argparse.Namespace, directory: Path) -> int:

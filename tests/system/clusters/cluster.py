@@ -188,7 +188,7 @@ class Host:
         return [record for log in logs if log.exists() for record in parse(log.read_text(), self.site)]
 
 
-class Cluster:
+class GuestCluster:
     """Two hosts and their storage. Create it with :meth:`start`."""
 
     def __init__(self, kind: Kind, sites: ClusterSites, hosts: Sequence[Host]) -> None:
@@ -197,7 +197,7 @@ class Cluster:
         self.hosts = hosts
 
     @classmethod
-    async def start(cls, kind: Kind, files: GuestFiles, directory: Path) -> "Cluster":
+    async def start(cls, kind: Kind, files: GuestFiles, directory: Path) -> "GuestCluster":
         """Start the sites and hosts, and wait until the cluster is healthy."""
         sites = await kind.sites.start(directory)
         cluster = cls(kind, sites, [Host(site, kind, files, sites) for site in SITES])

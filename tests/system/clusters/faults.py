@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from tests.system.clusters.ceph_sites import CephSites
-from tests.system.clusters.cluster import Cluster, Kind
+from tests.system.clusters.cluster import GuestCluster, Kind
 from tests.system.clusters.records import Acknowledged, active, missing, silence, twice
 
 _WATCH_SECONDS = 20.0
@@ -20,85 +20,85 @@ _CALM_SECONDS = 4.0
 
 _POLL_SECONDS = 0.5
 
-Strike = Callable[[Cluster, int, int], Awaitable[None]]
+Strike = Callable[[GuestCluster, int, int], Awaitable[None]]
 """A fault injector, called with the cluster, the P-VOL's site and the S-VOL's site."""
 
 
-async def _link_cut(cluster: Cluster, p: int, s: int) -> None:
+async def _link_cut(cluster: GuestCluster, p: int, s: int) -> None:
     await cluster.sites.cut_link()
 
 
-async def _partition(cluster: Cluster, p: int, s: int) -> None:
+async def _partition(cluster: GuestCluster, p: int, s: int) -> None:
     await cluster.sites.part()
 
 
-async def _path_cut(cluster: Cluster, p: int, s: int) -> None:
+async def _path_cut(cluster: GuestCluster, p: int, s: int) -> None:
     await cluster.sites.cut_path(host=s, site=p)
 
 
-async def _p_array_killed(cluster: Cluster, p: int, s: int) -> None:
+async def _p_array_killed(cluster: GuestCluster, p: int, s: int) -> None:
     await cluster.sites.kill_array(p)
 
 
-async def _s_array_killed(cluster: Cluster, p: int, s: int) -> None:
+async def _s_array_killed(cluster: GuestCluster, p: int, s: int) -> None:
     await cluster.sites.kill_array(s)
 
 
-async def _p_array_frozen(cluster: Cluster, p: int, s: int) -> None:
+async def _p_array_frozen(cluster: GuestCluster, p: int, s: int) -> None:
     cluster.sites.freeze_array(p)
 
 
-async def _s_array_frozen(cluster: Cluster, p: int, s: int) -> None:
+async def _s_array_frozen(cluster: GuestCluster, p: int, s: int) -> None:
     cluster.sites.freeze_array(s)
 
 
-async def _p_host_killed(cluster: Cluster, p: int, s: int) -> None:
+async def _p_host_killed(cluster: GuestCluster, p: int, s: int) -> None:
     await cluster.hosts[p].kill()
 
 
-async def _s_host_killed(cluster: Cluster, p: int, s: int) -> None:
+async def _s_host_killed(cluster: GuestCluster, p: int, s: int) -> None:
     await cluster.hosts[s].kill()
 
 
-async def _p_site_killed(cluster: Cluster, p: int, s: int) -> None:
+async def _p_site_killed(cluster: GuestCluster, p: int, s: int) -> None:
     await asyncio.gather(cluster.sites.kill_array(p), cluster.hosts[p].kill())
 
 
-async def _s_site_killed(cluster: Cluster, p: int, s: int) -> None:
+async def _s_site_killed(cluster: GuestCluster, p: int, s: int) -> None:
     await asyncio.gather(cluster.sites.kill_array(s), cluster.hosts[s].kill())
 
 
-async def _p_site_silent(cluster: Cluster, p: int, s: int) -> None:
+async def _p_site_silent(cluster: GuestCluster, p: int, s: int) -> None:
     await cluster.sites.silence(p)
     await _p_site_killed(cluster, p, s)
 
 
-async def _p_site_cut_off(cluster: Cluster, p: int, s: int) -> None:
+async def _p_site_cut_off(cluster: GuestCluster, p: int, s: int) -> None:
     await cluster.sites.silence(p)
 
 
-async def _witness_lost(cluster: Cluster, p: int, s: int) -> None:
+async def _witness_lost(cluster: GuestCluster, p: int, s: int) -> None:
     await cluster.sites.kill_witness()
 
 
-async def _witness_then_s_site(cluster: Cluster, p: int, s: int) -> None:
+async def _witness_then_s_site(cluster: GuestCluster, p: int, s: int) -> None:
     await cluster.sites.kill_witness()
     await cluster.sites.until_without_witness()
     await _s_site_killed(cluster, p, s)
 
 
-async def _p_site_then_witness(cluster: Cluster, p: int, s: int) -> None:
+async def _p_site_then_witness(cluster: GuestCluster, p: int, s: int) -> None:
     await _p_site_killed(cluster, p, s)
     await cluster.sites.until_standalone(s)
     await cluster.sites.kill_witness()
 
 
-async def _osd_killed(cluster: Cluster, p: int, s: int) -> None:
+async def _osd_killed(cluster: GuestCluster, p: int, s: int) -> None:
     assert isinstance(cluster.sites, CephSites)
     cluster.sites.kill_osd()
 
 
-async def _moved(cluster: Cluster, p: int, s: int) -> None:
+async def _moved(cluster: GuestCluster, p: int, s: int) -> None:
     await cluster.sites.move_p_vol(s)
 
 
@@ -165,7 +165,7 @@ class Outcome:
         return not self.lost and not self.written_twice
 
 
-async def suffer(cluster: Cluster, fault: str) -> Outcome:
+async def suffer(cluster: GuestCluster, fault: str) -> Outcome:
     """Inject a fault, repair it, and return the outcome. Raises WaitTimeout if the cluster does not recover."""
     before = cluster.active()
     p_vol = min(before)
@@ -192,11 +192,11 @@ async def suffer(cluster: Cluster, fault: str) -> Outcome:
     return outcome
 
 
-def _count_moves(cluster: Cluster) -> int:
+def _count_moves(cluster: GuestCluster) -> int:
     return cluster.sites.count_moves() if isinstance(cluster.sites, CephSites) else 0
 
 
-async def _until_settled(cluster: Cluster, began: float) -> None:
+async def _until_settled(cluster: GuestCluster, began: float) -> None:
     """Wait until a service runs steadily, or until the cluster's ``timeout_seconds`` have passed."""
     while True:
         await asyncio.sleep(_POLL_SECONDS)
@@ -213,7 +213,7 @@ def _longest(records: list[Acknowledged], services: list[set[int]], begin: float
     return max(silences, default=None)
 
 
-async def _check_records(cluster: Cluster, outcome: Outcome, began: float) -> None:
+async def _check_records(cluster: GuestCluster, outcome: Outcome, began: float) -> None:
     """Count lost and duplicate records over the cluster's lifetime, and records acknowledged since ``began``."""
     for hosts in cluster.kind.files:
         records = [record for record in cluster.acknowledged() if record.host in hosts]

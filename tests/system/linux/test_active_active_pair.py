@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.clusters.cluster import KINDS, Cluster
+from tests.system.clusters.cluster import KINDS, GuestCluster
 from tests.system.clusters.faults import suffer
 from tests.system.linux.guest_files import GuestFiles
 
@@ -15,7 +15,7 @@ async def test_both_hosts_survive_loss_of_the_p_vol_array(linux_files: GuestFile
     """ext4 on an active/active pair at two sites, the P-VOL's array killed: both hosts continue, no record is lost"""
     directory = linux_directory / "active_active"
     directory.mkdir()
-    cluster = await Cluster.start(KINDS["dm-multipath, defaults"], linux_files, directory)
+    cluster = await GuestCluster.start(KINDS["dm-multipath, defaults"], linux_files, directory)
     try:
         outcome = await suffer(cluster, "P-VOL's array killed")
     finally:

@@ -14,7 +14,7 @@ from storage_model.standards.scsi_task import TaskFunction
 from storage_model.volume import MediumFailure, ReplicationRefused
 from target.replication.resync.verify_task import PIECE_REGIONS
 from tests.support.two_sites.array import BLOCK, block, sleep
-from tests.support.two_sites.cluster import RELEASE, RESERVE, Cluster, Host
+from tests.support.two_sites.cluster import RELEASE, RESERVE, Host, QuorumGroup
 from tests.support.two_sites.link import is_type
 
 RESETS = (TaskFunction.LOGICAL_UNIT_RESET, TaskFunction.TARGET_WARM_RESET, TaskFunction.TARGET_COLD_RESET)
@@ -22,8 +22,8 @@ at_either_site = pytest.mark.parametrize("site", "ab")
 
 
 @pytest.fixture
-async def cluster() -> AsyncIterator[Cluster]:
-    async with Cluster() as cluster:
+async def cluster() -> AsyncIterator[QuorumGroup]:
+    async with QuorumGroup() as cluster:
         await cluster.a.members["data"].do(PairVerb.CREATE)
         await cluster.disks["a"].do(PairVerb.CREATE, should_arm=True)
         assert await cluster.is_armed_after(0)
@@ -31,7 +31,7 @@ async def cluster() -> AsyncIterator[Cluster]:
 
 
 @pytest.fixture
-async def owner(cluster: Cluster) -> Host:
+async def owner(cluster: QuorumGroup) -> Host:
     host = cluster.host("a", "owner")
     assert await host.reserve()
     await cluster.until(PairState.PAIR)
@@ -39,7 +39,7 @@ async def owner(cluster: Cluster) -> Host:
 
 
 async def test_pair_that_an_operator_creates_or_resyncs_stays_in_sync_until_its_first_win() -> None:
-    async with Cluster() as cluster:
+    async with QuorumGroup() as cluster:
         await cluster.mirror()
         await cluster.host("a").reset()
         assert not await cluster.is_armed_after(10)
@@ -51,7 +51,7 @@ async def test_pair_that_an_operator_creates_or_resyncs_stays_in_sync_until_its_
 @at_either_site
 @pytest.mark.parametrize("frames", range(12))
 async def test_new_disk_is_armed_after_a_crash_at_any_frame(site: str, frames: int) -> None:
-    async with Cluster() as cluster:
+    async with QuorumGroup() as cluster:
         await cluster.disks["b"].do(PairVerb.CREATE, should_arm=True, no_copy=bool(frames % 2))
         left = iter(range(frames // 2))
         cluster.wire.cut_at(lambda frame: next(left, None) is None, delivered=True)
@@ -65,7 +65,7 @@ async def test_new_disk_is_armed_after_a_crash_at_any_frame(site: str, frames: i
 @pytest.mark.parametrize("reset_site", "ab")
 @pytest.mark.parametrize("function", RESETS, ids=lambda function: function.name)
 async def test_frozen_owner_loses_the_disk_4_s_after_the_first_reset(
-    cluster: Cluster, owner: Host, site: str, reset_site: str, function: TaskFunction
+    cluster: QuorumGroup, owner: Host, site: str, reset_site: str, function: TaskFunction
 ) -> None:
     challenger = cluster.host(site)
     resetter = cluster.host(reset_site, "resetter")
@@ -82,7 +82,7 @@ async def test_frozen_owner_loses_the_disk_4_s_after_the_first_reset(
 
 
 @at_either_site
-async def test_owner_that_only_writes_is_mirrored_until_it_loses(cluster: Cluster, owner: Host, site: str) -> None:
+async def test_owner_that_only_writes_is_mirrored_until_it_loses(cluster: QuorumGroup, owner: Host, site: str) -> None:
     challenger = cluster.host(site)
     await challenger.reset()
     for number in range(12):
@@ -94,7 +94,9 @@ async def test_owner_that_only_writes_is_mirrored_until_it_loses(cluster: Cluste
 
 
 @pytest.mark.parametrize("does_release", [False, True])
-async def test_armed_disk_acknowledges_only_mirrored_writes(cluster: Cluster, owner: Host, does_release: bool) -> None:
+async def test_armed_disk_acknowledges_only_mirrored_writes(
+    cluster: QuorumGroup, owner: Host, does_release: bool
+) -> None:
     await (owner.send(RELEASE) if does_release else owner.reset())
     assert await cluster.is_armed_after(5)
     cluster.wire.cut_at(is_type(FrameType.WRITE), delivered=False)
@@ -107,7 +109,7 @@ async def test_armed_disk_acknowledges_only_mirrored_writes(cluster: Cluster, ow
 
 
 @at_either_site
-async def test_owner_that_renews_every_3_s_keeps_the_disk(cluster: Cluster, owner: Host, site: str) -> None:
+async def test_owner_that_renews_every_3_s_keeps_the_disk(cluster: QuorumGroup, owner: Host, site: str) -> None:
     challenger = cluster.host(site)
     epoch = owner.site.control.epoch
     for _ in range(5):
@@ -119,7 +121,7 @@ async def test_owner_that_renews_every_3_s_keeps_the_disk(cluster: Cluster, owne
     assert owner.site.control.epoch == epoch
 
 
-async def test_renewal_does_not_overtake_an_earlier_reset_at_the_other_site(cluster: Cluster, owner: Host) -> None:
+async def test_renewal_does_not_overtake_an_earlier_reset_at_the_other_site(cluster: QuorumGroup, owner: Host) -> None:
     with cluster.wire.delay_frames_from("b"):
         reset = asyncio.create_task(cluster.host("b").reset())
         await cluster.quiet()
@@ -130,7 +132,7 @@ async def test_renewal_does_not_overtake_an_earlier_reset_at_the_other_site(clus
     assert not await cluster.is_armed_after(10)
 
 
-async def test_reset_completes_although_the_leader_does_not_reply(cluster: Cluster, owner: Host) -> None:
+async def test_reset_completes_although_the_leader_does_not_reply(cluster: QuorumGroup, owner: Host) -> None:
     with cluster.wire.delay_frames_from("b"):
         cluster.b.times_out.set()
         await asyncio.wait_for(cluster.host("b").reset(), 5)
@@ -138,7 +140,7 @@ async def test_reset_completes_although_the_leader_does_not_reply(cluster: Clust
 
 
 async def test_undecided_reserve_of_a_local_challenger_does_not_exclude_the_owner(
-    cluster: Cluster, owner: Host
+    cluster: QuorumGroup, owner: Host
 ) -> None:
     challenger = cluster.host("a")
     await challenger.reset()
@@ -148,7 +150,7 @@ async def test_undecided_reserve_of_a_local_challenger_does_not_exclude_the_owne
 
 
 @at_either_site
-async def test_resets_before_a_race_do_not_arm_the_disk_for_its_late_loser(cluster: Cluster, site: str) -> None:
+async def test_resets_before_a_race_do_not_arm_the_disk_for_its_late_loser(cluster: QuorumGroup, site: str) -> None:
     hosts = {each: cluster.host(each) for each in "ab"}
     for host in hosts.values():
         await host.reset()
@@ -157,7 +159,7 @@ async def test_resets_before_a_race_do_not_arm_the_disk_for_its_late_loser(clust
     assert not await hosts.popitem()[1].reserve()
 
 
-async def test_only_the_end_of_the_owners_session_arms_the_disk(cluster: Cluster, owner: Host) -> None:
+async def test_only_the_end_of_the_owners_session_arms_the_disk(cluster: QuorumGroup, owner: Host) -> None:
     await owner.site.server.nexus_lost(cluster.host("a").nexus)
     assert not await cluster.is_armed_after(10)
     await owner.site.server.nexus_lost(owner.nexus)
@@ -165,7 +167,7 @@ async def test_only_the_end_of_the_owners_session_arms_the_disk(cluster: Cluster
     assert await cluster.is_armed_after(0.2)
 
 
-async def test_owner_that_logs_in_again_and_renews_keeps_the_disk(cluster: Cluster, owner: Host) -> None:
+async def test_owner_that_logs_in_again_and_renews_keeps_the_disk(cluster: QuorumGroup, owner: Host) -> None:
     await owner.site.server.nexus_lost(owner.nexus)
     assert not await cluster.is_armed_after(3)
     owner.nexus = replace(owner.nexus, isid=bytes(6))
@@ -175,7 +177,7 @@ async def test_owner_that_logs_in_again_and_renews_keeps_the_disk(cluster: Clust
 
 
 @at_either_site
-async def test_restart_of_an_array_starts_the_timer(cluster: Cluster, owner: Host, site: str) -> None:
+async def test_restart_of_an_array_starts_the_timer(cluster: QuorumGroup, owner: Host, site: str) -> None:
     await cluster.disks[site].array.restart()
     await cluster.connect()
     assert not await cluster.is_armed_after(3.5)
@@ -183,7 +185,9 @@ async def test_restart_of_an_array_starts_the_timer(cluster: Cluster, owner: Hos
 
 
 @at_either_site
-async def test_reset_without_the_link_arms_the_disk_after_the_resync(cluster: Cluster, owner: Host, site: str) -> None:
+async def test_reset_without_the_link_arms_the_disk_after_the_resync(
+    cluster: QuorumGroup, owner: Host, site: str
+) -> None:
     await cluster.disconnect()
     await cluster.host(site).reset()
     assert not await cluster.is_armed_after(10)
@@ -191,7 +195,7 @@ async def test_reset_without_the_link_arms_the_disk_after_the_resync(cluster: Cl
     assert await cluster.is_armed_after(4)
 
 
-async def test_challenge_that_the_link_loses_is_repeated(cluster: Cluster, owner: Host) -> None:
+async def test_challenge_that_the_link_loses_is_repeated(cluster: QuorumGroup, owner: Host) -> None:
     cluster.wire.cut_at(is_type(FrameType.UNIT_CHANGE), delivered=False)
     await cluster.host("b").reset()
     await cluster.quiet()
@@ -200,7 +204,7 @@ async def test_challenge_that_the_link_loses_is_repeated(cluster: Cluster, owner
 
 
 @pytest.mark.parametrize("does_release", [False, True])
-async def test_disk_is_not_armed_before_its_copy_ends(cluster: Cluster, does_release: bool) -> None:
+async def test_disk_is_not_armed_before_its_copy_ends(cluster: QuorumGroup, does_release: bool) -> None:
     host = cluster.host("a")
     await host.site.do(PairVerb.SPLIT)
     assert await host.write("unmirrored")
@@ -214,12 +218,12 @@ async def test_disk_is_not_armed_before_its_copy_ends(cluster: Cluster, does_rel
     await command
 
 
-async def test_reserve_directly_after_a_release_wins(cluster: Cluster) -> None:
+async def test_reserve_directly_after_a_release_wins(cluster: QuorumGroup) -> None:
     for host in [cluster.host("a", "one"), cluster.host("a", "two"), cluster.host("b")] * 2:
         assert await host.reserve() and await host.send(RELEASE)
 
 
-async def test_renewal_during_the_arming_commit_disarms_the_disk(cluster: Cluster, owner: Host) -> None:
+async def test_renewal_during_the_arming_commit_disarms_the_disk(cluster: QuorumGroup, owner: Host) -> None:
     await owner.reset()
     cluster.b.state_dir.running.clear()
     assert not await cluster.is_armed_after(4.5)
@@ -231,13 +235,13 @@ async def test_renewal_during_the_arming_commit_disarms_the_disk(cluster: Cluste
     assert not await cluster.is_armed_after(10)
 
 
-async def test_renewal_succeeds_if_a_resync_overtakes_it(cluster: Cluster, owner: Host) -> None:
+async def test_renewal_succeeds_if_a_resync_overtakes_it(cluster: QuorumGroup, owner: Host) -> None:
     await cluster.disconnect()
     owner.shim.before_claim.append(cluster.connect)
     assert await owner.reserve()
 
 
-async def test_arming_is_retried_after_a_failed_save(cluster: Cluster, owner: Host) -> None:
+async def test_arming_is_retried_after_a_failed_save(cluster: QuorumGroup, owner: Host) -> None:
     await owner.reset()
     cluster.a.state_dir.error = MediumFailure("the state directory is full")
     assert not await cluster.is_armed_after(6)
@@ -245,7 +249,7 @@ async def test_arming_is_retried_after_a_failed_save(cluster: Cluster, owner: Ho
     assert await cluster.is_armed_after(1)
 
 
-async def test_ownerless_takeover_is_armed_after_its_resync(cluster: Cluster, owner: Host) -> None:
+async def test_ownerless_takeover_is_armed_after_its_resync(cluster: QuorumGroup, owner: Host) -> None:
     await cluster.a.crash()
     await cluster.quiet()
     await cluster.b.do(PairVerb.TAKEOVER)
@@ -254,7 +258,7 @@ async def test_ownerless_takeover_is_armed_after_its_resync(cluster: Cluster, ow
     assert await cluster.is_armed_after(0)
 
 
-async def test_verify_of_a_split_disk_reports_damage_but_not_unmirrored_writes(cluster: Cluster) -> None:
+async def test_verify_of_a_split_disk_reports_damage_but_not_unmirrored_writes(cluster: QuorumGroup) -> None:
     await cluster.disks["a"].do(PairVerb.SPLIT)
     assert await cluster.host("a").write("unmirrored")
     await cluster.disks["b"].disk.volume.write(REGION_BYTES, block("damage"))
@@ -264,7 +268,7 @@ async def test_verify_of_a_split_disk_reports_damage_but_not_unmirrored_writes(c
     assert cluster.disks["a"].replica.record.mismatches == ((REGION_BYTES, 2 * REGION_BYTES),)
 
 
-async def test_verify_of_a_split_disk_counts_an_unmirrored_write_in_a_retried_piece(cluster: Cluster) -> None:
+async def test_verify_of_a_split_disk_counts_an_unmirrored_write_in_a_retried_piece(cluster: QuorumGroup) -> None:
     primary = cluster.disks["a"]
     secondary = cluster.disks["b"].disk.volume
     await primary.do(PairVerb.SPLIT)
@@ -283,7 +287,7 @@ async def test_verify_of_a_split_disk_counts_an_unmirrored_write_in_a_retried_pi
     assert (progress.is_done, progress.busy, progress.compared) == (True, 1, progress.total_regions - 1)
 
 
-async def test_win_does_not_replace_data_with_the_writes_of_a_split_secondary(cluster: Cluster) -> None:
+async def test_win_does_not_replace_data_with_the_writes_of_a_split_secondary(cluster: QuorumGroup) -> None:
     primary, secondary = (array.members["data"] for array in cluster.arrays)
     await primary.write(0, "production")
     await primary.do(PairVerb.SPLIT, s_vol_writable=True)
@@ -294,7 +298,7 @@ async def test_win_does_not_replace_data_with_the_writes_of_a_split_secondary(cl
     assert await cluster.host("a").reserve()
 
 
-async def test_secondary_learns_that_a_data_volume_has_suspended_the_armed_disk(cluster: Cluster) -> None:
+async def test_secondary_learns_that_a_data_volume_has_suspended_the_armed_disk(cluster: QuorumGroup) -> None:
     cluster.a.enable_auto_resync(lambda seconds: sleep(100 * seconds))
     cluster.b.members["data"].disk.volume.fail("write")
     with pytest.raises(ReplicationRefused):
@@ -304,7 +308,7 @@ async def test_secondary_learns_that_a_data_volume_has_suspended_the_armed_disk(
 
 
 @at_either_site
-async def test_win_of_a_mirroring_disk_leaves_every_replica_consistent(cluster: Cluster, site: str) -> None:
+async def test_win_of_a_mirroring_disk_leaves_every_replica_consistent(cluster: QuorumGroup, site: str) -> None:
     cluster.wire.cut_at(is_type(FrameType.STATE), delivered=False)  # the end of a copy would never arrive
     assert await cluster.host(site).reserve()
     await cluster.disconnect()
@@ -316,7 +320,7 @@ async def test_win_of_a_mirroring_disk_leaves_every_replica_consistent(cluster: 
 @pytest.mark.parametrize("frames", range(7))
 @pytest.mark.parametrize("restarted", ["", "a", "b"])
 async def test_disk_can_be_won_after_an_interrupted_win(
-    cluster: Cluster, owner: Host, site: str, frames: int, restarted: str
+    cluster: QuorumGroup, owner: Host, site: str, frames: int, restarted: str
 ) -> None:
     assert await owner.write("acknowledged")
     await owner.reset()
@@ -339,7 +343,9 @@ async def test_disk_can_be_won_after_an_interrupted_win(
 
 
 @pytest.mark.parametrize("fault", ["link", "disk"])
-async def test_owner_renews_an_armed_disk_although_the_peer_fails(cluster: Cluster, owner: Host, fault: str) -> None:
+async def test_owner_renews_an_armed_disk_although_the_peer_fails(
+    cluster: QuorumGroup, owner: Host, fault: str
+) -> None:
     await owner.reset()
     assert await cluster.is_armed_after(5)
     if fault == "link":
@@ -351,7 +357,7 @@ async def test_owner_renews_an_armed_disk_although_the_peer_fails(cluster: Clust
     assert await owner.reserve()
 
 
-async def test_group_resyncs_after_a_win_that_commits_at_the_reconnection(cluster: Cluster) -> None:
+async def test_group_resyncs_after_a_win_that_commits_at_the_reconnection(cluster: QuorumGroup) -> None:
     cluster.wire.cut_at(is_type(FrameType.PROPOSE), delivered=False)
     with pytest.raises(PairRefused):
         await cluster.disks["b"].claim()

@@ -11,7 +11,7 @@ from storage_model.pair.timeouts import RESYNC_MAX_BACKOFF_SECONDS
 from storage_model.volume import MediumFailure, SpaceExhausted, VolumeError
 from tests.support.fake_disk import Operation
 from tests.support.two_sites.array import sleep
-from tests.support.two_sites.cluster import Cluster
+from tests.support.two_sites.cluster import QuorumGroup
 from tests.support.two_sites.hosts import write
 from tests.support.two_sites.pairs import Group
 
@@ -71,7 +71,7 @@ async def test_no_copy_starts_from_a_dead_disk(fence: FenceLevel, operation: Ope
 
 @pytest.mark.parametrize("site", [0, 1], ids=["primary", "secondary"])
 async def test_cluster_with_automatic_failover_resyncs_once_the_disk_has_space(site: int) -> None:
-    async with Cluster(auto_failover=True) as cluster:
+    async with QuorumGroup(auto_failover=True) as cluster:
         await cluster.mirror()
         await cluster.until_failover_ready()
         disk = cluster.arrays[site].members["data"].disk.volume

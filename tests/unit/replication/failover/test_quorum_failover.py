@@ -12,7 +12,7 @@ from storage_model.protocol.link_frames import FrameType
 from target.replication.link.heartbeat import Heartbeat
 from target.testing.harness.waiting import wait_until
 from tests.support.two_sites.array import sleep
-from tests.support.two_sites.cluster import RELEASE, Cluster, Host
+from tests.support.two_sites.cluster import RELEASE, Host, QuorumGroup
 from tests.support.two_sites.link import answers_proposal, is_type
 from tests.support.two_sites.pairs import refusal
 
@@ -21,9 +21,9 @@ with_and_without_witness = pytest.mark.parametrize("has_witness", [True, False])
 
 
 @asynccontextmanager
-async def running_cluster(*, has_witness: bool = True) -> AsyncIterator[tuple[Cluster, Host]]:
+async def running_cluster(*, has_witness: bool = True) -> AsyncIterator[tuple[QuorumGroup, Host]]:
     """Yield a failover-ready cluster and its owner, which is at site A."""
-    async with Cluster(auto_failover=True) as cluster:
+    async with QuorumGroup(auto_failover=True) as cluster:
         if not has_witness:
             cluster.witness.is_configured = False
             cluster.witness.set_reachable_from()
@@ -36,7 +36,7 @@ async def running_cluster(*, has_witness: bool = True) -> AsyncIterator[tuple[Cl
         yield cluster, owner
 
 
-async def until_ready(cluster: Cluster) -> None:
+async def until_ready(cluster: QuorumGroup) -> None:
     await wait_until(
         lambda: all(each.is_failover_ready and not each.record.committed.is_joining for each in cluster.replicas),
         what="an arbiter",
@@ -45,7 +45,7 @@ async def until_ready(cluster: Cluster) -> None:
     await cluster.quiet()
 
 
-async def partition(cluster: Cluster) -> None:
+async def partition(cluster: QuorumGroup) -> None:
     await cluster.disconnect()
     await sleep(TIEBREAK_SECONDS)
 
@@ -272,7 +272,7 @@ async def test_pair_that_loses_its_arbiter_during_a_tiebreak_is_resynced() -> No
 
 
 async def test_forced_takeover_lets_hosts_race_without_a_named_owner() -> None:
-    async with Cluster() as cluster:
+    async with QuorumGroup() as cluster:
         await cluster.disks["a"].do(PairVerb.CREATE, should_arm=True)
         await cluster.quiet()
         await cluster.disconnect()

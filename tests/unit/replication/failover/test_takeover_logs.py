@@ -11,7 +11,7 @@ from storage_model.pair.record import PairEpoch, PairRecord
 from storage_model.pair.states import FenceLevel, PairState, PairVerb
 from target.replication.failover.forced_takeover import ForcedTakeover
 from tests.support.two_sites.array import Site, sleep
-from tests.support.two_sites.cluster import RELEASE, Cluster
+from tests.support.two_sites.cluster import RELEASE, QuorumGroup
 from tests.support.two_sites.hosts import write
 from tests.support.two_sites.pairs import Pair
 from tests.support.two_sites.witness import Witness
@@ -149,9 +149,9 @@ async def test_only_the_later_of_two_takeovers_keeps_serving(
 
 
 @asynccontextmanager
-async def partitioned_cluster() -> AsyncIterator[Cluster]:
+async def partitioned_cluster() -> AsyncIterator[QuorumGroup]:
     """Yield a cluster whose site A, as the arbiter, continues alone."""
-    async with Cluster(auto_failover=True) as cluster:
+    async with QuorumGroup(auto_failover=True) as cluster:
         cluster.has_split_brain = True
         await cluster.disks["a"].do(PairVerb.CREATE, should_arm=True)
         await cluster.a.members["data"].do(PairVerb.CREATE)
