@@ -442,10 +442,12 @@ class PrimaryVolume:
             await dirty.begin_write(regions)
         dirty.count_written(batch.length_bytes)
 
-        # Normally the batch is sent in parallel with the local write. The local write comes first if the peer acts on
-        # the data as soon as it arrives, by serving reads under a lease or by completing a write that it has forwarded
-        # (batch.kept), and if the command's outcome is tracked.
-        once = batch.once  # set if the command's outcome is tracked, as for COMPARE AND WRITE
+        # Normally the batch is sent in parallel with the local write. The local write comes first if:
+        # - the peer may hold a read lease, and so serves the data as soon as it arrives;
+        # - the peer has forwarded the write (batch.kept), and completes it as soon as the batch arrives;
+        # - the command's outcome is tracked (batch.once), as for COMPARE AND WRITE. A failed local write then leaves
+        #   the peer unchanged.
+        once = batch.once
         is_local_first = replica.current.may_use_leases or once is not None or batch.kept is not None
         if self._filter is not None and self._filter.is_checked and self._filter.must_wait(batch.extents):
             is_local_first = True  # the copy to a snapshot may need the old data of a bad block from the peer

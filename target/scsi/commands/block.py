@@ -275,7 +275,8 @@ def write(context: CommandContext) -> Awaitable[TaskOutcome] | TaskOutcome:
         outcome = TaskOutcome(_GOOD, b"", b"", length)
         writes = [(offset, data)]
         if direct is not None and not fua and direct.write_now(writes):
-            return outcome  # no range lock was needed, because no other command ran meanwhile
+            return outcome  # only a write that stalls needs a range lock, and register_stalled takes that
+
         # Test the lock again. If write_now stalled on the disk before it failed, another thread has run the event loop
         # meanwhile, and commands that requested an exclusive lock are now waiting for this write to end.
         if lu.range_lock.exclusive:

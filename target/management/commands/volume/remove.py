@@ -308,7 +308,8 @@ async def unpair(
 
     with_snapshots = tuple(site.facts.serial for site, volume in replicas if volume.has_snapshots)
     removal = replace(removal, loses_snapshots_at=with_snapshots)  # the plan has listed them
-    # If the peer has made its replica a local volume while disconnected, this order must not remove that volume.
+
+    # The peer may have made its replica a local volume while it was disconnected. This removal must keep that volume.
     if (earlier := find_imposed_removal(context, name)) is not None and earlier.is_kept_alone:
         removal = replace(removal, kept_at=(*removal.kept_at, earlier.alone_at))
     if change.peer is None:
