@@ -148,7 +148,8 @@ class Reader:
         text = text.replace("/tmp/", f"{self.directory}/")
         text = _PORT.sub(lambda port: self.ports.setdefault(port[0], str(free_port())), text)
         text = text.replace("scripts/demo", "pairvol demo")
-        return _LAUNCHER.sub(lambda launcher: f"{sys.executable} -m {module_of(launcher[1])}", text)
+        python = f"env PYTHONPATH={ROOT} {sys.executable}"  # as each launcher starts its module
+        return _LAUNCHER.sub(lambda launcher: f"{python} -m {module_of(launcher[1])}", text)
 
     async def follow(self, block: Block) -> None:
         if block.stops:
