@@ -212,7 +212,7 @@ def test_two_sites_fail_over_and_recover() -> None:
 def test_management_command_reaches_the_chosen_site() -> None:
     script = '"$0" -m target -a "$PAIRVOL_ARRAY_B" volume add logs 1M --local'
     done = run("run", "--two-sites", "--", "sh", "-ec", script, sys.executable, command=())
-    assert done.returncode == 0 and "org.pairvol:b-" in done.stdout
+    assert done.returncode == 0 and "state-b/logs.img at b" in done.stdout
 
 
 @pytest.mark.slow
