@@ -54,6 +54,8 @@ _TEST_SETTING_ADVICE = {
     f"--{name}": f"the setting {name} of pairvol serve --volume, or of a [[volumes]] section"
     for name in ("memory", "removable", "emulate", "revision", "max-transfer")
 }
+# The setting "encrypted" of a test disk keeps its key beside the file, and so protects no data.
+_ENCRYPTION_ADVICE = {"--encrypted": "--file, with a store on an encrypted device such as LUKS"}
 _IDENTITY_ADVICE = dict.fromkeys(
     ("--vendor", "--product", "--serial"), "--identity for a migrated disk, or pairvol serve --volume for a test disk"
 )
@@ -393,7 +395,11 @@ COMMANDS = [
         lambda args: Call(VOLUME_ADD, partial(_format_added, args), _build_add_request, _get_exit_status),
         _add_arguments,
         epilog=_ADD_EPILOG,
-        replaced_options=_REPLACED_OPTIONS | _SIZE_ADVICE | _TEST_SETTING_ADVICE | _IDENTITY_ADVICE,
+        replaced_options=_REPLACED_OPTIONS
+        | _SIZE_ADVICE
+        | _TEST_SETTING_ADVICE
+        | _ENCRYPTION_ADVICE
+        | _IDENTITY_ADVICE,
     ),
     array_command(VOLUME_LIST, "list the volumes of this site", _format_list, sites=SiteRule.ANY),
     array_command(
