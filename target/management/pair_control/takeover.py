@@ -101,9 +101,14 @@ def plan_takeover(status: PairStatus, *, force: bool, owner: ITNexus | None = No
     if status.image is not None and status.image.state is ImageState.RESTORING:
         return TakeoverPlan(TakeoverMethod.NONE, TakeoverResult.NOP)  # an earlier takeover has started that restore
 
+    # A P-VOL accepts no writes while a change of its role or owner is in doubt, so success would be a false report.
+    awaits_vote = StatusFlag.IN_DOUBT in status.flags and status.host_service is not HostService.READ_WRITE
+    if status.role is PairRole.P_VOL and awaits_vote and is_linked:
+        raise TakeoverImpossible(EX_CMDRJE, f"{Refusal.IN_DOUBT.text}; retry when {peer} has replied or disconnected")
+
     # Without the link, a P-VOL is treated like an S-VOL if it awaits the tiebreak (it still has an arbiter), has lost
-    # the tiebreak (it is blocked), is stale, or is a quorum disk that gets a new owner.
-    is_blocked = status.state is PairState.PSUE and status.host_service is HostService.NONE
+    # the tiebreak or awaits a vote (it is blocked), is stale, or is a quorum disk that gets a new owner.
+    is_blocked = status.state is PairState.PSUE and (status.host_service is HostService.NONE or awaits_vote)
     has_new_owner = find_claim(status, owner) is not None
     p_vol_needs_force = not is_linked and (
         status.arbiter or is_blocked or StatusFlag.STALE in status.flags or has_new_owner

@@ -15,7 +15,7 @@ from storage_model.nexus import ITNexus
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole, PairState, Refusal
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
-from storage_model.protocol.pair_status import PairStatus, StatusFlag, VerifyState, mark_shared_names
+from storage_model.protocol.pair_status import HostService, PairStatus, StatusFlag, VerifyState, mark_shared_names
 from target.cli.arguments import parse_arguments
 from target.cli.client import ConnectedCommand
 from target.cli.commands.cci.pairs import build_pair_command
@@ -405,6 +405,19 @@ def test_takeover_method_follows_role_state_and_link(
     status: PairStatus, force: bool, method: TakeoverMethod, result: int
 ) -> None:
     assert plan_takeover(status, force=force) == TakeoverPlan(method, TakeoverResult(result))
+
+
+@pytest.mark.parametrize("service", [HostService.NONE, HostService.READ_ONLY])
+def test_takeover_is_not_reported_as_needless_while_a_change_in_doubt_blocks_writes(service: HostService) -> None:
+    blocked = replace(DISCONNECTED, fence=FenceLevel.NEVER, flags=StatusFlag.IN_DOUBT, host_service=service)
+    assert plan_takeover(blocked, force=True).method is TakeoverMethod.FORCE
+
+    connected = replace(blocked, flags=StatusFlag.IN_DOUBT | StatusFlag.LINK_UP)
+    with pytest.raises(TakeoverImpossible, match="is in doubt; retry when"):
+        plan_takeover(connected, force=True)
+
+    serving = replace(connected, host_service=HostService.READ_WRITE)
+    assert plan_takeover(serving, force=False).method is TakeoverMethod.NONE
 
 
 @pytest.mark.parametrize(
