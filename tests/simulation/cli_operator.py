@@ -28,9 +28,8 @@ TAKEOVER = "cci horctakeover"
 DELETE = "cci pairsplit -S"
 
 load_commands("cci", "pair", "status")  # an import within a run would escape the patches of ``print``
-_PRINTING_MODULES = [
-    each for name, each in sys.modules.items() if name.startswith(("target.cli.command", "target.cli.client"))
-]
+_PRINTING_PREFIXES = ("target.cli.command", "target.cli.client", "target.health.cli")
+_PRINTING_MODULES = [each for name, each in sys.modules.items() if name.startswith(_PRINTING_PREFIXES)]
 _WITH_CDBS = {
     PAIR_SPLIT.name: run_with_cdbs(PAIR_SPLIT, split, lambda result: ""),
     PAIR_RESYNC.name: run_with_cdbs(PAIR_RESYNC, resync, lambda result: ""),
