@@ -262,6 +262,10 @@ class CopyControl:
         """Switch to ``throttle``, which may be shared with other pairs. This also affects a copy that is waiting."""
         self.throttle = throttle
 
+    def set_priority(self, priority: CopyPriority | None) -> None:
+        """Give the volume's copies their own priority or, with None, that of the pacer."""
+        self.priority = priority
+
     async def wait_for_throttle(self, count: int) -> None:
         """Wait until ``count`` more bytes may be copied or verified."""
         while not await (throttle := self.throttle).acquire(count, lambda: self.throttle is throttle):
