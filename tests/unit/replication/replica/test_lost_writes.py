@@ -294,7 +294,7 @@ async def test_unforced_resync_from_replica_with_unannounced_loss_suspends_pair(
     await pair.disconnect()
     await pair.connect()
     assert pair.a.replica.state is PairState.PSUE
-    pair.b.replica.group.send_status = lambda: None  # type: ignore[method-assign]
+    pair.b.replica.group.send_status = lambda: None  # type: ignore[method-assign]  # to withhold the status
     await pair.volumes["b"].write(0, block("not flushed"))
     pair.volumes["b"].bad = True
     assert await outcome(pair.b.volume.flush()) is MediumFailure
