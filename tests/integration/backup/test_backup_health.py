@@ -192,6 +192,6 @@ async def test_promoted_vault_returns_to_two_protected_sites(installation: Sites
         await wait_for_findings(oslo)
 
         await oslo.kill()
-        await wait_for_health(bergen, lambda health: health.schedules[0].site == "bergen")
+        await wait_for_health(bergen, lambda health: [each.site for each in health.schedules] == ["bergen"])
         await rome.manage("backup promote", name="shop")
         assert await read_all(bergen, "db", "log") == await read_all(rome, "db", "log") == data
