@@ -91,6 +91,9 @@ class FileVolume:
     """A volume on a file or block device, created by :meth:`open`. I/O methods raise VolumeError, never OSError.
 
     A thin volume deallocates unmapped ranges. A thick volume keeps them allocated, so that writes cannot hit ENOSPC.
+
+    ``should_flush_early`` predicts the flushes of hosts (``shared_flushes``). The array's own files would gain nothing,
+    and the failure of a flush that nothing awaits would reach an unrelated, later write.
     """
 
     def __init__(
@@ -103,6 +106,7 @@ class FileVolume:
         is_thin: bool,
         volume_id: str,
         free_space: Callable[[int], None] | None = None,
+        should_flush_early: bool = False,
     ) -> None:
         self._descriptor = descriptor
         self.path = path
@@ -151,6 +155,7 @@ class FileVolume:
         When a file with lost writes is reopened, the caller adds those of the earlier open.
         """
         self._flushes = SharedFlushes(self, self._flush_disk, monotonic)
+        self._should_flush_early = should_flush_early
         self.needs_first_flush = False
         """True until a flush has shown whether the previous process's writes have reached the disk."""
         self.free_space = free_space
@@ -224,7 +229,17 @@ class FileVolume:
             os.close(descriptor)
             raise
 
-        volume = cls(descriptor, path, size_bytes, block_length, read_only, is_thin, volume_id, free_space=free_space)
+        volume = cls(
+            descriptor,
+            path,
+            size_bytes,
+            block_length,
+            read_only,
+            is_thin,
+            volume_id,
+            free_space,
+            should_flush_early=True,
+        )
         # A killed process may have left unflushed writes in the page cache.
         if not read_only and (not new or volume.is_device):
             volume._track_inherited_writes()
@@ -436,7 +451,8 @@ class FileVolume:
                     self.unflushed.end_write(offset, length, losses)
             self._is_writing_inline = False
 
-        self._flushes.on_written()
+        if self._should_flush_early:
+            self._flushes.on_written()
         return True
 
     def _admit_inline(self, writes: Writes) -> list[tuple[int, int]] | None:
@@ -644,7 +660,8 @@ class FileVolume:
             self._changing_since.pop(work, None)  # it may not have reached a thread
             raise
         unflushed.end_write(offset_bytes, length_bytes, losses)
-        self._flushes.on_written()
+        if self._should_flush_early:
+            self._flushes.on_written()
 
     async def _modify_durably(
         self, offset_bytes: int, length_bytes: int, work: Callable[[], None], threads: WorkerThreads | None = None
