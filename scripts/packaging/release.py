@@ -19,7 +19,7 @@ from target.testing.harness.processes import ROOT
 
 PACKAGE_VARIABLE = "PAIRVOL_TEST_PACKAGE"
 """The environment variable that names the file which ``_PACKAGE_TESTS`` installs."""
-_PACKAGE_TESTS = "tests/integration/cli/test_wheel.py"
+_PACKAGE_TESTS = "tests/integration/scripts/test_wheel.py"
 _FREEZE_MODULE = "tests.upgrade.freeze"
 _CONSTRAINTS = "scripts/lib/constraints.txt"
 

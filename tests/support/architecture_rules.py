@@ -1,7 +1,8 @@
 """The architecture rules, as functions from source text to violations.
 
-``tests/test_architecture.py`` applies them to this repository, and ``tests/unit/test_architecture_rules.py`` shows that
-each can fail. Each violation message includes the fix.
+``tests/test_architecture.py`` applies them to this repository, and
+``tests/unit/tests/support/test_architecture_rules.py`` shows that each can fail. Each violation message includes the
+fix.
 
 A file in the three packages declares its kind at the end of the first line of its module docstring: ``[IO]``, ``[C]``
 for coroutines, or no tag for pure.

@@ -1,6 +1,6 @@
 """The failover of 256 active/active pairs, with an etcd that uses TLS and a password.
 
-To print the time, run ``scripts/test --system -s tests/integration/active_active/test_many_pairs.py``.
+To print the time, run ``scripts/test --system -s tests/integration/replication/failover/test_many_pairs.py``.
 """
 
 import asyncio

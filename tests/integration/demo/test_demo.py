@@ -1,4 +1,4 @@
-"""``pairvol demo`` as a visitor runs it, and each way to stop it. Its full output is in tests/integration/scenarios."""
+"""``pairvol demo`` as a visitor runs it, and each way to stop it. Its full output is in ``transcripts/``."""
 
 import os
 import pty

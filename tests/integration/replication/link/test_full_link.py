@@ -1,6 +1,6 @@
 """A replication link of 40 Mbit/s that hosts at both sites saturate during a resync.
 
-To print the shares: ``scripts/test --system -s tests/integration/active_active/test_full_link.py``
+To print the shares: ``scripts/test --system -s tests/integration/replication/link/test_full_link.py``
 """
 
 import asyncio

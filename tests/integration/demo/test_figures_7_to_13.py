@@ -1,7 +1,7 @@
 """Figures 7 to 13 as golden transcripts of ``pairvol demo -v``, without durations and numbers of records.
 
 One host gets a head start, so the winner is deterministic. After an intended change, regenerate the transcripts with
-``PAIRVOL_REWRITE=1 pytest --system tests/integration/scenarios`` and review the diff.
+``PAIRVOL_REWRITE=1 pytest --system tests/integration/demo`` and review the diff.
 """
 
 import os
