@@ -19,7 +19,6 @@ from storage_model.protocol.pair_cdb import PairControlOut, PairOut, encode_clai
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
 
 WITHDRAW_TIMEOUT_SECONDS = 1.0
-_MAX_CLAIM_ATTEMPTS = 2  # retry only if the epoch moved and this host turns out to be the owner
 
 _ABORTED_REASON = "the host aborted the command or disconnected"
 
@@ -100,23 +99,11 @@ async def _decide(
     """
     epoch = 0
     try:
-        for attempt in range(_MAX_CLAIM_ATTEMPTS):
+        for is_retry in (False, True):
             status = await report_pair_status(executor, lun, _remaining_or_raise(deadline))  # Figure 5, step 113
             epoch = status.epoch
-            is_retry = attempt > 0
-
-            # For these volumes, the local array's GOOD is already final.
-            if not status.flags & StatusFlag.QUORUM:
-                return Decision(True, 0, "not a quorum volume", is_arbitrated=False)  # Figure 6
-            if status.is_active_active:
-                return Decision(
-                    True, 0, "the arrays replicate the RESERVE of an active/active pair", is_arbitrated=False
-                )
-
-            if not is_wanted():
-                return Decision(False, epoch, _ABORTED_REASON)
-            if status.role is PairRole.SMPL:
-                return Decision(False, epoch, "the quorum volume is not paired")
+            if decision := _decide_without_claim(status, is_wanted):
+                return decision
             if is_retry and not status.is_owned_here_by(nexus.initiator_name):
                 return Decision(False, epoch, f"the pair changed during arbitration; {_describe_owner(status)}")
 
@@ -137,6 +124,20 @@ async def _decide(
     except SessionError as error:
         return Decision(False, epoch, f"no valid response from the array: {error}")
     raise AssertionError("the last attempt always returns")
+
+
+def _decide_without_claim(status: PairStatus, is_wanted: Callable[[], bool]) -> Decision | None:
+    """Return the decision if a claim is unnecessary, because the local array's GOOD is final, or is pointless."""
+    if not status.flags & StatusFlag.QUORUM:
+        return Decision(True, 0, "not a quorum volume", is_arbitrated=False)  # Figure 6
+    if status.is_active_active:
+        return Decision(True, 0, "the arrays replicate the RESERVE of an active/active pair", is_arbitrated=False)
+
+    if not is_wanted():
+        return Decision(False, status.epoch, _ABORTED_REASON)
+    if status.role is PairRole.SMPL:
+        return Decision(False, status.epoch, "the quorum volume is not paired")
+    return None
 
 
 async def _claim(executor: CommandExecutor, nexus: ITNexus, lun: int, status: PairStatus, deadline: Deadline) -> None:
