@@ -553,12 +553,6 @@ def _begin_record(record: PairRecord, value: PairEpoch) -> PairRecord:
     stays_suspended = is_psue or value.state is record.state is PairState.PSUS
     keeps_p_vol = value.p_serial == record.committed.p_serial
 
-    # ``ahead`` lists the arrays with unmirrored writes, and lasts while the pair stays suspended. A takeover keeps only
-    # the ``writers`` in it: the superseded array, to show that its abandoned writes exist, and the array that takes
-    # over, if that already had the P-VOL and the list is not a mere assumption.
-    writers = (value.superseded, value.p_serial if keeps_p_vol and not record.is_peer_ahead_assumed else "")
-    ahead = (serial for serial in record.ahead if stays_suspended and (not value.superseded or serial in writers))
-
     # After a disk failure or with a new store, a resync writes regions without comparing them first. Both flags
     # therefore last until a copy has reached PAIR.
     awaits_copy = value.state not in (PairState.SMPL, PairState.PAIR)
@@ -577,8 +571,7 @@ def _begin_record(record: PairRecord, value: PairEpoch) -> PairRecord:
         disk_failed=_remaining_disk_failures(record, value),
         needs_rewrite=needs_rewrite and awaits_copy,
         has_new_store=has_new_store and awaits_copy,
-        # A handover requires that the new P-VOL has every acknowledged write, so neither replica is stale.
-        ahead=() if is_handover(record.committed, value) else tuple(ahead),
+        ahead=_remaining_ahead(record, value) if stays_suspended else (),
         suspended_at=record.suspended_at if is_psue else 0,
         mismatches=() if value.state is PairState.SMPL or value.is_repair else record.mismatches,
         is_clean=record.is_clean and value.state is PairState.PAIR,
@@ -606,6 +599,20 @@ def is_renewal(old: PairEpoch, new: PairEpoch) -> bool:
 def is_handover(old: PairEpoch, new: PairEpoch) -> bool:
     """Return True if the epoch ``new`` suspends the pair and moves the P-VOL, with the consent of the old P-VOL."""
     return new.state is PairState.PSUE and not new.superseded and old.p_serial not in ("", new.p_serial)
+
+
+def _remaining_ahead(record: PairRecord, value: PairEpoch) -> tuple[str, ...]:
+    """Return the arrays that still have unmirrored writes once the suspended epoch ``value`` is committed."""
+    if is_handover(record.committed, value):
+        return ()  # a handover requires that the new P-VOL has every acknowledged write
+    if not value.superseded:
+        return record.ahead
+
+    # After a takeover, the superseded array stays listed, to show that its abandoned writes exist.
+    writers = [value.superseded]
+    if value.p_serial == record.committed.p_serial and not record.is_peer_ahead_assumed:
+        writers.append(value.p_serial)
+    return tuple(serial for serial in record.ahead if serial in writers)
 
 
 def _remaining_quarantined(record: PairRecord, value: PairEpoch) -> tuple[str, ...]:

@@ -564,19 +564,8 @@ def proposed_epochs(
             if _is_win(request) and record.committed.s_vol_writable:  # the swap would keep the S-VOL's own writes
                 raise PairRefused(Refusal.WRITABLE_SPLIT, f"pair {name}")
 
-        # The transition table is for a single pair, and would refuse some steps of a group operation or a planned swap.
-        # In those cases, pass it a state or a request that it accepts.
-        if request.group or name != addressed or record.committed.is_joining or _is_planned_swap(request):
-            needs_split = record.state is PairState.PAIR and not _is_ready_active_active(record)
-            if request.verb in SWAP_VERBS and pair_request.claim is None and needs_split:
-                record = replace(record, state=PairState.PSUS)  # one epoch both splits and swaps
-            if request.verb is PairVerb.RECOVER and not request.force and _is_copy_interrupted(record):
-                # Only the source of the interrupted copy is complete, so this pair keeps its direction.
-                is_repair = request.is_repair and request.good_side is record.committed.source
-                pair_request = replace(pair_request, good_side=record.committed.source, is_repair=is_repair)
-        if _names_owner_of_armed_p_vol(record, pair_request):
-            record = replace(record, state=PairState.PSUE)  # the table refuses a takeover at a P-VOL in PSUS
-
+        is_group_step = request.group or name != addressed or record.committed.is_joining
+        record, pair_request = _fit_to_transitions(record, pair_request, is_group_step=is_group_step)
         try:
             values[name] = next_epoch(name, record, pair_request)
         except PairRefused as refused:
@@ -596,6 +585,25 @@ def proposed_epochs(
     if len(values) > MAX_GROUP_PAIRS:
         raise PairRefused(Refusal.BUSY, f"{len(values)} pairs; at most {MAX_GROUP_PAIRS} can change together")
     return {name: replace(value, group=group) for name, value in values.items()} if len(values) > 1 else values
+
+
+def _fit_to_transitions(
+    record: PairRecord, request: PairRequest, *, is_group_step: bool
+) -> tuple[PairRecord, PairRequest]:
+    """Adjust the state or the request in the valid cases that the transition table of a single pair would refuse."""
+    if _names_owner_of_armed_p_vol(record, request):
+        return replace(record, state=PairState.PSUE), request  # the table refuses a takeover at a P-VOL in PSUS
+    if not (is_group_step or _is_planned_swap(request)):
+        return record, request
+
+    needs_split = record.state is PairState.PAIR and not _is_ready_active_active(record)
+    if request.verb in SWAP_VERBS and request.claim is None and needs_split:
+        return replace(record, state=PairState.PSUS), request  # one epoch both splits and swaps
+    if request.verb is PairVerb.RECOVER and not request.force and _is_copy_interrupted(record):
+        # Only the source of the interrupted copy is complete, so this pair keeps its direction.
+        is_repair = request.is_repair and request.good_side is record.committed.source
+        return record, replace(request, good_side=record.committed.source, is_repair=is_repair)
+    return record, request
 
 
 def is_ownership_change(request: PairRequest) -> bool:
