@@ -597,7 +597,9 @@ class ServedVolumes(Mapping[str, ServedVolume]):
                 continue
 
             closed = closed_volumes.find_record(name)
+            if closed is not None and closed.stat:
+                continue
+            # Without a configuration, a record that has no size and mtime shows only that the store was no file.
             may_be_rbd = offline[name].rbd is not None if name in offline else closed is not None
-            can_be_verified = closed is not None and closed.stat
-            if not (may_be_rbd or can_be_verified):
+            if not may_be_rbd:
                 await self.snapshots.table.abandon(self.snapshots.table.list_records(volume=name), reason)

@@ -31,6 +31,7 @@ POLL_SECONDS = 0.05
 SETTLE_SECONDS = 10.0
 """How long a restore waits for a copy or a pair change to end, before it is refused."""
 _RETRY_SECONDS = 0.5
+_RESYNC_REFUSED = "pair %s: resync after the restore refused: %s; see pairvol health"
 _TRANSIENT_REFUSALS = (Refusal.BUSY, Refusal.IN_DOUBT, Refusal.NO_VOTE, Refusal.EPOCH_CHANGED, Refusal.PEER_UNREACHABLE)
 
 
@@ -65,31 +66,33 @@ class RestoredPairs:
         self.check_usable()
         self.to_resync = [each for each in self.controls if each.replica.state is not PairState.PSUS]
 
-        # Each round makes one request: an S-VOL is swapped, and a P-VOL is split. Copies must end first.
         deadline = clock() + SETTLE_SECONDS
         while control := next((each for each in self.controls if not _is_suspended_p_vol(each.replica)), None):
-            replica = control.replica
-            problem = ""
-            is_copying = any(each.replica.state is PairState.COPY for each in self.controls)
-            if not is_copying:
-                _check_usable(replica, can_swap=self._is_whole_group)
-                verb = PairVerb.SPLIT if replica.role is PairRole.P_VOL else PairVerb.SWAP_RESYNC
-                states = {each.replica.state for each in self.controls}
-                try:
-                    await self._request(control, verb, as_group=PairState.PSUE not in states)
-                    continue
-                except PairRefused as refused:
-                    if _is_suspended_p_vol(replica):  # a fault has suspended it meanwhile
-                        continue
-                    reason = refused.describe(replica.sites)
-                    problem = f"pair {replica.identity.name} cannot be suspended for the restore: {reason}"
-                    if refused.refusal not in _TRANSIENT_REFUSALS:
-                        raise UserError(problem, fix="see pairvol health") from None
+            if problem := await self._try_swap_or_split(control):
+                if clock() > deadline:
+                    raise UserError(problem, fix="repeat the command when it is in sync (see pairvol status --watch)")
+                await sleep(POLL_SECONDS)
 
-            if clock() > deadline:
-                problem = problem or f"pair {replica.identity.name} is resyncing"
-                raise UserError(problem, fix="repeat the command when it is in sync (see pairvol status --watch)")
-            await sleep(POLL_SECONDS)
+    async def _try_swap_or_split(self, control: PairControl) -> str:
+        """Swap an S-VOL, or split a P-VOL. Return "" or a temporary problem. Raises UserError for a lasting one."""
+        replica = control.replica
+        states = {each.replica.state for each in self.controls}
+        if PairState.COPY in states:
+            return f"pair {replica.identity.name} is resyncing"
+
+        _check_usable(replica, can_swap=self._is_whole_group)
+        verb = PairVerb.SPLIT if replica.role is PairRole.P_VOL else PairVerb.SWAP_RESYNC
+        try:
+            await self._request(control, verb, as_group=PairState.PSUE not in states)
+        except PairRefused as refused:
+            if _is_suspended_p_vol(replica):  # a fault has suspended it meanwhile
+                return ""
+            reason = refused.describe(replica.sites)
+            problem = f"pair {replica.identity.name} cannot be suspended for the restore: {reason}"
+            if refused.refusal in _TRANSIENT_REFUSALS:
+                return problem
+            raise UserError(problem, fix="see pairvol health") from None
+        return ""
 
     async def _request(self, control: PairControl, verb: PairVerb, *, as_group: bool) -> None:
         epoch = control.replica.record.committed.epoch
@@ -145,17 +148,18 @@ class RestoredPairs:
 
         # A split pair is due until its epoch changes, either through this resync or through an operator's command.
         while due := [each for each, epoch in split_epochs.items() if each.replica.record.committed.epoch == epoch]:
+            replica = due[0].replica
             try:
-                if due[0].replica.is_connected and not any(each.replica.hooks.is_busy() for each in due):
+                if replica.is_connected and not any(each.replica.hooks.is_busy() for each in due):
                     await self._request(due[0], PairVerb.RESYNC, as_group=len(due) == len(self.controls))
                     continue
-            except (PairRefused, VolumeError) as error:
-                if not (isinstance(error, PairRefused) and error.refusal in _TRANSIENT_REFUSALS):
-                    name = due[0].replica.identity.name
-                    sites = due[0].replica.sites
-                    reason = error.describe(sites) if isinstance(error, PairRefused) else error
-                    log.warning("pair %s: resync after the restore refused: %s; see pairvol health", name, reason)
+            except PairRefused as refused:
+                if refused.refusal not in _TRANSIENT_REFUSALS:
+                    log.warning(_RESYNC_REFUSED, replica.identity.name, refused.describe(replica.sites))
                     return
+            except VolumeError as error:
+                log.warning(_RESYNC_REFUSED, replica.identity.name, error)
+                return
             await sleep(_RETRY_SECONDS)
 
     def list_reverted(self) -> list[PairControl]:
