@@ -57,20 +57,23 @@ def connect(context: Context, name: str | None, token: str | None) -> list[Abstr
 
     backups = context.catalog.version.catalog.backups
     service = get_backups(context).vault_service
-    candidates = [backups[name]] if name in backups else backups.values()
-    sites = {backup.token: backup.vault for backup in candidates}
-    own: list[AbstractContextManager[VaultAccess]] = []
-    if service is not None and name not in backups and _is_own_administrator(context):
-        own.append(nullcontext(service.vault))
-    if name is not None and not (own or sites):
+    if name in backups:
+        return [VaultClient(VaultToken.decode(backups[name].token), backups[name].vault)]
+
+    sites = {backup.token: backup.vault for backup in backups.values()}
+    vaults: list[AbstractContextManager[VaultAccess]] = []
+    if service is not None and _is_own_administrator(context):
+        vaults.append(nullcontext(service.vault))
+        # An array that backs up to its own vault must not list it twice.
+        sites = {token: site for token, site in sites.items() if not is_own_vault(context, token)}
+    vaults += [VaultClient(VaultToken.decode(token), site) for token, site in sites.items()]
+
+    if name is not None and not vaults:
         raise UserError(
             f"there is no backup of {name}",
             fix=f"add one with pairvol backup add {name} TOKEN, or name the vault of an earlier one with --vault TOKEN",
         )
-
-    # An array that backs up to its own vault must not list it twice.
-    others = {token: site for token, site in sites.items() if not (own and is_own_vault(context, token))}
-    return [*own, *(VaultClient(VaultToken.decode(token), site) for token, site in others.items())]
+    return vaults
 
 
 def require_vault(context: Context) -> VaultService:

@@ -122,22 +122,16 @@ def continue_line(
     if (continued := find_continued(points, mark, present.sender)) is None:
         return replace(present, number=mark.number + 1), replace(mark, rejected=newest.id)
 
-    # A new WWID normally breaks the history of a volume (starts a new branch). The WWID inherits the old branch if the
-    # replica had the data of the last point, and has kept it through a new epoch or the deletion of its pair.
     last = continued.provenance
     first_wwids = {}
     inherited = set()
-    had_all_writes = last.sender.is_mirrored or last.sender.identity == present.sender.identity
     for volume in last.wwids.keys() & present.wwids.keys():
         old = last.wwids[volume]
         new = present.wwids[volume]
-        is_renewed = any(derive_wwid(old, epoch, serial) == new for epoch in source_epochs.get(volume, ()))
-        is_unpaired = IntactStore(new, old) in mark.intact.values()
-        had_data = had_all_writes and old not in mark.doubted
-        if new in mark.inherited or ((is_renewed or is_unpaired) and had_data):
+        if _inherits_branch(volume, last, present, mark, source_epochs.get(volume, ()), serial):
             inherited.add(new)
 
-        # A branch is named after its first WWID, so record that one if it differs from the present one.
+        # A branch, the unbroken history of one volume, is named after its first WWID. Record that one if it differs.
         first = last.first_wwids.get(volume, old)
         keeps_branch = new == old or new in inherited
         if keeps_branch and first != new:
@@ -153,6 +147,24 @@ def continue_line(
         doubted=mark.doubted & {*last.wwids.values(), *present.wwids.values()},
         inherited=frozenset(inherited.difference(last.wwids.values())),
     )
+
+
+def _inherits_branch(
+    volume: str, last: Provenance, present: Provenance, mark: Mark, source_epochs: Collection[int], serial: str
+) -> bool:
+    """Return True if ``volume`` has kept the data of the ``last`` point, although its WWID has changed since."""
+    old = last.wwids[volume]
+    new = present.wwids[volume]
+    if new in mark.inherited:
+        return True
+
+    had_all_writes = last.sender.is_mirrored or last.sender.identity == present.sender.identity
+    if not had_all_writes or old in mark.doubted:
+        return False
+
+    is_renewed = any(derive_wwid(old, epoch, serial) == new for epoch in source_epochs)
+    is_unpaired = IntactStore(new, old) in mark.intact.values()
+    return is_renewed or is_unpaired
 
 
 def list_newer(points: Sequence[RecoveryPoint], provenance: Provenance) -> list[RecoveryPoint]:
@@ -213,17 +225,12 @@ def _find_ends(points: Sequence[_Branches]) -> Iterator[End]:
     last_positions: dict[str, int] = {}  # by branch, without ``restored_at``
     ends: dict[tuple[str, int], int] = {}  # by branch and ``restored_at``
     last_mentions: dict[str, int] = {}  # by volume
-    last_restores: dict[str, int] = {}  # by volume
-    seen_wwids: set[str] = set()
+    last_restores = _find_last_restores(points)
     for position, (provenance, _) in enumerate(points):
         branches = _list_branches(provenance).values()
         last_positions |= dict.fromkeys(branches, position)
         ends |= {(each, provenance.restored_at): position for each in branches}
         last_mentions |= dict.fromkeys((*provenance.wwids, *provenance.lacks), position)
-        for volume, wwid in provenance.wwids.items():
-            if wwid not in seen_wwids and is_restored_wwid(wwid):
-                last_restores[volume] = position
-        seen_wwids.update(provenance.wwids.values(), provenance.first_wwids.values())
 
     for position in set(ends.values()) - {len(points) - 1}:
         provenance, contents = points[position]
@@ -236,6 +243,18 @@ def _find_ends(points: Sequence[_Branches]) -> Iterator[End]:
                 is_redundant = contents.get(volume, "?") in ("", points[position + 1].contents.get(volume))
                 is_resolved = has_left_group or was_restored or is_redundant
                 yield End(position, volume, f"{branch}/{provenance.restored_at}", not is_resolved)
+
+
+def _find_last_restores(points: Sequence[_Branches]) -> dict[str, int]:
+    """Return, by volume, the position of the last point in which it has a new WWID from a restore."""
+    last_restores = {}
+    seen_wwids: set[str] = set()
+    for position, (provenance, _) in enumerate(points):
+        for volume, wwid in provenance.wwids.items():
+            if wwid not in seen_wwids and is_restored_wwid(wwid):
+                last_restores[volume] = position
+        seen_wwids.update(provenance.wwids.values(), provenance.first_wwids.values())
+    return last_restores
 
 
 # For a restore

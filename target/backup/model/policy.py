@@ -184,13 +184,10 @@ class Policy(Stored, frozen=True):
         """Yield the index and the reason of each hold on ``points`` that is in force.
 
         A hold keeps a point that the retention would delete. ``steady`` has the times of the points without jumps of
-        the clock. A branch is an unbroken history of one volume, and a break is unresolved while it may have lost data.
+        the clock.
         """
         manual = {}
-        unresolved = {}
-        resolved = {}
         restored = {}
-
         restores = {each.point: each for each in self.restores.values()}  # the latest of each point
         for position, point in enumerate(points):
             if restore := restores.get(point.point):
@@ -200,18 +197,7 @@ class Policy(Stored, frozen=True):
             if point.provenance.is_manual and point.point not in self.released:
                 manual[position] = Reason("held as a manual point", steady[position] + hold_seconds)
 
-        # The last point of a branch is held until its break is resolved, and then for `hold_seconds`. There is
-        # no hold if it has only zeros, or if the administrator has released it (`since` is 0).
-        for end in find_ends(points):
-            since = self.resolved.get(end.branch, _find_hold_start(end, points, steady))
-            if self._is_unresolved(end):
-                unresolved[end.position] = Reason("held as the last point before a break", None)
-            elif since and points[end.position].contents.get(end.volume) != "":
-                delay_seconds = since - points[end.position].created_at
-                resolved[end.position] = Reason(
-                    f"held as the last point before {end.volume} was restored, replaced or removed",
-                    steady[end.position] + delay_seconds + hold_seconds,
-                )
+        unresolved, resolved = self._find_end_holds(points, steady, hold_seconds)
 
         # The sending site can cause these four kinds of hold, so each kind is limited. The oldest holds take
         # precedence, so that a flood of new points cannot end them.
@@ -219,6 +205,31 @@ class Policy(Stored, frozen=True):
         for holds in (manual, unresolved, resolved, restored):
             in_force = [(index, hold) for index, hold in holds.items() if hold.until is None or hold.until > now]
             yield from in_force[:MAX_HOLDS]
+
+    def _find_end_holds(
+        self, points: Sequence[RecoveryPoint], steady: Sequence[float], hold_seconds: int
+    ) -> tuple[dict[int, Reason], dict[int, Reason]]:
+        """Return the unresolved and the resolved holds on the last points before breaks in a history, by index.
+
+        Such a point is held while the break may have lost data (is unresolved), and then for ``hold_seconds``.
+        """
+        unresolved = {}
+        resolved = {}
+        for end in find_ends(points):
+            if self._is_unresolved(end):
+                unresolved[end.position] = Reason("held as the last point before a break", None)
+                continue
+
+            point = points[end.position]
+            resolved_at = self.resolved.get(end.branch, _find_hold_start(end, points, steady))
+            is_released = resolved_at == 0  # by the administrator
+            has_only_zeros = point.contents.get(end.volume) == ""
+            if not (is_released or has_only_zeros):
+                resolved[end.position] = Reason(
+                    f"held as the last point before {end.volume} was restored, replaced or removed",
+                    steady[end.position] + (resolved_at - point.created_at) + hold_seconds,
+                )
+        return unresolved, resolved
 
 
 def _find_hold_start(end: End, points: Sequence[RecoveryPoint], steady: Sequence[float]) -> float:

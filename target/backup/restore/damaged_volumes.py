@@ -166,37 +166,13 @@ async def _is_readable(volume: ServedVolume) -> bool:
 async def _plan_new_store(
     context: Context, volume: VolumeConfig, problem: str, request: BackupRestoreRequest, repair: Repair
 ) -> None:
-    """Add a new store for ``volume`` to ``repair``, because its present one has ``problem``. Raises UserError.
-
-    The store is the first of these that applies:
-
-    - The old one, if it was only emptied and no option names another.
-    - The old path, for a volume of a hand-written configuration.
-    - That of ``--file``.
-    - A new one in ``--directory``, or in the site's default store.
-    """
+    """Add a new store for ``volume`` to ``repair``, because its present one has ``problem``. Raises UserError."""
     array = context.array
     name = volume.name
     site_volume = open_volume(context, name)
     size_bytes = get_size(array, volume)
     old = find_store(volume, site_volume.base)
-    cause = _find_cause(array, name)
-    found = cause.error.found if cause is not None and isinstance(cause.error, StoreRefused) else None
-    is_emptied = found is not None and found.verdict is StoreVerdict.EMPTY and found.store_id
-
-    if is_emptied and old is not None and request.file is None and request.directory is None:
-        store = old  # it is the volume's own, and has nothing to lose
-    elif not volume.is_managed:  # only its operator may give it another path
-        if old is None or old.file is None or request.file not in (None, old.file) or name in array.volumes:
-            # This always raises, because the volume is not managed.
-            volume.check_is_managed("give it a new file or device there, restart the array, and repeat the command")
-        assert old is not None
-        store = old
-    elif request.file is not None:
-        store = Store(file=request.file)
-    else:
-        place = context.record.default_store if request.directory is None else DefaultStore(request.directory)
-        store = await choose_new_store(site_volume, place, size_bytes)
+    store = await _choose_store(context, volume, old, request)
 
     # A store that is being served cannot replace itself. If it is intact, the restore simply overwrites it.
     if store == old and name in array.volumes:
@@ -220,6 +196,29 @@ async def _plan_new_store(
     repair.stores[name] = store
 
 
+async def _choose_store(
+    context: Context, volume: VolumeConfig, old: Store | None, request: BackupRestoreRequest
+) -> Store:
+    """Return the store into which to restore ``volume``, whose damaged store is ``old``. Raises UserError."""
+    array = context.array
+    cause = _find_cause(array, volume.name)
+    found = cause.error.found if cause is not None and isinstance(cause.error, StoreRefused) else None
+    is_emptied = found is not None and found.verdict is StoreVerdict.EMPTY and found.store_id
+    if is_emptied and old is not None and request.file is None and request.directory is None:
+        return old  # it is the volume's own, and has nothing to lose
+
+    # Only its operator may give a hand-written volume another path, but an offline one can reuse its file.
+    may_reuse_file = not volume.is_managed and volume.name not in array.volumes
+    if may_reuse_file and old is not None and old.file is not None and request.file in (None, old.file):
+        return old
+    volume.check_is_managed("give it a new file or device there, restart the array, and repeat the command")
+
+    if request.file is not None:
+        return Store(file=request.file)
+    place = context.record.default_store if request.directory is None else DefaultStore(request.directory)
+    return await choose_new_store(open_volume(context, volume.name), place, get_size(array, volume))
+
+
 async def bring_online(context: Context, names: Sequence[str], stores: Mapping[str, Store]) -> None:
     """Serve the volumes ``names``, some of them from new ``stores``. Repeating this is harmless. Raises UserError."""
     array = context.array
@@ -227,13 +226,13 @@ async def bring_online(context: Context, names: Sequence[str], stores: Mapping[s
         site_volume = open_volume(context, name)
         volume = site_volume.require()
         cause = _find_cause(array, name)
+        error = None if cause is None else cause.error
         is_failed = cause is not None and cause.kind is not CauseKind.GROUP
         old = find_store(volume, site_volume.base)
 
         # Skip a store to which an earlier attempt has switched.
         if name in stores and (is_failed or stores[name] != old):
             size_bytes = get_size(array, volume)
-            error = None if cause is None else cause.error
             if isinstance(error, StoreRefused) and error.found.store_id and stores[name] == old:
                 # The volume reuses its refused store, which already has an ID.
                 volume_id = error.found.store_id
@@ -242,8 +241,8 @@ async def bring_online(context: Context, names: Sequence[str], stores: Mapping[s
             guard = partial(locked_for_store_change, force=True, needs_peer=False)
             async with hosts_held(array, volume):
                 await switch_store(context, volume, stores[name], size_bytes, volume_id, guard)
-        elif cause is not None and isinstance(cause.error, SnapshotsUnavailable):
-            await array.snapshots.table.abandon(cause.error.records, f"abandoned, because {cause.error.problem}")
+        elif isinstance(error, SnapshotsUnavailable):
+            await array.snapshots.table.abandon(error.records, f"abandoned, because {error.problem}")
             await context.reloader.reapply()
 
     # Check only at the end, because a volume stays offline until the rest of its group is back.

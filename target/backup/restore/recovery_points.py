@@ -162,9 +162,12 @@ def select_point(points: Sequence[RecoveryPoint], name: str, wanted: str) -> Rec
             f"latest is ambiguous, because the history of {name} breaks after {ends[-1].point}",
             fix=f"give a point from pairvol backup list {name}, such as {ends[-1].point} or {points[-1].point}",
         )
+    if wanted == LATEST:
+        return points[-1]
 
-    wanted = wanted.replace(" ", "T", 1) if wanted[:1].isdigit() else wanted  # as other output shows a time
-    found = [points[-1]] if wanted == LATEST else [each for each in points if each.point == wanted]
+    if wanted[:1].isdigit():  # a point is named after its time, which other output shows with a space for the T
+        wanted = wanted.replace(" ", "T", 1)
+    found = [each for each in points if each.point == wanted]
     found = found or [each for each in points if wanted and each.point.startswith(wanted)]
 
     if len(found) > 1 and len({each.point for each in found}) == 1:
