@@ -167,9 +167,9 @@ class CatalogVersion(Stored, frozen=True, dict=True):
                 kind, name = path[:2]
                 if kind in ("host", "setting"):
                     texts.setdefault(name, []).append(_describe_fact(path, fact.value))
-                elif kind in (SCHEDULE, BACKUP) and not (
-                    name in replicated and _is_same_but_site(fact, merged.get(path))
-                ):
+                elif kind in (SCHEDULE, BACKUP):
+                    if name in replicated and _is_same_but_site(fact, merged.get(path)):
+                        continue  # replicated volumes ignore the site of a schedule
                     texts.setdefault(name_entry(kind, name), []).append(_describe_schedule_fact(version.catalog, path))
         return {entry: ", ".join(sorted(set(each))) for entry, each in texts.items()}
 

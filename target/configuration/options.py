@@ -209,19 +209,18 @@ def _split_volume_option(text: str, where: str) -> Document:
 def _override_portals(config: ArrayConfig, options: Mapping[str, Any]) -> ArrayConfig:
     """Apply ``--portal`` and ``--advertise``, which replace all such addresses of each group that they name."""
     named = _read_by_tag(options["portal"], "--portal", "portals")
-    has_too_many = any(
-        len(values["portals"]) > MAX_PORTALS for tag, values in named.items() if tag != DEFAULT_GROUP_TAG
-    )
 
-    # The portals of the default group are stored apart from the other groups. With --volume there is no configuration
-    # file, so ``config.portals`` is only the built-in default, which a --portal for any group removes.
-    portals = () if options["volume"] and named else config.portals
-    portals = named.pop(DEFAULT_GROUP_TAG, {"portals": portals})["portals"]
+    # The portals of the default group are stored apart from the other groups.
+    portals = config.portals
+    if DEFAULT_GROUP_TAG in named:
+        portals = named.pop(DEFAULT_GROUP_TAG)["portals"]
+    elif named and options["volume"]:
+        portals = ()  # with --volume there is no file, so this drops only the built-in default
 
     groups = {group.tag: group for group in config.portal_groups}
     for tag, values in named.items():
         groups[tag] = replace(groups.get(tag, PortalGroupConfig(tag=tag)), **values)
-    if has_too_many or len(groups) > MAX_PORTAL_GROUPS:
+    if len(groups) > MAX_PORTAL_GROUPS or any(len(values["portals"]) > MAX_PORTALS for values in named.values()):
         raise UserError(f"--portal: at most {MAX_PORTAL_GROUPS} groups of {MAX_PORTALS} portals are possible")
 
     tags = {group.tag for group in all_portal_groups(portals, groups.values())}
