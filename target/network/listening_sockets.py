@@ -145,10 +145,9 @@ class ListeningSockets:
         Without ``should_accept``, the socket accepts no connection until the caller calls its ``accept``.
         """
 
-        def on_bound(notify: Callable[[], None] = lambda: None) -> None:
-            if purpose in (Purpose.PORTAL, Purpose.LINK):
-                self.has_address.set()
-            notify()
+        def on_retry_succeeded() -> None:
+            self._note_bound(purpose)
+            on_bound_late()
 
         is_added_by_reload = asyncio.current_task() is self._reload and (purpose, address) not in self._before_reload
         opened = ListeningSocket(purpose, address, new_protocol)
@@ -162,16 +161,20 @@ class ListeningSockets:
             raise
 
         if error is None:
-            on_bound()
+            self._note_bound(purpose)
         else:
             problem = f"{purpose} {address}: cannot listen: {describe_listen_error(error)}"
             if is_added_by_reload or not self._can_wait:
                 raise UserError(problem, fix=fix_for_listening(error))
             log.error("%s; retrying, see pairvol health", problem)
-            opened.keep_trying(lambda: on_bound(on_bound_late))
+            opened.keep_trying(on_retry_succeeded)
 
         self._sockets = [*self, opened]  # iteration omits the closed sockets
         return opened
+
+    def _note_bound(self, purpose: Purpose) -> None:
+        if purpose in (Purpose.PORTAL, Purpose.LINK):
+            self.has_address.set()
 
 
 async def probe_addresses(addresses: Sequence[Address]) -> bool:

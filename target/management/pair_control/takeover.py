@@ -81,17 +81,8 @@ def find_claim(status: PairStatus, owner: ITNexus | None) -> ITNexus | None:
 def plan_takeover(status: PairStatus, *, force: bool, owner: ITNexus | None = None) -> TakeoverPlan:
     """Plan the takeover of one pair. Raises TakeoverImpossible.
 
-    ``force`` allows a forced takeover, which gives an active/passive quorum disk to ``owner``. The cases are:
-
-    - A P-VOL that accepts writes needs nothing.
-    - Without the link, a blocked P-VOL or an S-VOL needs a forced takeover.
-    - With the link, an S-VOL in PAIR or PSUS swaps, unless it is an active/passive quorum disk that has an owner.
-    - With the link, any other pair must first complete a resync.
+    ``force`` allows a forced takeover, which gives an active/passive quorum disk to ``owner``.
     """
-    is_linked = bool(status.flags & StatusFlag.LINK_UP)
-    peer = status.sites.peer
-    force_hint = f"{peer} is unreachable; if it is lost, take over with --force, which may lose its latest writes"
-
     if status.host_service is HostService.OFFLINE:
         raise _refusal_error(EX_VOLCUR, Refusal.OFFLINE, status)
     if status.role is PairRole.SMPL:
@@ -101,46 +92,59 @@ def plan_takeover(status: PairStatus, *, force: bool, owner: ITNexus | None = No
     if status.image is not None and status.image.state is ImageState.RESTORING:
         return TakeoverPlan(TakeoverMethod.NONE, TakeoverResult.NOP)  # an earlier takeover has started that restore
 
-    # A P-VOL accepts no writes while a change of its role or owner is in doubt, so success would be a false report.
-    awaits_vote = StatusFlag.IN_DOUBT in status.flags and status.host_service is not HostService.READ_WRITE
-    if status.role is PairRole.P_VOL and awaits_vote and is_linked:
-        raise TakeoverImpossible(EX_CMDRJE, f"{Refusal.IN_DOUBT.text}; retry when {peer} has replied or disconnected")
+    if StatusFlag.LINK_UP in status.flags:
+        return _plan_connected(status)
+    return _plan_disconnected(status, force=force, owner=owner)
 
-    # Without the link, a P-VOL is treated like an S-VOL if it awaits the tiebreak (it still has an arbiter), has lost
-    # the tiebreak or awaits a vote (it is blocked), is stale, or is a quorum disk that gets a new owner.
-    is_blocked = status.state is PairState.PSUE and (status.host_service is HostService.NONE or awaits_vote)
-    has_new_owner = find_claim(status, owner) is not None
-    p_vol_needs_force = not is_linked and (
-        status.arbiter or is_blocked or StatusFlag.STALE in status.flags or has_new_owner
-    )
-    if status.role is PairRole.P_VOL and not p_vol_needs_force:
-        # Any other P-VOL accepts writes, unless its fence level blocks them in PSUE.
-        if status.state is not PairState.PSUE or status.fence is FenceLevel.NEVER:
-            return TakeoverPlan(TakeoverMethod.NONE, TakeoverResult.NOP)
-        if is_linked:
+
+def _plan_connected(status: PairStatus) -> TakeoverPlan:
+    """Plan a takeover with the link up: a P-VOL that accepts writes needs nothing, and a consistent S-VOL swaps."""
+    if status.role is PairRole.P_VOL:
+        if _is_blocked_by_doubt(status):
+            hint = f"retry when {status.sites.peer} has replied or disconnected"
+            raise TakeoverImpossible(EX_CMDRJE, f"{Refusal.IN_DOUBT.text}; {hint}")
+        if _is_blocked_by_fence_level(status):
             raise _refusal_error(EX_INVSTP, Refusal.SUSPENDED_BY_ERROR, status)
-        if not force:
-            raise TakeoverImpossible(
-                EX_INVSTP, f"fence level {status.fence.name.lower()} blocks writes, and {force_hint}"
-            )
-        return TakeoverPlan(TakeoverMethod.FORCE, TakeoverResult.PVOL_PSUE)
+        return TakeoverPlan(TakeoverMethod.NONE, TakeoverResult.NOP)
 
-    if not is_linked:
-        if not force:
-            raise TakeoverImpossible(EX_VOLCUR, force_hint)
+    if status.state not in (PairState.PAIR, PairState.PSUS):
+        refusal = Refusal.COPYING if status.state is PairState.COPY else Refusal.SUSPENDED_BY_ERROR
+        raise _refusal_error(EX_VOLCUR, refusal, status)
+    if status.owner is not None and not status.is_active_active:  # an active/passive quorum disk
+        hint = f"the primary moves when a host of {status.sites.of(status.serial)} wins a RESERVE"
+        raise TakeoverImpossible(EX_INVSTP, f"{Refusal.OWNED.text}, {status.owner_label}: {hint}")
+    return TakeoverPlan(TakeoverMethod.SWAP, TakeoverResult.SWAP)
+
+
+def _plan_disconnected(status: PairStatus, *, force: bool, owner: ITNexus | None) -> TakeoverPlan:
+    """Plan a takeover with the link down. It must be forced, unless this site has a P-VOL that accepts writes."""
+    is_blocked = status.host_service is HostService.NONE or _is_blocked_by_doubt(status)
+    may_conflict_with_peer = (
+        status.role is PairRole.S_VOL
+        or status.arbiter  # the tiebreak is undecided
+        or (status.state is PairState.PSUE and is_blocked)  # the tiebreak is lost, or a change is in doubt
+        or StatusFlag.STALE in status.flags
+        or find_claim(status, owner) is not None  # a quorum disk gets a new owner
+    )
+    if not (may_conflict_with_peer or _is_blocked_by_fence_level(status)):
+        return TakeoverPlan(TakeoverMethod.NONE, TakeoverResult.NOP)
+    if force:
         result = TakeoverResult.SVOL if status.role is PairRole.S_VOL else TakeoverResult.PVOL_PSUE
         return TakeoverPlan(TakeoverMethod.FORCE, result)
 
-    if status.state in (PairState.PAIR, PairState.PSUS) and status.owner is not None and not status.is_active_active:
-        raise TakeoverImpossible(
-            EX_INVSTP,
-            f"{Refusal.OWNED.text}, {status.owner_label}:"
-            f" the primary moves when a host of {status.sites.of(status.serial)} wins a RESERVE",
-        )
-    if status.state in (PairState.PAIR, PairState.PSUS):
-        return TakeoverPlan(TakeoverMethod.SWAP, TakeoverResult.SWAP)
-    refusal = Refusal.COPYING if status.state is PairState.COPY else Refusal.SUSPENDED_BY_ERROR
-    raise _refusal_error(EX_VOLCUR, refusal, status)
+    peer = status.sites.peer
+    hint = f"{peer} is unreachable; if it is lost, take over with --force, which may lose its latest writes"
+    if may_conflict_with_peer:
+        raise TakeoverImpossible(EX_VOLCUR, hint)
+    raise TakeoverImpossible(EX_INVSTP, f"fence level {status.fence.name.lower()} blocks writes, and {hint}")
+
+
+def _is_blocked_by_doubt(status: PairStatus) -> bool:
+    return StatusFlag.IN_DOUBT in status.flags and status.host_service is not HostService.READ_WRITE
+
+
+def _is_blocked_by_fence_level(status: PairStatus) -> bool:
+    return status.state is PairState.PSUE and status.fence is not FenceLevel.NEVER
 
 
 def _refusal_error(exit_code: int, refusal: Refusal, status: PairStatus) -> TakeoverImpossible:

@@ -342,14 +342,13 @@ class Reconciler:
         """
         serial = self._array.config.serial
         is_kept = serial in removal.kept_at
-        is_ordered_by_peer_alone = removal.alone_at not in ("", serial)
         # A pending state hides the volume from hosts. A kept volume is hidden only if a new pair will overwrite it.
         pending = None if is_kept else Pending.REMOVE
         if serial == removal.hidden_at:
             pending = Pending.REPLACE
 
         # The peer has ordered this alone, so its plan could not list the losses at this site.
-        if not is_kept and removal.is_imposed_on(serial) and (volume.has_served_alone or volume.has_snapshots):
+        if removal.is_imposed_on(serial) and (volume.has_served_alone or volume.has_snapshots):
             # Hosts keep a volume that they have used here, unless the peer serves other data under the same WWID.
             await volume.set_pending(None if volume.has_served_alone and not removal.is_kept_alone else pending)
             raise self._ask_for_decision(volume, removal)
@@ -358,7 +357,7 @@ class Reconciler:
 
         if not is_kept:
             volume.check_snapshots(may_lose=serial in removal.loses_snapshots_at)
-        if not is_ordered_by_peer_alone:  # the other site's removal has priority over this site's hosts
+        if removal.alone_at in ("", serial):  # a removal that the peer has ordered alone overrides reservations here
             volume.check_unreserved(removal.dead_hosts)
 
         if (control := volume.control) is None:
@@ -371,16 +370,20 @@ class Reconciler:
         if self._must_wait_for_source(volume, removal):
             return True
 
-        is_left_to_peer = not is_kept and (removal.kept_at or is_ordered_by_peer_alone)
-        if is_left_to_peer and control.replica.record.committed.wwid_holder == serial:
-            # The peer has deleted the pair independently, perhaps after a takeover, and has kept the WWID too.
-            await self._array.volumes[volume.name].set_wwid(generate_volume_id())
-
         if is_kept:
             await volume.detach_pair(pending, removal.group)
             return False
+        return await self._remove_unpaired(volume, control, removal)
 
-        should_erase = removal.should_erase and not is_ordered_by_peer_alone
+    async def _remove_unpaired(self, volume: SiteVolume, control: PairControl, removal: Removal) -> bool:
+        """Remove a volume whose pair is deleted. Return True if that must wait for the erasure of its store."""
+        serial = self._array.config.serial
+        may_remain_at_peer = removal.kept_at or removal.is_imposed_on(serial)
+        if may_remain_at_peer and control.replica.record.committed.wwid_holder == serial:
+            # The peer has deleted the pair independently, perhaps after a takeover, and has kept the WWID too.
+            await self._array.volumes[volume.name].set_wwid(generate_volume_id())
+
+        should_erase = removal.should_erase and not removal.is_imposed_on(serial)
         if should_erase and not await volume.try_erase():
             return True
         await volume.remove(should_erase=should_erase)
