@@ -306,27 +306,18 @@ class AutoResync:
             if not await peer_requests.flush_peer(replica):
                 return True
 
-        suspended = [name for name, pair in self._pairs.items() if _needs_resync(pair.replica)]
+        suspended = {name: pair for name, pair in self._pairs.items() if _needs_resync(pair.replica)}
         if not suspended:
             return False
 
-        # A group request copies all pairs in one direction, so either all P-VOLs or none must have lost power. They can
-        # differ if a pair is still joining the group.
-        has_one_source = len({_has_lost_power(self._pairs[name].replica) for name in suspended}) == 1
-
-        # Resync a group in one commit, so that its S-VOLs stay mutually consistent until the copy starts.
-        replicas = [pair.replica for pair in self._pairs.values()]
-        participants = [each for each in replicas if each.is_member or (each.is_joining and each.is_leader)]
-        has_suspended_member = any(self._pairs[name].replica.is_member for name in suspended)
-        can_commit_together = all(each.is_leader and each.state is not PairState.PSUS for each in participants)
-        as_group = has_suspended_member and can_commit_together and has_one_source
-
-        eligible = [name for name in suspended if _can_auto_resync(self._pairs[name])]
-        if as_group:  # all or none; the request of any one pair covers the group
-            due = [] if len(eligible) < len(suspended) else eligible[:1]
-        else:  # the operator may choose the other site as the source of the whole group
-            is_undecided = any(_awaits_choice(pair) for pair in self._pairs.values())
-            due = [] if is_undecided else eligible
+        as_group = self._can_resync_as_group([pair.replica for pair in suspended.values()])
+        due = [name for name, pair in suspended.items() if _can_auto_resync(pair)]
+        if as_group:
+            if len(due) < len(suspended):
+                return False  # all or none
+            due = due[:1]  # the request of any one pair covers the group
+        elif any(map(_awaits_choice, self._pairs.values())):
+            return False  # the operator may choose the other site as the source of the whole group
 
         refused: list[PairRefused] = []
         for name in due:
@@ -334,14 +325,23 @@ class AutoResync:
                 continue
             if refusal := await self._resync(name, group=as_group):
                 refused.append(refusal)
-        if not refused:
-            return False
 
-        if not all(error.refusal in _TRANSIENT_REFUSALS for error in refused):
-            reason = refused[0].describe(replicas[0].sites)
-            log.warning("pair %s: automatic resync refused: %s; the pair stays suspended", ", ".join(due), reason)
-            return False
-        return True
+        if all(error.refusal in _TRANSIENT_REFUSALS for error in refused):
+            return bool(refused)
+        reason = refused[0].describe(suspended[due[0]].replica.sites)
+        log.warning("pair %s: automatic resync refused: %s; the pair stays suspended", ", ".join(due), reason)
+        return False
+
+    def _can_resync_as_group(self, suspended: list[Replica]) -> bool:
+        """Return True if one commit can resync the group, which keeps its S-VOLs mutually consistent until the copy."""
+        # A group request copies all pairs in one direction, so either all P-VOLs or none must have lost power. They can
+        # differ if a pair is still joining the group.
+        has_one_source = len(set(map(_has_lost_power, suspended))) == 1
+
+        replicas = [pair.replica for pair in self._pairs.values()]
+        participants = [each for each in replicas if each.is_member or (each.is_joining and each.is_leader)]
+        can_commit_together = all(each.is_leader and each.state is not PairState.PSUS for each in participants)
+        return has_one_source and can_commit_together and any(each.is_member for each in suspended)
 
     async def _resync(self, name: str, *, group: bool) -> PairRefused | None:
         """Request one resync of a pair or of its whole group. Return the refusal, or None on success."""

@@ -97,12 +97,11 @@ async def check_overwrite(pairs: Sequence[Pair], request: PairRequest, requester
         return
 
     source_usage = await _find_combined_usage(pairs, requester, is_local=not request.remote_p_vol)
-    # With no_copy, the operator declares the volumes identical. Trust that, unless only the target has data.
-    if request.no_copy and (Usage.DATA in source_usage or Usage.DATA not in target_usage):
-        return
+    has_data_only_at_target = Usage.DATA in target_usage and Usage.DATA not in source_usage
+    if request.no_copy and not has_data_only_at_target:
+        return  # the operator has declared the volumes identical, and nothing contradicts that
     if target_usage == Usage.UNKNOWN_CONTENT:
         raise PairRefused(Refusal.MAY_HAVE_DATA)
-    has_data_only_at_target = Usage.DATA in target_usage and Usage.DATA not in source_usage
     if not source_usage or has_data_only_at_target:
         raise PairRefused(Refusal.WRONG_DIRECTION)
     raise PairRefused(Refusal.HAS_DATA if Usage.DATA in target_usage else Refusal.HAS_HOSTS)

@@ -234,19 +234,25 @@ class PairReservations:
             if not (is_in_doubt and can_hold):
                 raise
 
-            # Wait for the outcome, unless such a wait has already timed out. Two would outlast the host's timeout.
-            if not isinstance(error, HoldTimedOut):
-                with suppress(CheckCondition, PairRefused, VolumeError):
-                    if await self._has_taken_effect(request):
-                        return True
-                    # Only the leader can be sure that it was not applied, and only if nothing has committed since.
-                    is_in_doubt = not replica.is_leader or self.record.committed.version != version
-
-            if is_in_doubt:
+            # After one hold has timed out, a second would outlast the host's timeout.
+            was_applied = None if isinstance(error, HoldTimedOut) else await self._wait_for_outcome(request, version)
+            if was_applied is None:
                 raise OutcomeUnknown("replication failed during a PERSISTENT RESERVE OUT") from None
-            raise PairRefused(Refusal.BUSY) from None
+            if not was_applied:
+                raise PairRefused(Refusal.BUSY) from None
+            return True
         finally:
             self._local_requests.pop(key, None)
+
+    async def _wait_for_outcome(self, request: PrOutRequest, version_before: tuple[int, int]) -> bool | None:
+        """Return whether the in-doubt ``request`` was applied, or None if that stays unknown."""
+        with suppress(CheckCondition, PairRefused, VolumeError):
+            if await self._has_taken_effect(request):
+                return True
+            # Only the leader can be sure that it was not applied, and only if nothing has committed since.
+            if self._replica.is_leader and self.record.committed.version == version_before:
+                return False
+        return None
 
     async def _has_taken_effect(self, request: PrOutRequest) -> bool:
         """Wait until no update is in doubt. Return True if ``request`` is then known to be complete at both arrays."""

@@ -217,21 +217,19 @@ class SecondaryVolume:
             if frame.epoch != replica.record.committed.epoch or replica.role is not PairRole.S_VOL:
                 return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
 
-            # A STATE frame is valid in every pair state. Other frames need a mirroring pair, except for disk probes,
-            # frames for the range that the pair is growing into, and the verify of a split quorum disk.
-            if frame.type is not FrameType.STATE:
-                if frame.type is FrameType.DISK_PROBE:
-                    is_expected = replica.state in _PROBED_STATES
-                elif frame.flags & _GROWTH:
-                    is_expected = replica.state in _GROWING_STATES
-                else:
-                    is_expected = replica.state in MIRRORED_STATES
-                if not is_expected and frame.type in (FrameType.DIGEST, FrameType.HOLES):
-                    is_expected = divergence.can_verify(replica)
-                if not is_expected:
-                    return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
-                replica.watched_disk.check_not_stalled()  # an abandoned write could overwrite this one
+            if frame.type is FrameType.STATE:  # valid in every pair state
+                return await self._handle_state(frame)
 
+            if frame.type is FrameType.DISK_PROBE:
+                is_expected = replica.state in _PROBED_STATES
+            elif frame.flags & _GROWTH:  # for the range that the pair is growing into
+                is_expected = replica.state in _GROWING_STATES
+            else:
+                is_expected = replica.state in MIRRORED_STATES
+            if not (is_expected or self._is_verify_request(frame)):
+                return Frame(FrameType.ANSWER, flags=Answer.STALE_EPOCH)
+
+            replica.watched_disk.check_not_stalled()  # an abandoned write could overwrite this one
             return await self._execute(frame)
         except VolumeError as error:
             if replica.disk_health.has_lost_writes:
@@ -262,17 +260,21 @@ class SecondaryVolume:
             return Frame(FrameType.ANSWER, flags=Answer.MEDIUM_FAILURE)
         return Frame(FrameType.ANSWER)
 
+    def _is_verify_request(self, frame: Frame) -> bool:
+        """Return True for a request of a verify that is possible now, which includes that of a split quorum disk."""
+        return frame.type in (FrameType.DIGEST, FrameType.HOLES) and divergence.can_verify(self._replica)
+
+    async def _handle_state(self, frame: Frame) -> Frame:
+        if frame.pair_state == PairState.COPY:
+            self._replica.peer.note_report(frame.epoch, CopyReport(frame.regions_left, regions_done=0))
+        # A resync may deliver the data of a forwarded command without marking it as that command's write.
+        self.awaited_writes.on_resync()
+        followed = await self._apply_state(PairState(frame.pair_state), frame.epoch)
+        return Frame(FrameType.ANSWER, flags=Answer.DONE if followed else Answer.STALE_EPOCH)
+
     async def _execute(self, frame: Frame) -> Frame:
         """Dispatch a frame that the S-VOL has admitted, and return the reply. The caller is inside the peer gate."""
         replica = self._replica
-        if frame.type is FrameType.STATE:
-            if frame.pair_state == PairState.COPY:
-                replica.peer.note_report(frame.epoch, CopyReport(frame.regions_left, regions_done=0))
-            # A resync may deliver the data of a forwarded command without marking it as that command's write.
-            self.awaited_writes.on_resync()
-            followed = await self._apply_state(PairState(frame.pair_state), frame.epoch)
-            return Frame(FrameType.ANSWER, flags=Answer.DONE if followed else Answer.STALE_EPOCH)
-
         if frame.type is FrameType.DISK_PROBE:
             await self._probe_disk(frame)
             return Frame(FrameType.ANSWER)

@@ -283,16 +283,19 @@ class Tiebreak:
             if winner is None or not self._is_unchanged(ready, registers):
                 return False
             if winner not in (serial, ""):
-                await self._replicas.self_fence(winner, register)
-                self._has_lost = True
-                self._result_text = (
-                    f"{self._replicas.sites.of(winner)} won the tiebreak at the witness; this array is fenced"
-                )
-                if any(replica.is_connected for replica in ready):
-                    ready[0].group.send_status()  # the peer reconnected during the tiebreak
+                await self._accept_defeat(ready, winner, register)
                 return True
 
-        return not (is_only_reading or is_leased) and await self._take_over(ready, registers, reason)
+        if is_only_reading or is_leased:
+            return False
+        return await self._take_over(ready, registers, reason)
+
+    async def _accept_defeat(self, ready: Sequence[Replica], winner: str, register: str) -> None:
+        await self._replicas.self_fence(winner, register)
+        self._has_lost = True
+        self._result_text = f"{self._replicas.sites.of(winner)} won the tiebreak at the witness; this array is fenced"
+        if any(replica.is_connected for replica in ready):
+            ready[0].group.send_status()  # the peer reconnected during the tiebreak
 
     def _is_unchanged(self, ready: Sequence[Replica], registers: Collection[str]) -> bool:
         """Return True if the witness's reply still applies after the wait for it.
@@ -361,31 +364,27 @@ class Tiebreak:
         with a change in doubt, also needs a new epoch, which is committed without the peer.
         """
         names = [replica.identity.name for replica in ready]
-        has_only_p_vols = all(replica.role is PairRole.P_VOL for replica in ready)
+        has_s_vol = any(replica.role is not PairRole.P_VOL for replica in ready)
 
         # Suspend first, because held writes must finish before the gates can drain for an epoch change.
-        if has_only_p_vols:
+        if not has_s_vol:
             await self._replicas.stop_mirroring(ready[0], f"{reason}; this array won the tiebreak")
             self._resolved.set()
 
-        if not has_only_p_vols or any(replica.is_in_doubt for replica in ready):
+        if has_s_vol or any(replica.is_in_doubt for replica in ready):
             # Drain the peer's frames before the check: one may be suspending an S-VOL, which lets the peer continue.
             async with self._replicas.lock_and_quiesce(names), ClosedGates([replica.peer_gate for replica in ready]):
-                if not has_only_p_vols and (
-                    any(replica.is_connected for replica in ready) or not self._is_unchanged(ready, registers)
-                ):
-                    return False
+                has_reconnected = any(replica.is_connected for replica in ready)
+                if has_s_vol and (has_reconnected or not self._is_unchanged(ready, registers)):
+                    return False  # the win no longer applies
 
                 # A pair may have left the group during the wait for the locks.
                 ready = [replica for replica in ready if replica.group is self._replicas]
                 try:
                     await self._votes.apply(self._standalone_epochs(ready), {})
                 except PairRefused as refused:
-                    log.error(
-                        "pair %s: won the tiebreak, but cannot take over: %s; retrying",
-                        ", ".join(names),
-                        refused.describe(self._replicas.sites),
-                    )
+                    cause = refused.describe(self._replicas.sites)
+                    log.error("pair %s: won the tiebreak, but cannot take over: %s; retrying", ", ".join(names), cause)
                     return False
 
             if any(replica.is_connected for replica in ready):

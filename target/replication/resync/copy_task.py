@@ -543,12 +543,8 @@ class CopyTask:
         # Hold the lock until the regions count as copied, so that no host write falls in between (I8).
         skipped: list[int] = []
         held = await replica.range_lock.acquire(start, length)
-        was_hole = hole
         try:
-            if hole and not await is_hole(replica.volume, start, length):
-                hole = False  # a host has written there since the scan
-
-            if hole:
+            if hole and await is_hole(replica.volume, start, length):  # a host may have written there since the scan
                 await request_done(replica, replica.make_frame(FrameType.WRITE, start, length, WriteFlag.ZEROS))
                 replica.copy.unreadable.forget(start, start + length)
                 self.progress.hole_regions += len(chunk)
@@ -556,7 +552,7 @@ class CopyTask:
                 # Chunks of holes can be longer than chunks of data, so split a former hole that now has data.
                 left = chunk
                 while left:
-                    part = self._next_chunk(left) if was_hole else left
+                    part = self._next_chunk(left) if hole else left
                     skipped += await replica.copy.unreadable.copy_readable(*self._byte_range(part), self._send)
                     left = left[len(part) :]
                 self._count_unflushed(len(chunk))

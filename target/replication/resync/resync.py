@@ -95,15 +95,6 @@ class Resync:
             replica.dirty.set_cache_lost(is_lost=False)  # the peer counts no region as unflushed from now on
         elif has_lost_writes:
             replica.dirty.set_cache_lost(is_lost=True)
-
-        # A resync may skip the regions that were mirrored but not flushed only if both caches still have them.
-        keeps_unflushed = (
-            has_peer_kept_cache
-            and is_source
-            and replica.role is role is PairRole.P_VOL
-            and not (has_lost_writes or replica.record.disk_failed)
-        )
-
         if has_lost_writes and value.state is PairState.COPY and not is_source:
             # The cache may still return the lost data, so the copy must also rewrite regions that compare equal.
             await record_changes.save_lost_writes(replica, (replica.identity.serial,))
@@ -112,15 +103,9 @@ class Resync:
         if replica.role is PairRole.SMPL and value.state in (PairState.COPY, PairState.PSUS, PairState.PSUE):
             await replica.dirty.reset(marked=True)  # a new pair needs a full copy
         elif value.state is PairState.COPY:
-            if not keeps_unflushed:
-                replica.dirty.invalidate_unflushed()
-            await self._merge(value, peer_bitmap, size_bytes)
-            if self._overwrites_doubted(value):
-                await replica.dirty.merge(self._list_doubted(size_bytes), is_coarse=not replica.is_quarantined)
-                await replica.hooks.end_doubt()
-            # The copy may repair the source's bad blocks from the target only if the target has missed no write.
-            is_target_current = keeps_unflushed and _is_s_vol_current(replica)
-            replica.copy.unreadable.set_repair_epoch(value.epoch if is_target_current else None)
+            are_caches_intact = has_peer_kept_cache and not (has_lost_writes or replica.record.disk_failed)
+            keeps_direction = is_source and replica.role is role is PairRole.P_VOL
+            await self._mark_for_resync(value, peer_bitmap, size_bytes, are_caches_intact and keeps_direction)
         elif value.state is PairState.PAIR and replica.role is PairRole.SMPL:  # created without an initial copy
             await replica.volume.flush()  # clean regions must be equal on disk, not only in the page cache
             await replica.dirty.reset(marked=False)
@@ -134,6 +119,22 @@ class Resync:
         # A split S-VOL is exempt, because its bits record only its own writes.
         if value.state is not PairState.PSUS or role is PairRole.P_VOL:
             await self._mark_added_range(value)
+
+    async def _mark_for_resync(
+        self, value: PairEpoch, peer_bitmap: bytes | None, size_bytes: int, keeps_unflushed: bool
+    ) -> None:
+        """Mark the regions to copy. With ``keeps_unflushed``, those that were mirrored but not flushed stay in sync."""
+        replica = self._replica
+        if not keeps_unflushed:
+            replica.dirty.invalidate_unflushed()
+        await self._merge(value, peer_bitmap, size_bytes)
+        if self._overwrites_doubted(value):
+            await replica.dirty.merge(self._list_doubted(size_bytes), is_coarse=not replica.is_quarantined)
+            await replica.hooks.end_doubt()
+
+        # The copy may repair the source's bad blocks from the target only if the target has missed no write.
+        is_target_current = keeps_unflushed and _is_s_vol_current(replica)
+        replica.copy.unreadable.set_repair_epoch(value.epoch if is_target_current else None)
 
     async def _mark_added_range(self, value: PairEpoch) -> None:
         """Durably mark the range that one array has added alone as out of sync, if the epoch ``value`` includes it."""
