@@ -141,7 +141,7 @@ class _OutgoingCommand:
             # The round is repeated only if it would now carry a newer one.
             if outcome.status is ScsiStatus.BUSY and retries < _MAX_RETRIES and await self._can_retry_succeed():
                 self._sent_bytes = start
-                retries = retries + 1
+                retries += 1
                 continue
 
             if self._has_written and outcome.was_refused:
@@ -172,13 +172,16 @@ class _OutgoingCommand:
 
             # The host may have lost access during the wait. A refusal promises that nothing was written, so it is
             # possible only before the first piece.
-            if pieces and not self._has_access():
-                return pieces  # the command may end only after the pieces in flight
-            if not pieces:
-                if not self._has_written and isinstance(refusal := self._admit_again(), TaskOutcome):
-                    return refusal
-                if self._has_written and not self._has_access():
+            if pieces:
+                if not self._has_access():
+                    return pieces  # the command may end only after the pieces in flight
+            elif self._has_written:  # in an earlier round
+                if not self._has_access():
                     raise CheckCondition(SenseKey.ABORTED_COMMAND, AscAscq.NO_ADDITIONAL_SENSE)
+            elif isinstance(refusal := self._admit_again(), TaskOutcome):
+                return refusal
+
+            if not pieces:  # a refused round is retried only if one of these has changed
                 self._epoch = pair.epoch
                 self._sent_heartbeat = task.peer_heartbeat
 

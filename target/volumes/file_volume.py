@@ -523,22 +523,19 @@ class FileVolume:
         """Write on the event loop unless that is likely to block, else in a thread. FUA writes try to share a flush."""
         length = len(data)
         writes = ((offset_bytes, data),)
-        if length <= _MAX_INLINE_BYTES:
-            if self._is_in_memory:
-                self._write_all(data, offset_bytes)
-                return
-            if not fua and self.write_now(writes):
-                return
-            # ``_write_buffered`` times the write to detect throttling. That works only for whole pages, because a write
-            # to part of a page may be slow merely from reading that page.
-            if not fua and not (offset_bytes | length) & _PAGE_OFFSET_MASK:
-                await self._modify(offset_bytes, length, partial(self._write_buffered, offset_bytes, data))
-                return
-
-        if fua and self._can_share_flush(writes):
+        is_small = length <= _MAX_INLINE_BYTES
+        if is_small and self._is_in_memory:
+            self._write_all(data, offset_bytes)
+        elif fua and self._can_share_flush(writes):
             await self._flushes.commit(writes)
         elif fua:
             await self.write_through(offset_bytes, data)
+        elif is_small and self.write_now(writes):
+            return
+        elif is_small and not (offset_bytes | length) & _PAGE_OFFSET_MASK:
+            # ``_write_buffered`` times the write to detect throttling. That works only for whole pages, because a write
+            # to part of a page may be slow merely from reading that page.
+            await self._modify(offset_bytes, length, partial(self._write_buffered, offset_bytes, data))
         else:
             await self._modify(offset_bytes, length, partial(self._write_all, data, offset_bytes))
 

@@ -338,7 +338,7 @@ async def verify(context: CommandContext) -> TaskOutcome:
             await _compare(lu, first, pattern * blocks, wrap=lu.block_length)
         elif await _is_allocated(lu, first, blocks):  # a hole cannot have a medium error
             await read_blocks(lu, first, blocks)
-    return TaskOutcome(transfer_length_bytes=lu.block_length if byte_check == 3 and count else 0)
+    return TaskOutcome(transfer_length_bytes=len(pattern))
 
 
 async def _is_allocated(lu: LogicalUnit, lba: int, count: int) -> bool:

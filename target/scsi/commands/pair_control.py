@@ -157,8 +157,17 @@ async def request_change(lu: LogicalUnit, command: PairControlOut, claim: ITNexu
         request = replace(request, claim=None)
         claim = None
 
+    if claim is not None:
+        return await _request_with_claim(lu, pair, request, claim)
+    with _refusing_if_isolated(lu):
+        await pair.request(request)
+    return True
+
+
+async def _request_with_claim(lu: LogicalUnit, pair: PairCoordinator, request: PairRequest, claim: ITNexus) -> bool:
+    """Reserve a quorum volume for the host ``claim``, then request the pair change. Return False for a conflict."""
     # A host that wins must find the LU reserved, so the reservation precedes the pair's decision.
-    reserved = _ClaimReservation.UNCHANGED if claim is None else await _reserve_for_claim(lu, claim)
+    reserved = await _reserve_for_claim(lu, claim)
     if reserved is _ClaimReservation.CONFLICT:
         return False
 
@@ -167,14 +176,14 @@ async def request_change(lu: LogicalUnit, command: PairControlOut, claim: ITNexu
             await pair.request(request)
         except PairRefused:
             is_reserved_by_takeover = request.verb is PairVerb.TAKEOVER and reserved is _ClaimReservation.ACQUIRED
-            if claim is not None and is_reserved_by_takeover and lu.reservation.holder is claim:
+            if is_reserved_by_takeover and lu.reservation.holder is claim:
                 # Release the reservation of a failed TAKEOVER, because no other command would. The identity test spares
                 # a later RESERVE, whose holder is a different object. The reservation of a RESYNC claim represents its
                 # host's RESERVE and is released by WITHDRAW.
                 lu.reservation.drop(claim)
             raise
 
-    if claim is not None and lu.io_stats is not None:
+    if lu.io_stats is not None:
         lu.io_stats.claims_won += 1
     return True
 
@@ -269,30 +278,27 @@ async def _execute_local_action(context: CommandContext, command: PairControlOut
     if command.expected_epoch:
         raise invalid_field(4)
 
-    pair = context.lu.pair
     length = command.parameter_list_length
+    if length and command.service_action in (PairOut.ACTIVATE, PairOut.VERIFY):
+        raise invalid_field(10)
+    parameters = context.parameter_list(length) if length else b""
+
     if command.service_action is PairOut.SET_FAULTS:
-        _set_faults(context, context.parameter_list(length) if length else b"")
+        _set_faults(context, parameters)
     elif command.service_action is PairOut.ACTIVATE:
-        if length:
-            raise invalid_field(10)
         if context.lu.gateway is None:
             raise _map_refusal(Refusal.NOT_CONFIGURED)
         await context.lu.gateway.activate(context.task.nexus.target_port)
     elif command.service_action is PairOut.VERIFY:
-        if length:
-            raise invalid_field(10)
-        if pair is None:
-            raise _map_refusal(Refusal.NOT_CONFIGURED)
         try:
-            pair.verify()
+            require_pair(context.lu).verify()
         except PairRefused as refused:
             raise _map_refusal(refused.refusal) from None
     else:  # SET COPY RATE
-        rate = decode_copy_rate(context.parameter_list(length) if length else b"")
-        if pair is None:
+        rate = decode_copy_rate(parameters)
+        if context.lu.pair is None:
             raise _map_refusal(Refusal.NOT_CONFIGURED)
-        pair.set_copy_rate(rate)
+        context.lu.pair.set_copy_rate(rate)
     return TaskOutcome(transfer_length_bytes=length)
 
 

@@ -245,11 +245,9 @@ async def report_supported_operation_codes(context: CommandContext) -> TaskOutco
     if (options == 1 and has_actions) or (options == 2 and same_opcode and not has_actions):
         raise invalid_field(2)
 
-    # Option 3 accepts commands with and without service actions. For the latter, the field must be 0.
-    wanted = None if options == 1 or not has_actions else service_action
-    command = next((row for row in same_opcode if row.service_action == wanted), None)
-    if options == 3 and not has_actions and service_action:
-        command = None
+    # Option 1 ignores the service action field. Otherwise it must be 0 for a command without service actions.
+    wanted = 0 if options == 1 else service_action
+    command = next((row for row in same_opcode if (row.service_action or 0) == wanted), None)
     return context.data_in(_one_command_data(command, with_timeouts), allocation_length)
 
 

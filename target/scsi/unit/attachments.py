@@ -167,13 +167,11 @@ class Attachments:
                 continue
 
             attachment = hosts[host].without(key)
-            is_last_logout = not attachment.wwids_here
-            if is_last_logout:
+            if not attachment.wwids_here:  # that was the host's last session at this array
                 attachment = replace(attachment, omits_flushes=False)
-            if unit is not None and is_last_logout:
-                if unit.pair is not None and unit.pair.is_paired:
+                if unit is not None and unit.pair is not None and unit.pair.is_paired:
                     unit.pair.share_attachments({host: ""})  # "" ends the attachment
-                elif attachment.at_peer == _get_wwid(unit):
+                elif unit is not None and attachment.at_peer == _get_wwid(unit):
                     # The volume is no longer paired, so its former peer cannot report a logout. Assume one there too.
                     attachment = replace(attachment, at_peer="")
             self._store(lun, host, attachment)

@@ -110,24 +110,21 @@ class BackgroundOperation:
 
     def check_command(self, row: CommandRow) -> None:
         """Raise ``CheckCondition`` if the command is not allowed during this operation or after its failure."""
-        if row.operation_code == _C.PAIR_CONTROL_IN:  # hosts and the peer must always get the pair status
+        code = row.operation_code
+        has_failed = self.operation.has_failed
+        if code == _C.PAIR_CONTROL_IN:  # hosts and the peer must always get the pair status
             return
 
-        operation = self.operation
-        if operation.has_failed and row.operation_code in (_C.SANITIZE, _C.FORMAT_UNIT):
+        if self.operation.is_sanitize:
             # Only another SANITIZE clears a failed sanitize operation; FORMAT UNIT does not (SBC-3 4.11.3).
-            if row.operation_code == _C.SANITIZE or not operation.is_sanitize:
-                return
-        elif operation.has_failed and not operation.is_sanitize:
-            if not row.touches_medium:  # a failed format blocks only medium access
-                return
-        elif operation.is_sanitize:
-            key = row.operation_code, row.service_action
-            if key in _ALLOWED_DURING_SANITIZE or row.operation_code == _C.LOG_SENSE:
-                return
-        elif (row.operation_code, row.service_action) in _ALLOWED_DURING_FORMAT:
-            return
-        raise self.build_sense()
+            is_retry = has_failed and code == _C.SANITIZE
+            is_allowed = is_retry or code == _C.LOG_SENSE or (code, row.service_action) in _ALLOWED_DURING_SANITIZE
+        elif has_failed:  # a failed format blocks only medium access
+            is_allowed = code in (_C.SANITIZE, _C.FORMAT_UNIT) or not row.touches_medium
+        else:
+            is_allowed = (code, row.service_action) in _ALLOWED_DURING_FORMAT
+        if not is_allowed:
+            raise self.build_sense()
 
     async def wait_for_progress(self) -> None:
         """Wait until the operation completes a chunk or ends, or until :meth:`wake_waiters` is called."""
