@@ -485,17 +485,10 @@ class HealthMonitor:
         restore = find_unfinished(self._volumes, name) if unit.is_restoring else None
         stored = unit.offline and unit.offline.status
         pair = control.replica.identity.name if control else stored.pair_name if stored else ""
-        is_won_by_claim = control is not None and control.replica.identity.is_won_by_claim
         group = self._volumes.groups.members[name].group
         hosts, single_site_hosts = self._observe_hosts(config, control, at_peer.get(pair), now)
 
-        # The facts that only a running pair has.
-        mismatch = "" if control is None else control.pair.handshake.difference
-        advertised = control and control.pair.handshake.peer_pair
-        tiebreak = None if control is None else control.group.tiebreak
-        serial = self._volumes.config.serial
-
-        return VolumeFacts(
+        facts = VolumeFacts(
             name,
             config.lun,
             (store or unit.volume).size_bytes,
@@ -506,35 +499,48 @@ class HealthMonitor:
             cause_kind,
             disk,
             self._history.since(("disk", name), disk, now),
-            is_current=offline is None and (control is None or control.replica.current.data is DataState.UP_TO_DATE),
-            mismatch=mismatch,
+            is_current=offline is None,
             verification=self._volumes.verifications.get(pair).for_peer(),
-            peer_size_bytes=advertised.size_bytes if advertised else None,
-            growth_problem="" if control is None else control.growth.problem,
             stale_hosts=tuple(self._volumes.list_refused_hosts(unit)),
             unfinished_command=self._find_unfinished_command(config),
-            is_half_copied=control is not None and divergence.is_half_copied(control.replica) and restore is None,
-            image_problem="" if control is None else control.replica.record.image_problem,
-            is_resync_held=control is not None and control.replica.peer.lacks_image_room,
             has_snapshots=has_snapshots,
             hosts=hosts,
             single_site_hosts=single_site_hosts,
             restore_command="" if restore is None else f"pairvol {restore.command}",
             can_continue_restore=restore is None or restore.can_continue,
-            has_taken_over=control is not None and control.replica.record.committed.superseded not in ("", serial),
             is_managed=config.is_managed,
             unfinished_point=None if volume is None else _observe_point(volume),
             missing_backup=self._find_missing_backup(config, group),
-            quorum_hosts=self._list_quorum_hosts(config.lun) if is_won_by_claim else (),
-            has_registrations=is_won_by_claim and bool(unit.reservation.persistent.registrations),
-            should_arm=control is not None and control.replica.record.committed.should_arm,
             group=group,
-            can_arbitrate_alone=control is not None and quorum_state.can_arbitrate_alone(control.replica),
-            has_lost_tiebreak=tiebreak is not None and tiebreak.has_lost,
             wwid=unit.identity.linux_wwid if offline is None and self._needs_unique_wwid(config) else "",
-            epoch=control.replica.record.committed.epoch if control else stored.epoch if stored else 0,
-            has_lost_power=control is not None and control.replica.record.restart is Restart.LOST_POWER,
+            epoch=stored.epoch if stored else 0,
             is_file_deleted=self._volumes.usage.is_file_deleted(name),
+        )
+        return facts if control is None else self._add_pair_facts(facts, unit, control)
+
+    def _add_pair_facts(self, facts: VolumeFacts, unit: LogicalUnit, control: PairControl) -> VolumeFacts:
+        """Return ``facts`` with the fields that only a running pair has."""
+        replica = control.replica
+        committed = replica.record.committed
+        advertised = control.pair.handshake.peer_pair
+        tiebreak = control.group.tiebreak
+        return replace(
+            facts,
+            epoch=committed.epoch,
+            is_current=facts.is_current and replica.current.data is DataState.UP_TO_DATE,
+            mismatch=control.pair.handshake.difference,
+            peer_size_bytes=advertised.size_bytes if advertised else None,
+            growth_problem=control.growth.problem,
+            is_half_copied=divergence.is_half_copied(replica) and not facts.restore_command,
+            image_problem=replica.record.image_problem,
+            is_resync_held=replica.peer.lacks_image_room,
+            has_taken_over=committed.superseded not in ("", self._volumes.config.serial),
+            has_lost_tiebreak=tiebreak is not None and tiebreak.has_lost,
+            has_lost_power=replica.record.restart is Restart.LOST_POWER,
+            quorum_hosts=self._list_quorum_hosts(facts.lun) if replica.identity.is_won_by_claim else (),
+            has_registrations=replica.identity.is_won_by_claim and bool(unit.reservation.persistent.registrations),
+            should_arm=committed.should_arm,
+            can_arbitrate_alone=quorum_state.can_arbitrate_alone(replica),
         )
 
     def _find_unfinished_command(self, config: VolumeConfig) -> VolumeVerb | None:

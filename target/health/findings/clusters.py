@@ -209,9 +209,9 @@ def _check_group(cluster: _Cluster, node: _Node) -> Iterator[_Obstacle]:
     # is allowed in COPY or PSUE (Figure 4 of the patent).
     for view, status in cluster.volumes:
         replica = view.get_replica(node.site)
-        is_resynced = view is disk and not (replica is not None and replica.can_arbitrate_alone)
-        is_changed = is_resynced or status.site_of("s") == node.site
-        if is_changed and status.state in (PairState.COPY, PairState.PSUE):
+        needs_resync = view is disk and (replica is None or not replica.can_arbitrate_alone)
+        needs_swap = status.site_of("s") == node.site
+        if (needs_resync or needs_swap) and status.state in (PairState.COPY, PairState.PSUE):
             yield _Obstacle(f"{status.volume_name} is {status.state.label}", "it must be in sync first")
 
 

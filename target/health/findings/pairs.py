@@ -23,7 +23,6 @@ from target.health.findings.volume_view import VolumeView
 from target.management.pair_control.group_advice import awaits_choice, format_recreation, list_resync_choices
 
 _MAX_SHOWN_EXTENTS = 8
-_IF_SUSPENDED = "If it stays suspended (the resync normally starts by itself)"
 
 
 def check_pair(view: VolumeView) -> Iterator[Finding]:
@@ -241,50 +240,67 @@ def _check_suspension(view: VolumeView, status: PairStatus) -> Iterator[Finding]
     The cases, in order: an operator's split (PSUS), an interrupted copy, a replica that is stale or superseded, and a
     suspension by a fault (PSUE) after which neither replica is known to lack writes.
     """
-    since = status.suspended_at or None
     is_connected = view.has(StatusFlag.LINK_UP)
-
-    # The outlook: the event after which the pair resyncs by itself, or "" if it waits for none.
-    resync_outlook = "" if is_connected or status.state is PairState.PSUS else "resyncs when the replicas reconnect"
-    # The group waits if an operator must choose the resync source of a member. Only the finding of that member then
-    # suggests commands.
-    is_waiting = any(map(awaits_choice, view.group))
-    if is_waiting and is_connected:
-        resync_outlook = f"resyncs with the rest of group {status.group_name}"
-
-    inconsistent = [status.site_of(side) for flag, side in INCONSISTENT_SIDES.items() if view.has(flag)]
     is_stale_here = view.has(StatusFlag.STALE | StatusFlag.SUPERSEDED)
-    fixes: tuple[Fix, ...]
-    can_resync = is_connected and not (is_waiting or list_stalled_sites(view))
+    inconsistent = [status.site_of(side) for flag, side in INCONSISTENT_SIDES.items() if view.has(flag)]
 
     if status.state is PairState.PSUS and (is_connected or not is_stale_here):
         # An armed quorum disk is split on purpose, so that the next RESERVE can race for it.
         if not view.is_armed:
-            loss = f" and discard all writes at {status.site_of('s')}" if view.has(StatusFlag.S_VOL_WRITABLE) else ""
-            command = f"pairvol pair resync {_name_split(view, status)}"
-            fixes = () if is_waiting else (Fix(f"To resume{loss}", command),)
-            yield view.report(Kind.SPLIT, "split: writes are not replicated", "", *fixes)
+            yield _report_split(view, status)
     elif inconsistent:
         text = f"inconsistent: the copy to {inconsistent[0]} was interrupted"
         yield view.report(Kind.INCONSISTENT, text, "", *suggest_resync(view), site=inconsistent[0])
     elif is_stale_here or view.has(StatusFlag.PEER_STALE | StatusFlag.PEER_SUPERSEDED):
-        stale, current = (view.site, view.peer) if is_stale_here else (view.peer, view.site)
-        text = f"stale: the replica at {stale} lacks writes that {current} has acknowledged"
-        outlook = f"{stale} {resync_outlook}" if resync_outlook else ""
-        if view.has(StatusFlag.SUPERSEDED | StatusFlag.PEER_SUPERSEDED):
-            text = f"superseded: {current} took over without the replica at {stale}"
-            if outlook and not is_connected:
-                outlook += f", unless it has writes that {current} lacks"
-        elif outlook and not (is_connected or is_stale_here) and status.host_service is HostService.NONE:
-            outlook = f"if {stale} has taken over, you must choose the data to keep when the replicas reconnect"
-
-        fixes = suggest_resync(view, _IF_SUSPENDED, current) if can_resync else ()
-        yield view.report(Kind.STALE, text, outlook, *fixes, site=stale, since=since)
+        yield _report_stale(view, status, is_stale_here)
     elif status.state is PairState.PSUE and (is_connected or view.volume.service is Service.READ_WRITE):
         source = "" if view.has(StatusFlag.S_VOL_WRITABLE) else status.site_of("p")
-        fixes = suggest_resync(view, _IF_SUSPENDED, source) if can_resync else ()
-        outlook = f"the volume {resync_outlook}" if resync_outlook else ""
-        yield view.report(Kind.SUSPENDED, "replication is suspended", outlook, *fixes, since=since)
+        fixes = _suggest_manual_resync(view, source)
+        detail = _predict_resync(view, status, "the volume")
+        yield view.report(Kind.SUSPENDED, "replication is suspended", detail, *fixes, since=status.suspended_at or None)
+
+
+def _report_split(view: VolumeView, status: PairStatus) -> Finding:
+    loss = f" and discard all writes at {status.site_of('s')}" if view.has(StatusFlag.S_VOL_WRITABLE) else ""
+    resume = Fix(f"To resume{loss}", f"pairvol pair resync {_name_split(view, status)}")
+    fixes = () if _is_group_waiting(view) else (resume,)
+    return view.report(Kind.SPLIT, "split: writes are not replicated", "", *fixes)
+
+
+def _report_stale(view: VolumeView, status: PairStatus, is_stale_here: bool) -> Finding:
+    stale, current = (view.site, view.peer) if is_stale_here else (view.peer, view.site)
+    text = f"stale: the replica at {stale} lacks writes that {current} has acknowledged"
+    detail = _predict_resync(view, status, stale)
+
+    # Until the replicas reconnect, a split brain cannot be ruled out.
+    awaits_link = not view.has(StatusFlag.LINK_UP) and status.state is not PairState.PSUS
+    if view.has(StatusFlag.SUPERSEDED | StatusFlag.PEER_SUPERSEDED):
+        text = f"superseded: {current} took over without the replica at {stale}"
+        if awaits_link:
+            detail += f", unless it has writes that {current} lacks"
+    elif awaits_link and not is_stale_here and status.host_service is HostService.NONE:
+        detail = f"if {stale} has taken over, you must choose the data to keep when the replicas reconnect"
+
+    fixes = _suggest_manual_resync(view, current)
+    return view.report(Kind.STALE, text, detail, *fixes, site=stale, since=status.suspended_at or None)
+
+
+def _is_group_waiting(view: VolumeView) -> bool:
+    """Return True if an operator must choose a member's resync source. That member's finding has the commands."""
+    return any(map(awaits_choice, view.group))
+
+
+def _predict_resync(view: VolumeView, status: PairStatus, subject: str) -> str:
+    """Return a sentence on the event after which ``subject`` resyncs by itself, or "" if it waits for none."""
+    if view.has(StatusFlag.LINK_UP):
+        return f"{subject} resyncs with the rest of group {status.group_name}" if _is_group_waiting(view) else ""
+    return "" if status.state is PairState.PSUS else f"{subject} resyncs when the replicas reconnect"
+
+
+def _suggest_manual_resync(view: VolumeView, source: str) -> tuple[Fix, ...]:
+    if not view.has(StatusFlag.LINK_UP) or _is_group_waiting(view) or list_stalled_sites(view):
+        return ()
+    return suggest_resync(view, "If it stays suspended (the resync normally starts by itself)", source)
 
 
 def _name_split(view: VolumeView, status: PairStatus) -> str:

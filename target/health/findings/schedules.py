@@ -11,7 +11,7 @@ from storage_model.errors import list_names
 from target.api.commands.schedule import ScheduleKind, ScheduleStatus
 from target.api.health_report import Finding, Fix, Kind, ScheduleSummary, suggest_backup_repair
 from target.api.plan import LossKind, format_accept
-from target.api.site_facts import AbandonedRestore, DamagedBackup, SiteFacts
+from target.api.site_facts import AbandonedRestore, DamagedBackup, SiteFacts, VaultFacts
 from target.catalog.periods import format_age, format_interval
 
 GRACE_SECONDS = 30.0
@@ -68,27 +68,29 @@ def check_schedules(sites: Sequence[SiteFacts], diverged: Collection[str], now: 
             damage = DamagedBackup(status.name, (latest.damaged_point,), "", site, latest.is_repairable)
             yield _report_damage(status.vault, damage)
 
-    # A site that is a vault also reports the problems of the backups that it stores.
     for facts in sites:
-        if facts.vault is None:
-            continue
+        if facts.vault is not None:
+            yield from _check_vault(facts.name, facts.vault)
 
-        for damage in facts.vault.damaged:
-            finding = _report_damage(facts.name, damage)
-            condition = f"If it stays damaged, and you do not need its other data, run at {facts.name}"
-            deletions = []
-            if damage.points:
-                deletions.append(Fix(condition, f"pairvol backup delete {damage.name} {damage.points[-1]}"))
-            yield replace(finding, site=facts.name, fixes=(*finding.fixes, *deletions))
 
-        for name in facts.vault.unreadable_policies:
-            text = f"{facts.name} cannot read the record of its holds"
-            detail = "none of its recovery points expires, and each transfer reads the record again"
-            fix = Fix("To replace it with one that holds all existing points", f"pairvol backup hold {name} latest")
-            yield Finding(Kind.BACKUP_DAMAGED, name, text, detail, site=facts.name, fixes=(fix,))
+def _check_vault(site: str, vault: VaultFacts) -> Iterator[Finding]:
+    """Yield the problems of the backups that ``site`` stores as a vault."""
+    for damage in vault.damaged:
+        finding = _report_damage(site, damage)
+        condition = f"If it stays damaged, and you do not need its other data, run at {site}"
+        deletions = []
+        if damage.points:
+            deletions.append(Fix(condition, f"pairvol backup delete {damage.name} {damage.points[-1]}"))
+        yield replace(finding, site=site, fixes=(*finding.fixes, *deletions))
 
-        for restore in facts.vault.abandoned_restores:
-            yield _report_abandoned(facts.name, restore)
+    for name in vault.unreadable_policies:
+        text = f"{site} cannot read the record of its holds"
+        detail = "none of its recovery points expires, and each transfer reads the record again"
+        fix = Fix("To replace it with one that holds all existing points", f"pairvol backup hold {name} latest")
+        yield Finding(Kind.BACKUP_DAMAGED, name, text, detail, site=site, fixes=(fix,))
+
+    for restore in vault.abandoned_restores:
+        yield _report_abandoned(site, restore)
 
 
 def _report_abandoned(vault: str, restore: AbandonedRestore) -> Finding:

@@ -76,22 +76,7 @@ def _report_refusal(view: VolumeView, site: str, volume: VolumeFacts, level: Lev
     detail = volume.cause
     if volume.service is Service.OFFLINE:
         kind = Kind.OFFLINE
-        fixes = (Fix(f"After fixing the cause, at {site}", "pairvol config reload"),)
-
-        accept = f"pairvol volume accept {volume.name}"
-        accept += f" {format_accept(LossKind.SNAPSHOTS, volume.name)}" if volume.has_snapshots else ""
-        if volume.cause_kind is CauseKind.SIDE_FILES:
-            fixes += (Fix(f"If the side files are lost, and with them the snapshots, at {site}", accept),)
-        elif volume.pair and volume.cause_kind is not CauseKind.GROUP:
-            fixes += suggest_replacement(view, site)
-        elif volume.cause_kind is CauseKind.FOREIGN_STORE:
-            accept += f" {format_accept(LossKind.HOST_DISK, volume.name)}"
-            accept += f" {format_accept(LossKind.DATA, volume.name)}" if _is_backed_up(view, volume) else ""
-            fixes += (Fix(f"To serve that disk's data instead, with a new WWID and no snapshots, at {site}", accept),)
-
-        if volume.is_managed and volume.cause_kind in (CauseKind.OTHER, CauseKind.FOREIGN_STORE):
-            fixes += (Fix(f"If the store has a new path, at {site}", f"pairvol volume move {volume.name} --file PATH"),)
-        fixes += tuple(_suggest_restore(view, site, volume))
+        fixes = (*_suggest_store_recovery(view, site, volume), *_suggest_restore(view, site, volume))
     elif volume.cause_kind is CauseKind.RESTORE:
         fixes = tuple(_suggest_end_of_restore(view, site, volume))
     elif volume is view.volume:
@@ -99,6 +84,25 @@ def _report_refusal(view: VolumeView, site: str, volume: VolumeFacts, level: Lev
 
     text = f"{_REFUSALS[volume.service]} at {site}"
     return view.report(kind, text, detail, *fixes, site=site, since=volume.service_since, level=level)
+
+
+def _suggest_store_recovery(view: VolumeView, site: str, volume: VolumeFacts) -> Iterator[Fix]:
+    """Yield the commands that bring an offline volume online without a backup."""
+    yield Fix(f"After fixing the cause, at {site}", "pairvol config reload")
+
+    accept = f"pairvol volume accept {volume.name}"
+    accept += f" {format_accept(LossKind.SNAPSHOTS, volume.name)}" if volume.has_snapshots else ""
+    if volume.cause_kind is CauseKind.SIDE_FILES:
+        yield Fix(f"If the side files are lost, and with them the snapshots, at {site}", accept)
+    elif volume.pair and volume.cause_kind is not CauseKind.GROUP:
+        yield from suggest_replacement(view, site)
+    elif volume.cause_kind is CauseKind.FOREIGN_STORE:
+        accept += f" {format_accept(LossKind.HOST_DISK, volume.name)}"
+        accept += f" {format_accept(LossKind.DATA, volume.name)}" if _is_backed_up(view, volume) else ""
+        yield Fix(f"To serve that disk's data instead, with a new WWID and no snapshots, at {site}", accept)
+
+    if volume.is_managed and volume.cause_kind in (CauseKind.OTHER, CauseKind.FOREIGN_STORE):
+        yield Fix(f"If the store has a new path, at {site}", f"pairvol volume move {volume.name} --file PATH")
 
 
 def _suggest_restore(view: VolumeView, site: str, volume: VolumeFacts) -> Iterator[Fix]:
