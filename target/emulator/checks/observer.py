@@ -202,7 +202,8 @@ class ConnectionObserver:
                 return
         self._tasks.begin(pdu)
 
-        request = self._logout_request
+        message = self._logout_request  # the target's Asynchronous Message, if it has requested a logout
+        has_seen_logout_request = message is not None and serial_lt(message.stat_sn, pdu.exp_stat_sn)
         if self._state is _State.LOGGING_OUT:
             self._report(Rule.AFTER_LOGOUT, "the request", "follows a Logout Request")
         elif isinstance(pdu, pdus.LogoutRequestPdu):
@@ -211,8 +212,7 @@ class ConnectionObserver:
             self._negotiation.check_text(pdu)
         elif self._negotiation.is_discovery:
             self._report(Rule.DISCOVERY_REQUEST, "the request", "was sent in a discovery session")
-        elif isinstance(pdu, pdus.ScsiCommandPdu) and request and serial_lt(request.stat_sn, pdu.exp_stat_sn):
-            # The initiator has seen the target's Asynchronous Message that requests a logout, but sends a new command.
+        elif isinstance(pdu, pdus.ScsiCommandPdu) and has_seen_logout_request:
             self._report(Rule.LOGOUT_DELAYED, "ExpStatSN", f"{pdu.exp_stat_sn} acknowledges a request to log out")
 
     def _begin_logout(self, pdu: pdus.LogoutRequestPdu) -> None:

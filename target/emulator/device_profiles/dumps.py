@@ -92,38 +92,42 @@ class _Block:
         length as its offset. ``heading`` is the text above ``line``.
         """
         last = self.rows[-1]
-        length = _count_bytes(last.cells)
+        row_bytes = _count_bytes(last.cells)
         cells = line.list_cells()
+        if not cells and len(line.words[0].digits) < len(last.line.words[0].digits):
+            return False  # a lone number with too few digits for the final offset
 
         # A step is the distance in bytes from the last row's offset to this line's. The radix of the offsets is
         # unknown, so keep each radix that gives a possible step.
-        steps = {radix: _subtract(line, last.line, radix) for radix in self.radixes}
-        if self.is_repeating:
-            # A * stands for whole copies of the last row.
-            steps = {radix: step for radix, step in steps.items() if 0 <= step - length <= max_repeated_bytes}
-            steps = {radix: step for radix, step in steps.items() if not (cells and step % length)}
-        else:
-            # The final offset may end inside the last word, which the program has padded.
-            shortest = length if cells else length - _count_bytes(last.cells[-1:]) + 1
-            steps = {radix: step for radix, step in steps.items() if shortest <= step <= length}
-        # A lone number with fewer digits than the previous offset is not the final offset.
-        if not steps or (not cells and len(line.words[0].digits) < len(last.line.words[0].digits)):
+        possible = self._list_possible_steps(max_repeated_bytes, is_final=not cells)
+        steps = {radix: step for radix in self.radixes if (step := _subtract(line, last.line, radix)) in possible}
+        if not steps:
             return False
 
         step, *others = set(steps.values())
         if others and self.is_repeating:
             self.problem = f"line {line.number}: the offset after * may be octal, decimal or hexadecimal"
-        if len(self.rows) * length + step > MAX_DUMP_BYTES:
+        if len(self.rows) * row_bytes + step > MAX_DUMP_BYTES:
             return False
 
         # Append the rows that a * stands for, and then the line itself.
+        self.rows += [_Row(last.line, last.cells, "")] * ((step - 1) // row_bytes)
+        if cells:
+            self.rows.append(_Row(line, cells, heading))
         self.radixes = list(steps)
-        self.rows += [_Row(last.line, last.cells, "")] * ((step - 1) // length)
-        self.repeated_bytes = max(step - length, 0)
-        self.padding_bytes = 0 if cells else -step % length
-        self.rows += [_Row(line, cells, heading)] if cells else []
+        self.repeated_bytes = max(step - row_bytes, 0)
+        self.padding_bytes = 0 if cells else -step % row_bytes
         self.is_repeating = False
         return True
+
+    def _list_possible_steps(self, max_repeated_bytes: int, *, is_final: bool) -> range:
+        """Return the numbers of bytes by which the next offset may exceed that of the last row."""
+        cells = self.rows[-1].cells
+        row_bytes = _count_bytes(cells)
+        if self.is_repeating:  # only the final offset may end inside a copy of the row
+            return range(row_bytes, row_bytes + max_repeated_bytes + 1, 1 if is_final else row_bytes)
+        max_padding = _count_bytes(cells[-1:]) - 1 if is_final else 0  # the program pads an incomplete last word
+        return range(row_bytes - max_padding, row_bytes + 1)
 
     def is_ahead(self, line: Line) -> bool:
         """Return True if ``line`` looks like a later row of this table, so that rows or bytes are missing before it."""
@@ -162,23 +166,23 @@ class _Block:
         rows = [row.cells for row in self.rows]
         cells = [cell for row in rows for cell in row]
         width = len(cells[0])
-        is_uniform = all(len(cell) == width for cell in cells[:-1]) and len(cells[-1]) <= width
+        is_uniform = len(cells) > 1 and all(len(cell) == width for cell in cells[:-1]) and len(cells[-1]) <= width
         suffix = " with offsets" if self.radixes else ""
 
         # Words of 3 or 6 octal digits are od's formats, and get no other reading.
-        if is_uniform and width in _OCTAL_BYTES and len(cells) > 1 and re.fullmatch("[0-7]+", "".join(cells)):
-            size = _OCTAL_BYTES[width]
-            if all(int(cell, 8) < 256**size for cell in cells):
-                rows = [[f"{int(cell, 8):0{2 * size}x}" for cell in row] for row in rows]
-                yield from self._read_words(rows, f"octal {{}}{suffix}", size)
+        if is_uniform and width in _OCTAL_BYTES and re.fullmatch("[0-7]+", "".join(cells)):
+            word_bytes = _OCTAL_BYTES[width]
+            if all(int(cell, 8) < 256**word_bytes for cell in cells):
+                rows = [[f"{int(cell, 8):0{2 * word_bytes}x}" for cell in row] for row in rows]
+                yield from self._read_words(rows, f"octal {{}}{suffix}", word_bytes)
                 return
 
         if all(len(cell) == 1 or not len(cell) % 2 for cell in cells):
             # xxd groups the bytes in pairs, but never swaps them.
             is_xxd = width == 4 and self.rows[0].line.words[0].has_colon
-            size = width // 2 if is_uniform and width in (4, 8, 16) and len(cells) > 1 and not is_xxd else 1
-            yield from self._read_words(rows, f"hexadecimal {{}}{suffix}", size)
-            # In a single row, a leading 00 may be a byte or an offset.
+            word_bytes = width // 2 if is_uniform and width in (4, 8, 16) and not is_xxd else 1
+            yield from self._read_words(rows, f"hexadecimal {{}}{suffix}", word_bytes)
+            # In a single row, a leading 00 may also be the offset of up to 16 bytes.
             if not self.radixes and len(rows) == 1 and cells[0] == "00" and 1 < len(cells) <= 17:
                 yield from self._read_words([cells[1:]], "hexadecimal {} with an offset", 1)
 

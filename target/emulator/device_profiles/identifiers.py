@@ -181,17 +181,8 @@ class _Replacer:
             return self._embed_serial(old, self._binary(old, _get_prefix_mask(kind, old)))
         if kind == DesignatorType.SCSI_NAME_STRING:
             return self._name(old)
-
         if kind == DesignatorType.T10_VENDOR_ID:
-            # Keep the 8 bytes of the vendor, and a product name after them unless that contains the serial number.
-            # [:-1] requires text after the product name, so that some part of the designator is always replaced.
-            has_product = old[8:].rstrip(_PUNCTUATION)[:-1].startswith(self._product)
-            start = 8 + len(self._product) if has_product else 8
-            if self._serial and self._serial in self._product:
-                start = 8
-            parts = old[start:].partition(self._serial) if self._serial else (old[start:],)
-            return old[:start] + b"".join(map(self.text, parts))
-
+            return self._t10_vendor_id(old)
         if kind == _UUID:
             return self._binary(old, "ffff 000000000000 f000 c0")  # the type, version and variant
 
@@ -201,6 +192,15 @@ class _Replacer:
         if len(self._serial) >= _MIN_DISTINCTIVE_SERIAL and self._serial in old:
             return b"".join(map(self.text, old.partition(self._serial)))
         return self.text(old)
+
+    def _t10_vendor_id(self, old: bytes) -> bytes:
+        """Replace all but the 8 bytes of the vendor, and a product name after them that lacks the serial number."""
+        # [:-1] requires text after the product name, so that some part of the designator is always replaced.
+        has_product = old[8:].rstrip(_PUNCTUATION)[:-1].startswith(self._product)
+        is_serial_in_product = self._serial and self._serial in self._product
+        start = 8 + len(self._product) if has_product and not is_serial_in_product else 8
+        parts = old[start:].partition(self._serial) if self._serial else (old[start:],)
+        return old[:start] + b"".join(map(self.text, parts))
 
     def _name(self, old: bytes) -> bytes:
         if name := re.match(rb"(naa\.|eui\.)((?:[0-9A-Fa-f]{16})+)(,[tL],0x)?", old):
