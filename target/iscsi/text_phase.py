@@ -59,32 +59,32 @@ class TextPhase:
             raise RemoteProtocolError("Text Request with a reserved ITT", RejectReason.INVALID_PDU_FIELD)
 
         # A request without a Target Transfer Tag starts a negotiation. Any other must echo both current tags.
-        if request.ttt == RESERVED_TAG or request.itt != self._itt:
-            if request.ttt != RESERVED_TAG:
-                raise RemoteProtocolError(
-                    "Text Request continues a negotiation that is not in progress", RejectReason.PROTOCOL_ERROR
-                )
+        if request.ttt == RESERVED_TAG:
             self._begin(request.itt)
+        elif request.itt != self._itt:
+            raise RemoteProtocolError(
+                "Text Request continues a negotiation that is not in progress", RejectReason.PROTOCOL_ERROR
+            )
         elif request.ttt != self._last_ttt:
             raise RemoteProtocolError("Text Request with a wrong TTT", RejectReason.PROTOCOL_ERROR)
 
         if request.cont and request.final:
             raise self._abort_negotiation("Text Request with both the C and F bits set (§11.10.2)")
 
-        # The request either fetches more of a long response, or adds text, which is complete once the C bit is clear.
-        if self._is_responding:
+        if self._is_responding:  # the request fetches more of a long response
             if request.data:
                 raise self._abort_negotiation("Text Request with new text before the response was fully fetched (§6.2)")
-        else:
-            self._text += bytes(request.data)
-            self._request_count += 1  # empty requests count too
-            if len(self._text) > self._limits.text_bytes or self._request_count > self._limits.text_requests:
-                raise self._abort_negotiation("text negotiation exceeds the size or request limit")
-            if request.cont:
-                return False, False, self._next_ttt(), b""
+            return self._next_segment(request.final)
 
-            self._response = format_text(self._negotiate_keys())
-            self._is_responding = True
+        self._text += bytes(request.data)
+        self._request_count += 1  # empty requests count too
+        if len(self._text) > self._limits.text_bytes or self._request_count > self._limits.text_requests:
+            raise self._abort_negotiation("text negotiation exceeds the size or request limit")
+        if request.cont:  # an empty response asks for the rest of the text
+            return False, False, self._next_ttt(), b""
+
+        self._response = format_text(self._negotiate_keys())
+        self._is_responding = True
         return self._next_segment(request.final)
 
     def reset(self) -> None:
