@@ -48,26 +48,28 @@ async def add_token(context: Context, request: TokenAddRequest) -> TokenAddResul
     name = _check_token_name(request.name)
     async with changing_catalog(context, needs_peer=False) as change:
         old = change.catalog.tokens.get(name)
-        is_read_only = request.read_only or (old is not None and old.is_read_only)
-        is_new = old is None or request.new_secret
+        was_read_only = old is not None and old.is_read_only
+        is_read_only = request.read_only or was_read_only
         inventory = context.array.remote.inventory
         # Check the catalog's rules with a placeholder, because the secret is generated only after the plan.
         check_change(change.catalog, inventory, change.catalog.with_token(name, ApiToken("")), inventory)
-        if old is not None and not is_new and is_read_only != old.is_read_only:
+        keeps_token = old is not None and not request.new_secret
+        if keeps_token and is_read_only != was_read_only:
             raise UserError(f"token {name} is an administrator's", fix="to replace it, add --new-secret")
 
         sites = await _list_listeners(change)
-        action = f"{'add' if old is None else 'replace'} the {'read-only' if is_read_only else 'administrator'} token"
-        await context.present(Plan((f"{action} {name}",) if is_new else ()))
+        if keeps_token:
+            await context.present(Plan())
+            return TokenAddResult(name, is_read_only, None, sites, change.absent_site)
 
-        secret = None
-        if is_new:
-            secret = API_TOKEN_PREFIX + secrets.token_hex(_TOKEN_BYTES)
-            try:
-                await change.commit_token(name, ApiToken(ApiToken.hash_secret(secret), is_read_only))
-            except Unfinished as error:
-                # Only warn, because the token is stored, and repeating the command would not return its secret.
-                context.note(f"warning: {error}")
+        action = f"{'add' if old is None else 'replace'} the {'read-only' if is_read_only else 'administrator'} token"
+        await context.present(Plan((f"{action} {name}",)))
+        secret = API_TOKEN_PREFIX + secrets.token_hex(_TOKEN_BYTES)
+        try:
+            await change.commit_token(name, ApiToken(ApiToken.hash_secret(secret), is_read_only))
+        except Unfinished as error:
+            # Only warn, because the token is stored, and repeating the command would not return its secret.
+            context.note(f"warning: {error}")
     return TokenAddResult(name, is_read_only, secret, sites, change.absent_site)
 
 

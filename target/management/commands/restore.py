@@ -428,6 +428,19 @@ async def resume_restore(context: Context, request: _Restoration) -> None:
         return
 
     # If an error is raised below, the request stays stored, and the reconciler calls this function again.
+    await _resync_own_splits(context, controls, request.split_epochs)
+
+    # A pair that is neither in sync nor armed at this point was split by an operator, and keeps its roles.
+    is_settled = all(build_pair_status(each.replica).is_settled for each in controls)
+    if is_settled and (borrowed := _list_borrowed(context, request)):
+        replica = borrowed[0].replica
+        swap = _SwapRequest(replica.identity.name, replica.record.committed.epoch)
+        async with context.both_sites() as peer:
+            await peer.run(_take_back, swap)
+
+
+async def _resync_own_splits(context: Context, controls: list[PairControl], split_epochs: Mapping[str, int]) -> None:
+    """Start the resync of each pair that the restore itself has split. Raises UserError until all have settled."""
     unsettled = []
     for control in controls:
         replica = control.replica
@@ -438,21 +451,13 @@ async def resume_restore(context: Context, request: _Restoration) -> None:
             raise UserError(f"{replica.sites.peer} is not connected", fix="see pairvol health")
 
         epoch = replica.record.committed.epoch
-        is_own_split = replica.state is PairState.PSUS and epoch == request.split_epochs.get(name)
+        is_own_split = replica.state is PairState.PSUS and epoch == split_epochs.get(name)
         if is_own_split and replica.role is PairRole.P_VOL and replica.record.pending_restore is None:
             await _change_pair(control, PairRequest(PairVerb.RESYNC, control.serial, epoch))
         if replica.state in (PairState.COPY, PairState.PSUE) or replica.record.pending_restore or replica.is_in_doubt:
             unsettled.append(name)
     if unsettled:
         raise UserError(f"{', '.join(unsettled)}: not in sync yet", fix="see pairvol health")
-
-    # A pair that is neither in sync nor armed at this point was split by an operator, and keeps its roles.
-    is_settled = all(build_pair_status(each.replica).is_settled for each in controls)
-    if is_settled and (borrowed := _list_borrowed(context, request)):
-        replica = borrowed[0].replica
-        swap = _SwapRequest(replica.identity.name, replica.record.committed.epoch)
-        async with context.both_sites() as peer:
-            await peer.run(_take_back, swap)
 
 
 async def _wait_for_peer(context: Context) -> bool:

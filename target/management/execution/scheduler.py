@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import TypeAlias
 
 from storage_model.errors import UserError
-from storage_model.snapshot import SnapshotKind, SnapshotState
+from storage_model.snapshot import SnapshotKind, SnapshotRecord, SnapshotState
 from target.api.commands.schedule import ScheduleKind, ScheduleStatus
 from target.api.commands.snapshot import SnapshotInfo
 from target.array.array import Array
@@ -101,27 +101,31 @@ class _SnapshotJob(ScheduledJob[SnapshotSchedule]):
         snapshots = self._array.snapshots
         listed = snapshots.table.list_snapshots(SnapshotKind.SCHEDULED).get(self.name, [])
         usable = [records[0] for records in listed if all(record.is_usable for record in records)]
-        own = [(record.created_at, record.number) for record in usable]
-
-        # The retention applies to both sites' snapshots together, as (time, number). The peer's get the dummy number 0.
-        # A local snapshot dated in the future counts as the oldest, or it would outlast all of the peer's.
         now = max([time.time(), *peer_times])
-        at_peer = [(created_at, 0) for created_at in sorted(peer_times)]
-        at_both_sites = list(heapq.merge(own, at_peer, key=lambda each: each[0] if each[0] <= now else 0))
-        selected = self.schedule.keep.select(
-            [created_at for created_at, _ in at_both_sites], self.schedule.every_seconds
-        )
-        kept_numbers = {at_both_sites[index][1] for index in selected}
-        newest_at = at_both_sites[-1][0] if at_both_sites else None
-        self._status = replace(self._status, count=len(kept_numbers - {0}), newest_at=newest_at)
+        kept_numbers, newest_at = self._select_kept(usable, peer_times, now)
+        self._status = replace(self._status, count=len(kept_numbers), newest_at=newest_at)
 
         for records in listed:
             number = records[0].number
-            is_older_than_peers = bool(peer_times) and not max(peer_times) <= records[0].created_at <= now
-            has_successor = is_older_than_peers or any(other > number for _, other in own)
+            created_at = records[0].created_at
+            # A snapshot dated in the future counts as older than the peer's.
+            has_peer_successor = bool(peer_times) and (created_at < max(peer_times) or created_at > now)
+            has_successor = has_peer_successor or any(other.number > number for other in usable)
             is_in_use = number in self._array.restores.running or any(each.restore or each.export for each in records)
             if number not in kept_numbers and has_successor and not is_in_use and self._may_delete:
                 await snapshots.delete(number)
+
+    def _select_kept(
+        self, local: Sequence[SnapshotRecord], peer_times: Sequence[float], now: float
+    ) -> tuple[set[int], float | None]:
+        """Apply the retention to both sites' snapshots together. Return the kept local numbers, and the newest time."""
+        here = [(record.created_at, record.number) for record in local]
+        at_peer = [(created_at, 0) for created_at in sorted(peer_times)]  # no local snapshot has the number 0
+        # A local snapshot dated in the future counts as the oldest, or it would outlast all of the peer's.
+        merged = list(heapq.merge(here, at_peer, key=lambda each: each[0] if each[0] <= now else 0))
+        times = [created_at for created_at, _ in merged]
+        kept = {merged[index][1] for index in self.schedule.keep.select(times, self.schedule.every_seconds)}
+        return kept - {0}, times[-1] if times else None
 
 
 class Scheduler:

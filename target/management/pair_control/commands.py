@@ -300,22 +300,22 @@ def build_resync(units: list[PairUnit], source: str | None, *, is_incomplete: bo
     """
     command = PairControlOut(PairOut.RESYNC)
     changed = [unit.status for unit in select_changed(units, command)]
-    first, *others = changed
+    first = changed[0]
     is_source_here = source is not None and _is_this_site(first, "--from", source)
     is_primary_here = first.role is PairRole.P_VOL
 
-    # Without --from, the command names no source, except for split pairs whose primary is the peer.
+    # Without --from, name a source only at the secondary of split pairs, which would refuse a plain resync.
     if source is None and (is_primary_here or any(status.state is not PairState.PSUS for status in changed)):
         return command
-    if any(status.role is not first.role for status in others):
+    if any(status.role is not first.role for status in changed):
         raise UserError(f"group {first.group_name} has primaries at both sites", fix="pairvol health has the commands")
 
     # The named source is the primary if both are this site, or if both are the peer.
-    is_from_primary = source is None or is_source_here is is_primary_here
+    is_from_primary = source is None or is_source_here == is_primary_here
     side = PairOption.GOOD_P_VOL if is_from_primary else PairOption.GOOD_S_VOL
     inconsistent = {name for status in changed for flag, name in INCONSISTENT_SIDES.items() if flag in status.flags}
     is_only_source_inconsistent = inconsistent == {"p" if is_from_primary else "s"}
-    if others and not is_incomplete and is_only_source_inconsistent:
+    if len(changed) > 1 and not is_incomplete and is_only_source_inconsistent:
         # The array would resume those copies from the other site, and so mix the data of both sites in the group.
         problem = (
             f"group {first.group_name} is inconsistent at {source or 'its primary site'}, after an interrupted copy"

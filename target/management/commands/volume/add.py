@@ -3,7 +3,7 @@
 import os
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from msgspec.structs import asdict
@@ -104,6 +104,19 @@ class _NewStore(Message, frozen=True):
     path: str
     content: Content
     allocated_bytes: int
+
+
+@dataclass(slots=True)
+class _ReplicaStores:
+    """The stores of a planned pair. ``new`` has those that ``plan`` adds, by the serial number of their site."""
+
+    plan: Plan = field(default_factory=Plan)
+    new: dict[str, _NewStore] = field(default_factory=dict)
+    given: Store | None = None
+    """This site's new store, if the request names one."""
+    with_data: list[InspectedSite] = field(default_factory=list)
+    unchecked: list[InspectedSite] = field(default_factory=list)
+    """The sites whose stores look empty, but were only sampled."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -525,7 +538,6 @@ async def plan_addition(
 
     ``request`` is that of ``volume add``, and None for ``volume set``.
     """
-    own_store = None
     context = change.context
     replicas = list_replicas(sites)
     if _is_paired(change, name, replicas):
@@ -535,38 +547,18 @@ async def plan_addition(
     requested_lun = None if request is None else request.lun
     settings = replace(settings, lun=_choose_lun(change, sites, name, requested_lun), physical=physical)
     plan = plan_membership(context, sites, name, settings)
-
-    stores: dict[str, _NewStore] = {}
-    with_data: list[InspectedSite] = []
-    unchecked: list[InspectedSite] = []  # their stores look empty, but were only sampled
-    replaced = _find_replaced(replicas)  # the site of a former S-VOL, which may be overwritten
     dead_hosts = list_dead_hosts(sites, name, replicas)  # registered or reserving, but not logged in
     plan += Plan(losses=tuple(describe_lost_registration(name, host) for host in dead_hosts))
 
-    # Each site gets a new store, or contributes its existing volume. Their content decides which is the source.
-    for site in sites:
-        if (volume := site.facts.volume) is None:
-            if request is not None and site is sites[0] and (request.file or request.nbd or request.rbd):
-                store, own_store = await _choose_own_store(context, request, settings)
-            else:
-                store = await site.site.run(choose_store, _StoreRequest(name, settings))
-            stores[site.facts.serial] = store
-            plan += _plan_store(site, store, settings)
-            content = store.content
-        else:
-            _check_adoption(site, volume, name, settings)
-            content = Content.EMPTY if site is replaced else await site.site.run(probe_data, VolumeRequest(name))
-        if content is Content.DATA:
-            with_data.append(site)
-        elif content is Content.UNKNOWN:
-            unchecked.append(site)
+    stores = await _choose_stores(context, sites, name, settings, request)
+    plan += stores.plan
 
     identity = None if request is None else _parse_identity(request)
     if identity is not None:
         check_peer_supports(context, name, identity.encode())
-    if identity is not None and sites[0] not in with_data:  # the source gives the pair its WWID
-        with_data.append(sites[0])
-    source = _choose_source(context, sites, with_data, name, settings)
+        if sites[0] not in stores.with_data:  # this site must be the source, which gives the pair its WWID
+            stores.with_data.append(sites[0])
+    source = _choose_source(context, sites, stores.with_data, name, settings)
     _check_has_no_twin(sites, source, name)
 
     # Choose the LUN again, now that the source is known. If both sites have the volume, the source keeps its LUN,
@@ -575,17 +567,16 @@ async def plan_addition(
     settings = replace(settings, lun=_choose_lun(change, source_first, name, requested_lun))
     for site, volume in replicas:
         plan += _plan_lun_change(site, volume, name, settings.lun)
-
-    plan += await _plan_initial_copy(sites, source, name, settings, stores, unchecked)
+    plan += await _plan_initial_copy(sites, source, name, settings, stores)
 
     creation = Creation(
         source.facts.serial,
         after_epoch=max(site.facts.epoch for site in sites),
-        is_empty=not (replicas or with_data or unchecked),
-        should_overwrite=replaced is not None,
+        is_empty=not (replicas or stores.with_data or stores.unchecked),
+        should_overwrite=_find_replaced(replicas) is not None,
     )
     adopted_at = tuple(site.facts.serial for site, _ in replicas)
-    if own_store:
+    if stores.given:
         adopted_at += (sites[0].facts.serial,)
     entry = VolumeEntry(settings, creation, adopted_at)
 
@@ -593,26 +584,52 @@ async def plan_addition(
     plan += Plan((action,), list_read_losses(name, settings))
     if name not in change.catalog.volumes:
         plan += plan_inherited_hosts(change, name, sites, source)
-    return Addition(entry, plan, own_store, identity, dead_hosts)
+    return Addition(entry, plan, stores.given, identity, dead_hosts)
+
+
+async def _choose_stores(
+    context: Context,
+    sites: Sequence[InspectedSite],
+    name: str,
+    settings: VolumeSettings,
+    request: VolumeAddRequest | None,
+) -> _ReplicaStores:
+    """Adopt each site's existing volume or choose a new store, and find out which have data. Raises UserError."""
+    stores = _ReplicaStores()
+    replaced = _find_replaced(list_replicas(sites))  # the site of a former S-VOL, which may be overwritten
+    for site in sites:
+        if (volume := site.facts.volume) is not None:
+            _check_adoption(site, volume, name, settings)
+            content = Content.EMPTY if site is replaced else await site.site.run(probe_data, VolumeRequest(name))
+        else:
+            # A store in the request is for this site, which is the first.
+            if request is not None and site is sites[0] and (request.file or request.nbd or request.rbd):
+                store, stores.given = await _choose_own_store(context, request, settings)
+            else:
+                store = await site.site.run(choose_store, _StoreRequest(name, settings))
+            stores.new[site.facts.serial] = store
+            stores.plan += _plan_store(site, store, settings)
+            content = store.content
+
+        if content is Content.DATA:
+            stores.with_data.append(site)
+        elif content is Content.UNKNOWN:
+            stores.unchecked.append(site)
+    return stores
 
 
 async def _plan_initial_copy(
-    sites: Sequence[InspectedSite],
-    source: InspectedSite,
-    name: str,
-    settings: VolumeSettings,
-    stores: dict[str, _NewStore],
-    unchecked: Sequence[InspectedSite],
+    sites: Sequence[InspectedSite], source: InspectedSite, name: str, settings: VolumeSettings, stores: _ReplicaStores
 ) -> Plan:
-    """Return the space that the copy needs, and the possible loss of data at the ``unchecked`` sites."""
-    imported = stores.get(source.facts.serial)
+    """Return the space that the copy needs, and the possible loss of data in the unchecked stores."""
+    imported = stores.new.get(source.facts.serial)
     data_bytes = imported.allocated_bytes if imported else await source.site.run(measure_data, VolumeRequest(name))
 
     plan = Plan()
     for site in sites:
-        path = stores[site.facts.serial].path if site.facts.volume is None else site.facts.volume.location
+        path = stores.new[site.facts.serial].path if site.facts.volume is None else site.facts.volume.location
         plan += await _plan_filling(site, path, settings, data_bytes)
-        if site in unchecked and site is not source:
+        if site in stores.unchecked and site is not source:
             plan += Plan(losses=list_overwrite_losses(Content.UNKNOWN, f"{path} at {site.facts.name}"))
     return plan
 
@@ -782,14 +799,17 @@ async def replicate(change: CatalogChange, name: str, addition: Addition) -> Non
         if is_new and (volume.control is None or volume.control.replica.role is PairRole.SMPL):
             # The cause of the refusal matters more than a failure here, and volume remove undoes the rest.
             with suppress(UserError), change.context.job.protected():
-                # Volumes that existed before are kept. A former S-VOL that was to be overwritten stays hidden.
-                others = (site for site in entry.adopted_at if site != entry.creation.source)
-                hidden_at = next(others) if entry.creation.should_overwrite else ""
-                undoing = Removal(entry.adopted_at, should_erase=True, hidden_at=hidden_at, group=local_group)
-                await change.remove_volume(name, replace(entry, removal=undoing))
+                await change.remove_volume(name, replace(entry, removal=_build_undo(entry, local_group)))
                 if addition.own_store is not None:
                     await volume.remove(should_erase=is_own_file_new)
         raise
+
+
+def _build_undo(entry: VolumeEntry, local_group: str) -> Removal:
+    """Return the removal that keeps only the adopted volumes. One that was to be overwritten stays hidden."""
+    others = (site for site in entry.adopted_at if site != entry.creation.source)
+    hidden_at = next(others) if entry.creation.should_overwrite else ""
+    return Removal(entry.adopted_at, should_erase=True, hidden_at=hidden_at, group=local_group)
 
 
 async def _resume(change: CatalogChange, name: str) -> None:

@@ -64,37 +64,16 @@ async def grow_volume(context: Context, request: VolumeGrowRequest) -> VolumeGro
     """Enlarge a volume to the given size, or else to the size of its backing stores."""
     wanted = None if request.size is None else parse_size(request.size, "size")
     volume = _require_volume(context, _SizeRequest(request.name))
-    absent_site = None
     volume.require().check_is_managed("raise its size there or enlarge its store, and run pairvol config reload")
 
-    # A local volume has no origin (catalog entry), and grows at once. For a replicated volume, the command commits the
-    # size to the catalog that both sites share, and the reconciler of each site enlarges its store.
-    if volume.origin is None:
+    if volume.origin is None:  # a local volume, which has no catalog entry
+        absent_site = None
         async with context.this_site():
             before, size_bytes = await _present_plan(context, [context], _SizeRequest(volume.name), wanted)
             with context.job.protected():
                 await volume.grow(size_bytes)
     else:
-        async with changing_catalog(context, needs_peer=False) as change:
-            if (entry := change.catalog.volumes.get(volume.name)) is None or entry.removal is not None:
-                raise UserError(
-                    f"an earlier command for volume {volume.name} has not completed", fix="see pairvol health"
-                )
-            absent_site = change.absent_site
-            if absent_site:
-                _check_serves_alone(context, volume)
-            before, size_bytes = await _present_plan(
-                context, change.sites, _SizeRequest(volume.name), wanted, absent_site
-            )
-
-            await _commit_size(change, volume.name, entry.settings.size_bytes, size_bytes)
-            if absent_site and (control := volume.control) is not None:
-                with context.job.protected():
-                    await control.growth.grow_alone(size_bytes)
-
-        # Hosts see the new size only when the pair has committed it, unless this site has just grown the pair alone.
-        if not absent_site or context.array.volumes.require(volume.name).unit.volume.size_bytes < size_bytes:
-            await _wait_for_pair(context, volume, size_bytes)
+        before, absent_site = await _grow_replicated(context, volume, wanted)
 
     old_bytes = min(each.served_bytes for each in before)
     unit = context.array.units[volume.require().lun]
@@ -103,6 +82,32 @@ async def grow_volume(context: Context, request: VolumeGrowRequest) -> VolumeGro
     is_changed = new_bytes != old_bytes
     wwid = unit.identity.linux_wwid
     return VolumeGrowResult(volume.name, sites, old_bytes, new_bytes, is_changed, wwid, absent_site)
+
+
+async def _grow_replicated(
+    context: Context, volume: SiteVolume, wanted: int | None
+) -> tuple[list[SizeFacts], str | None]:
+    """Commit the new size to the shared catalog, so that each site enlarges its store, and wait until hosts see it.
+
+    Return the sizes from before the growth, and the peer's name if it is not connected.
+    """
+    async with changing_catalog(context, needs_peer=False) as change:
+        if (entry := change.catalog.volumes.get(volume.name)) is None or entry.removal is not None:
+            raise UserError(f"an earlier command for volume {volume.name} has not completed", fix="see pairvol health")
+        absent_site = change.absent_site
+        if absent_site:
+            _check_serves_alone(context, volume)
+        before, size_bytes = await _present_plan(context, change.sites, _SizeRequest(volume.name), wanted, absent_site)
+
+        await _commit_size(change, volume.name, entry.settings.size_bytes, size_bytes)
+        if absent_site and (control := volume.control) is not None:
+            with context.job.protected():
+                await control.growth.grow_alone(size_bytes)
+
+    # Hosts see the new size only when the pair has committed it, unless this site has just grown the pair alone.
+    if not absent_site or context.array.volumes.require(volume.name).unit.volume.size_bytes < size_bytes:
+        await _wait_for_pair(context, volume, size_bytes)
+    return before, absent_site
 
 
 def _check_serves_alone(context: Context, volume: SiteVolume) -> None:

@@ -12,6 +12,7 @@ from target.api.commands.configuration import POOL_PREFIX
 from target.api.commands.stores import VolumeMoveResult, is_url
 from target.api.health_report import DELETED_FILE_FIX
 from target.api.plan import Plan
+from target.array.served_volume import ServedVolume
 from target.array.store_identity import Examination
 from target.configuration.site_record import Store
 from target.configuration.volume_files import check_not_reserved
@@ -50,19 +51,11 @@ async def try_relocate(context: Context, name: str, location: str) -> VolumeMove
 
     volume.check_is_managed("edit its path there, and run pairvol config reload")
     assert old is not None
-    # An online volume is refused, unless it already uses that store, as after a repeated command.
     if (served := array.volumes.get(name)) is not None:
-        if isinstance(served.store, FileVolume) and await access_store(served.store.path, served.store.is_deleted):
-            raise UserError(f"volume {name} is being served from the deleted file {old.location}", fix=DELETED_FILE_FIX)
-        if store == old:
-            await context.present(Plan())
-            return VolumeMoveResult(
-                name, context.site, location, old=None, is_changed=False, state="online", is_copied=False
-            )
-        raise UserError(
-            f"volume {name} is being served from {old.location}, so a copy of that may lack writes",
-            fix="stop the array, copy the store and its side files, rename or disconnect the original, start the"
-            " array, and repeat this command",
+        await _check_is_served_from(served, old, store)
+        await context.present(Plan())  # the command is a repetition
+        return VolumeMoveResult(
+            name, context.site, location, old=None, is_changed=False, state="online", is_copied=False
         )
 
     moved_volume = replace(volume, file=store.file, nbd=store.nbd, rbd=store.rbd)
@@ -81,6 +74,19 @@ async def try_relocate(context: Context, name: str, location: str) -> VolumeMove
     log.info("volume %s: place of its store %s -> %s", name, old.location, location)
     state = f"still offline: {cause}" if (cause := find_cause(array, name)) else "online"
     return VolumeMoveResult(name, context.site, location, old.location, is_changed=True, state=state, is_copied=False)
+
+
+async def _check_is_served_from(volume: ServedVolume, current: Store, wanted: Store) -> None:
+    """Raise UserError unless an online volume already uses the store ``wanted``, and that still exists."""
+    name = volume.name
+    if isinstance(volume.store, FileVolume) and await access_store(volume.store.path, volume.store.is_deleted):
+        raise UserError(f"volume {name} is being served from the deleted file {current.location}", fix=DELETED_FILE_FIX)
+    if wanted != current:
+        raise UserError(
+            f"volume {name} is being served from {current.location}, so a copy of that may lack writes",
+            fix="stop the array, copy the store and its side files, rename or disconnect the original, start the"
+            " array, and repeat this command",
+        )
 
 
 def _make_store(volume: VolumeConfig, location: str) -> Store:

@@ -64,28 +64,19 @@ async def remove_volume(context: Context, request: VolumeRemoveRequest) -> Volum
     is_unpaired = volume.config is not None and context.reloader.config.find_pair(volume.config) is None
     async with changing_catalog(context, needs_peer=False, is_alone=is_unpaired) as change:
         sites = await inspect_sites(change.sites, name)
-        own = sites[0].facts.volume  # the first site is this one
-        entry = change.catalog.volumes.get(name)
-        is_local = own is not None and not own.has_pair
-        # A local volume of this name at the peer is another volume, and stays.
-        paired = [(site, survey) for site, survey in list_replicas(sites) if survey.has_pair]
-        replicas = list_replicas(sites[:1]) if is_local else paired
-        if not (replicas or entry or sites[0].facts.was_removed):
-            guess = did_you_mean(name, sites[0].facts.volumes_by_lun.values())
-            raise UnknownName(
-                f"there is no volume {name} at {context.site}{guess or suggest_name(name, context.array.volumes)}", name
-            )
+        replicas = _select_replicas(change, sites, name)
+        # A volume that is neither local nor replicated has already been removed, and the command is a repetition.
+        is_local = any(not survey.has_pair for _, survey in replicas)
+        is_replicated = not is_local and (bool(replicas) or name in change.catalog.volumes)
 
         await check_disks(replicas, name)
+        dead_hosts = list_dead_hosts(sites, name, replicas)  # registered or reserving, but not logged in
         plan = Plan()
-        # Dead hosts have a registration or reservation, but no session.
-        dead_hosts = list_dead_hosts(sites, name, replicas)
         for site, survey in replicas:
             check_is_removable(site, survey, name)
             plan += await plan_removal(site, survey, name, should_erase=request.erase)
         plan += Plan(losses=tuple(describe_lost_registration(name, host) for host in dead_hosts))
-        # A volume that is neither local nor replicated has already been removed, and the command is a repetition.
-        is_replicated = not is_local and bool(replicas or entry)
+
         # The schedules of the volume, and of its group if that becomes empty, end with the volume.
         emptied = _list_emptied_names(change, name, replicas)
         plan += _plan_schedule_ends(change.catalog, emptied)
@@ -107,6 +98,22 @@ async def remove_volume(context: Context, request: VolumeRemoveRequest) -> Volum
 
     stores = (RemovedStore(site.facts.name, each.location, request.erase) for site, each in replicas)
     return VolumeRemoveResult(name, tuple(stores), change.absent_site if is_replicated else None)
+
+
+def _select_replicas(
+    change: CatalogChange, sites: Sequence[InspectedSite], name: str
+) -> list[tuple[InspectedSite, VolumeSurvey]]:
+    """Return this site's local volume ``name``, or else the remaining replicas of that pair. Raises UnknownName."""
+    here = sites[0].facts
+    if here.volume is not None and not here.volume.has_pair:
+        return [(sites[0], here.volume)]
+
+    # A local volume of this name at the peer is another volume, and stays.
+    replicas = [(site, survey) for site, survey in list_replicas(sites) if survey.has_pair]
+    if not (replicas or name in change.catalog.volumes or here.was_removed):
+        guess = did_you_mean(name, here.volumes_by_lun.values()) or suggest_name(name, change.context.array.volumes)
+        raise UnknownName(f"there is no volume {name} at {change.context.site}{guess}", name)
+    return replicas
 
 
 def _list_emptied_names(
