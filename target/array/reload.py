@@ -437,8 +437,6 @@ def _apply_settings(array: Array, old: ArrayConfig, retained_luns: set[int]) -> 
 
     array.volumes.copy_throttle.bytes_per_second = config.copy_rate
     array.volumes.pacer.priority = config.copy_priority
-    for volume in array.volumes.values():
-        volume.apply_tuning()
     rates = changed_copy_rates(old, config)
     for pair in config.pairs:
         if pair.name in rates:

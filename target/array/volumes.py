@@ -167,7 +167,7 @@ class ServedVolumes(Mapping[str, ServedVolume]):
         self.config = config
         self._context.server.sites.update(config.site_names)
         for volume in config.volumes:
-            self[volume.name].config = volume
+            self[volume.name].set_config(volume)
 
     # Start and reload
 

@@ -121,6 +121,7 @@ class PairAssembly:
             on_peer_write=partial(server.activity.note_command, unit.activity),
             count_neighbour_commands=partial(server.activity.count_neighbour_commands, unit.activity),
             on_resized=unit.on_capacity_changed,
+            get_tuning=lambda: unit.tuning,
             run_in_thread=self.run_in_thread,
         )
 

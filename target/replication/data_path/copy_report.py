@@ -24,7 +24,8 @@ def send_report(replica: Replica) -> None:
 def _send_host_load(replica: Replica) -> None:
     """Reply to the report of a copy. The reply has no mismatches, because the copy may have repaired them by then."""
     if replica.is_connected:
-        _send(replica, CopyReport(0, has_busy_hosts=replica.copy.pacer.has_busy_hosts(replica.copy.priority)))
+        priority = replica.hooks.get_tuning().copy_priority
+        _send(replica, CopyReport(0, has_busy_hosts=replica.copy.pacer.has_busy_hosts(priority)))
 
 
 def _send(replica: Replica, report: CopyReport) -> None:

@@ -36,6 +36,7 @@ from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.protocol.pair_status import ImageStatus
 from storage_model.site_names import SiteNames
 from storage_model.volume import Buffer, Volume
+from target.catalog.tuning import NO_TUNING, Tuning
 from target.replication.link.interface import ReplicationLink
 from target.replication.replica.dirty_regions import DirtyRegions
 from target.replication.replica.disk_health import DiskHealth, DiskStalled, DiskWatchdog
@@ -117,6 +118,8 @@ class ReplicaHooks:
     """Returns the number of short commands that the array's other volumes have received."""
     on_resized: Callable[[], None] = lambda: None
     """Called after :attr:`Replica.size_bytes` has changed."""
+    get_tuning: Callable[[], Tuning] = lambda: NO_TUNING
+    """Returns the volume's own settings, which a command can change at any time."""
     run_in_thread: Offload = run_inline
 
 

@@ -8,7 +8,6 @@ from asyncio import Event, Lock, Semaphore
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
-from storage_model.options.copy_priority import CopyPriority
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from target.replication.replica.unreadable import UnreadableBlocks
 from target.runtime.pacer import Pacer
@@ -248,8 +247,6 @@ class CopyControl:
     def __init__(self, throttle: Throttle, pacer: Pacer, unreadable: UnreadableBlocks) -> None:
         self.throttle = throttle
         self.pacer = pacer
-        self.priority: CopyPriority | None = None
-        """The volume's own priority, or None for that of the pacer."""
         self.unreadable = unreadable
         self.progress: CopyProgress | None = None
         self.verify_progress: VerifyProgress | None = None
@@ -261,10 +258,6 @@ class CopyControl:
     def set_throttle(self, throttle: Throttle) -> None:
         """Switch to ``throttle``, which may be shared with other pairs. This also affects a copy that is waiting."""
         self.throttle = throttle
-
-    def set_priority(self, priority: CopyPriority | None) -> None:
-        """Give the volume's copies their own priority or, with None, that of the pacer."""
-        self.priority = priority
 
     async def wait_for_throttle(self, count: int) -> None:
         """Wait until ``count`` more bytes may be copied or verified."""

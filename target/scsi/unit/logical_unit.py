@@ -32,6 +32,7 @@ from storage_model.volume import (
     VectoredVolume,
     Volume,
 )
+from target.catalog.tuning import NO_TUNING, Tuning
 from target.runtime.inflight_limit import InflightLimit
 from target.scsi.unit.activity import MAX_UNDIVIDED_BYTES, UnitActivity
 from target.scsi.unit.background_operation import (
@@ -408,6 +409,7 @@ class LogicalUnit:
         is_thin: bool = True,
         physical_block_length: int | None = None,
         features: UnitFeatures = OWN_FEATURES,
+        tuning: Tuning = NO_TUNING,
         reservation_store: ReservationStore | None = None,
         erase_snapshots: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
@@ -419,6 +421,8 @@ class LogicalUnit:
         self.is_removable = removable
         self.is_thin = is_thin
         self.features = features
+        self.tuning = tuning
+        """The volume's own settings. ``volume set`` replaces them while the LU is in service."""
         own_field = LBPME_LBPRZ if is_thin else 0
         self.provisioning_field = own_field if features.provisioning_field is None else features.provisioning_field
 
