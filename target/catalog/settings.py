@@ -9,7 +9,7 @@ from enum import StrEnum
 
 from msgspec.structs import force_setattr
 
-from storage_model.formats import Stored, Unsigned
+from storage_model.formats import FrozenStruct, Stored, Unsigned
 from storage_model.pair.record import PairSettings
 from storage_model.pair.states import FenceLevel
 from target.catalog.tuning import NO_TUNING, Tuning
@@ -60,12 +60,9 @@ class ReadMode(StrEnum):
     LEASE = "lease"
 
 
-class VolumeSettings(Stored, frozen=True):
-    """The settings that both replicas of a volume have. Sizes are in bytes. A local volume may have no group."""
+class CommonSettings(FrozenStruct, frozen=True, kw_only=True):
+    """The settings that a volume's records and the manifests of its backups both inherit, as flat keys."""
 
-    lun: Unsigned
-    size_bytes: Unsigned
-    block: Unsigned = 512
     physical: Unsigned | None = None
     is_thin: bool = True
     is_quorum: bool = False
@@ -75,6 +72,14 @@ class VolumeSettings(Stored, frozen=True):
     """Only an active/passive volume has a value other than NEVER."""
     reads: ReadMode = ReadMode.CONFIRMED
     tuning: Tuning = NO_TUNING
+
+
+class VolumeSettings(CommonSettings, Stored, frozen=True):
+    """The settings that both replicas of a volume have. Sizes are in bytes. A local volume may have no group."""
+
+    lun: Unsigned
+    size_bytes: Unsigned
+    block: Unsigned = 512
 
     def __post_init__(self) -> None:
         # msgspec omits a default only if it is the same object, and version 0.2.0 rejects the key.

@@ -3,24 +3,33 @@
 from typing import Literal
 
 from msgspec import field
+from msgspec.structs import asdict
 
 from storage_model.formats import Message
+from storage_model.options.sizes import format_exact_size
 from target.api.command import CommandSpec, Request
 from target.api.commands.hosts import WwidChanges
-from target.catalog.settings import Fence, Mode, ReadMode
+from target.catalog.settings import Fence, Mode, ReadMode, VolumeSettings
 from target.catalog.tuning import NO_TUNING, Tuning
 
 
-class VolumeAddRequest(Request, frozen=True):
+class SettingsRequest(Request, frozen=True, kw_only=True):
+    """The settings that ``volume add`` and ``volume set`` share. Each also has ``mode``, with its own default."""
+
+    group: str | None = None
+    fence: Fence | None = None
+    reads: ReadMode | None = None
+    tuning: dict[str, str] = field(default_factory=dict)
+    """The text of each option that is a field of ``Tuning``, such as {"copy_rate": "20M"}."""
+
+
+class VolumeAddRequest(SettingsRequest, frozen=True):
     """A new volume, or a local one to replicate. All paths are absolute."""
 
     name: str
     size: str | None = None
     """By default, that of the existing volume or backing store."""
     mode: Mode = Mode.LOCAL
-    group: str | None = None
-    fence: Fence | None = None
-    reads: ReadMode | None = None
     lun: int | None = None
     block: int | str | None = None
     """By default 512, or the block size of the partition table in ``image``."""
@@ -40,11 +49,9 @@ class VolumeAddRequest(Request, frozen=True):
     """In place of ``wwid``, the disk's whole identity, as the CLI encodes it from the file of ``--identity``."""
     image: str | None = None
     """A raw, qcow2 or VMDK file, whose data is copied to the new volume."""
-    tuning: dict[str, str] = field(default_factory=dict)
-    """The text of each option that is a field of ``Tuning``, such as {"copy_rate": "20M"}."""
 
 
-class VolumeSetRequest(Request, frozen=True):
+class VolumeSetRequest(SettingsRequest, frozen=True):
     """New settings of a volume. A setting that is None keeps its value.
 
     ``fence`` applies to the whole group. For ``fence``, ``reads`` and ``tuning``, ``name`` may also be that of a group.
@@ -52,13 +59,8 @@ class VolumeSetRequest(Request, frozen=True):
 
     name: str
     mode: Mode | None = None
-    group: str | None = None
-    fence: Fence | None = None
-    reads: ReadMode | None = None
     new_wwid: bool = False
     """True to give a local volume another WWID. It excludes the other settings."""
-    tuning: dict[str, str] = field(default_factory=dict)
-    """The text of each option that is a field of ``Tuning``, such as {"copy_rate": "20M"}."""
 
 
 class VolumeSummary(Message, frozen=True, kw_only=True):
@@ -79,6 +81,23 @@ class VolumeSummary(Message, frozen=True, kw_only=True):
     wwid: str
     size_bytes: int = 0
     tuning: Tuning = NO_TUNING
+
+    @staticmethod
+    def of(name: str, wwid: str, settings: VolumeSettings) -> "VolumeSummary":
+        """Return ``settings`` in the form of the API, which has two other keys, and None for one that does not apply.
+
+        The settings are passed whole, so that this class cannot lack one.
+        """
+        values = asdict(settings)
+        values["provisioning"] = "thin" if values.pop("is_thin") else "full"
+        values["quorum"] = values.pop("is_quorum")
+
+        values["group"] = settings.group or None
+        if settings.mode is Mode.LOCAL:
+            values["fence"] = None
+        if not settings.needs_arbiter:
+            values["reads"] = None
+        return VolumeSummary(name=name, wwid=wwid, size=format_exact_size(settings.size_bytes), **values)
 
 
 class VolumeAtSite(Message, frozen=True):

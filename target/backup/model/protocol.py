@@ -8,14 +8,14 @@ from itertools import pairwise
 from typing import Annotated, Protocol, TypeAlias
 
 from msgspec import Meta, field
+from msgspec.structs import asdict
 
 from storage_model.formats import Message, Unsigned
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.snapshot import BATCH_REGIONS, MAX_SCAN_REGIONS
 from target.api.command import CommandSpec, Request, RequestT, ResultT
 from target.api.commands.schedule import NewerPoint, Promotion
-from target.catalog.settings import Fence, Mode, ReadMode, VolumeSettings
-from target.catalog.tuning import NO_TUNING, Tuning
+from target.catalog.settings import CommonSettings, Fence, ReadMode, VolumeSettings
 
 MAX_UNREADABLE_REGIONS = 1024
 """The most regions (64 MiB) of a volume that a backup lists as missing."""
@@ -30,61 +30,44 @@ _Name: TypeAlias = Annotated[str, Meta(pattern=r"\A[A-Za-z0-9_][A-Za-z0-9_. -]{0
 _BackupName: TypeAlias = Annotated[str, Meta(pattern=BACKUP_NAME)]
 """The name of a group. The vault stores the backups of all sources but its first as ``GROUP@SOURCE``."""
 _Id: TypeAlias = Annotated[str, Meta(pattern=r"\A[0-9a-f]{0,32}\Z")]
+_FenceLevel: TypeAlias = Annotated[str, Meta(pattern=r"\A(never|status|data)\Z")]
 _Wwids: TypeAlias = Annotated[dict[_Name, Annotated[str, Meta(max_length=64)]], Meta(max_length=1024)]
 
 
-class VolumeShape(Message, frozen=True):
+class _VaultSettings(CommonSettings, frozen=True, kw_only=True):
+    """The common settings, of which the vault's format encodes the group and the fence in its own way."""
+
+    group: _Name | None = None  # type: ignore[assignment]  # None in place of ""
+    fence: _FenceLevel = "never"  # type: ignore[assignment]  # without "auto"
+    has_auto_failover: bool = False
+    """True if an active/passive volume has that setting. A vault of version 0.2.0 keeps only ``fence``."""
+
+
+class VolumeShape(_VaultSettings, Message, frozen=True):
     """A volume's name at its source, its geometry in bytes, and the settings that a volume with its data keeps."""
 
     name: _Name
     size_bytes: Annotated[int, Meta(gt=0, le=MAX_VOLUME_BYTES)]
     block: Annotated[int, Meta(gt=0, le=1 << 16)]
-    physical: Unsigned | None = None
-    is_thin: bool = True
-    is_quorum: bool = False
-    group: _Name | None = None
-    mode: Mode = Mode.LOCAL
-    fence: Annotated[str, Meta(pattern=r"\A(never|status|data)\Z")] = "never"
-    reads: ReadMode = ReadMode.CONFIRMED
-    has_auto_failover: bool = False
-    """True if an active/passive volume has that setting. A vault of version 0.2.0 keeps only ``fence``."""
-    tuning: Tuning = NO_TUNING
 
     @classmethod
     def of(cls, name: str, settings: VolumeSettings) -> "VolumeShape":
-        has_auto_failover = settings.fence is Fence.AUTO
-        return cls(
-            name=name,
-            size_bytes=settings.size_bytes,
-            block=settings.block,
-            physical=settings.physical,
-            is_thin=settings.is_thin,
-            is_quorum=settings.is_quorum,
-            group=settings.group or None,
-            mode=settings.mode,
+        values = asdict(settings)
+        del values["lun"]
+        values["group"] = settings.group or None
+        if settings.fence is Fence.AUTO:
             # An older vault falls back to the level at which a takeover loses no write either.
-            fence=Fence.DATA if has_auto_failover else settings.fence,
-            reads=settings.reads,
-            has_auto_failover=has_auto_failover,
-            tuning=settings.tuning,
-        )
+            values |= {"fence": Fence.DATA, "has_auto_failover": True}
+        return cls(name, **values)
 
     @property
     def settings(self) -> VolumeSettings:
         """The settings at the source, with 0 for the LUN, which a backup does not keep."""
-        return VolumeSettings(
-            lun=0,
-            size_bytes=self.size_bytes,
-            block=self.block,
-            physical=self.physical,
-            is_thin=self.is_thin,
-            is_quorum=self.is_quorum,
-            mode=self.mode,
-            group=self.group or "",
-            fence=Fence.AUTO if self.has_auto_failover else Fence(self.fence),
-            reads=self.reads,
-            tuning=self.tuning,
-        )
+        values = asdict(self)
+        del values["name"], values["has_auto_failover"]
+        values["group"] = self.group or ""
+        values["fence"] = Fence.AUTO if self.has_auto_failover else Fence(self.fence)
+        return VolumeSettings(lun=0, **values)
 
 
 class Sender(Message, frozen=True):

@@ -15,7 +15,7 @@ from storage_model.options.sizes import format_bytes, format_exact_size
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairRole, PairState
 from target.api.command import Request
-from target.api.commands.volumes import VolumeAddRequest, VolumeAtSite, VolumeResult
+from target.api.commands.volumes import SettingsRequest, VolumeAddRequest, VolumeAtSite, VolumeResult, VolumeSummary
 from target.api.plan import Loss, LossKind, Plan
 from target.api.progress import Progress
 from target.api.site_facts import name_volume
@@ -23,7 +23,7 @@ from target.array.backends import measure_backend
 from target.array.snapshots.exports import HIGHEST_EXPORT_LUN
 from target.catalog.catalog import Creation, Removal, VolumeEntry
 from target.catalog.settings import Mode, ReadMode, VolumeSettings
-from target.catalog.tuning import DEFAULT, NO_TUNING, Tuning
+from target.catalog.tuning import DEFAULT
 from target.configuration.lun_history import first_free
 from target.configuration.pairs import describe_settings
 from target.configuration.schema import Document, Origin, read_table
@@ -50,11 +50,9 @@ from target.management.commands.volume.facts import (
     measure_data,
     open_volume,
     probe_data,
-    summarize_volume,
 )
 from target.management.commands.volume.grouping import (
-    choose_fence,
-    choose_reads,
+    apply_request,
     is_new_group,
     plan_membership,
     warn_of_manual_failover,
@@ -76,7 +74,7 @@ _EXAMPLE_SIZE = "100G"
 _STORE_KEYS = ("file", "nbd", "rbd", "ceph_conf", "ceph_user")
 _VOLUME_KEYS = (*_STORE_KEYS, "block", "physical", "write_protected", "quorum")
 """The fields of the request that are also keys of ``[[volumes]]``, whose parser validates them."""
-_SETTABLE_KEYS = ("mode", "group", "fence", "reads", "tuning")
+_SETTABLE_KEYS = ("mode", *SettingsRequest.__struct_fields__)
 """The fields of a volume's summary that ``volume set`` can change."""
 _OPTION_NAMES = {key: f"--{key.replace('_', '-')}" for key in _VOLUME_KEYS}
 
@@ -227,12 +225,12 @@ def parse_settings(context: Context, request: VolumeAddRequest, wanted: VolumeCo
             raise UserError(problem, fix="in place of --write-protected, give its hosts pairvol host add --read-only")
         raise UserError(problem, fix="replicate a volume without that setting, or keep this one with --local")
 
-    # The fence depends on the mode and the group, and the read mode on the fence.
     group = _choose_group(context, request)
     settings = describe_settings(wanted, None, wanted.size_bytes or 0)
-    settings = replace(settings, lun=lun or 0, mode=mode, group=group, tuning=_choose_tuning(context, request))
-    settings = replace(settings, fence=choose_fence(context, request.name, settings, request.fence))
-    return replace(settings, reads=choose_reads(settings, request.reads))
+    settings = replace(settings, lun=lun or 0, mode=mode, group=group)
+    if (existing := open_volume(context, request.name).config) is not None:
+        settings = replace(settings, tuning=existing.tuning)
+    return apply_request(context, request.name, settings, request)
 
 
 def _parse_identity(request: VolumeAddRequest) -> DiskIdentity | None:
@@ -260,13 +258,6 @@ def _choose_group(context: Context, request: VolumeAddRequest) -> str:
     if existing is not None and existing.mode is Mode.LOCAL and existing.group:
         return existing.group
     return "" if request.mode is Mode.LOCAL else request.name
-
-
-def _choose_tuning(context: Context, request: VolumeAddRequest) -> Tuning:
-    """Return the requested tuning, on top of that of an existing volume. Raises UserError."""
-    existing = open_volume(context, request.name).config
-    tuning = NO_TUNING if existing is None else existing.tuning
-    return tuning.with_options(request.tuning, is_local=request.mode is Mode.LOCAL)
 
 
 async def _find_size(
@@ -318,8 +309,8 @@ def _check_existing(site: InspectedSite, request: VolumeAddRequest, settings: Vo
         raise UserError(f"{where}, and is being restored", fix="see pairvol job list")
 
     # The summaries are compared by key. A wanted value of None accepts any existing one.
-    existing = asdict(summarize_volume(name, volume)) | {"file": volume.location}
-    wanted = asdict(summarize_volume(name, replace(volume, settings=settings))) | {"file": file}
+    existing = asdict(VolumeSummary.of(name, volume.wwid, volume.settings)) | {"file": volume.location}
+    wanted = asdict(VolumeSummary.of(name, volume.wwid, settings)) | {"file": file}
     identity = _parse_identity(request) if volume.has_pair or (file and volume.pending is None) else None
     wanted["wwid"] = identity and identity.linux_wwid
     wanted["reads"] = request.reads
@@ -828,8 +819,9 @@ def describe_result(name: str, before: Sequence[InspectedSite], after: Sequence[
         raise UserError(f"volume {name} has been removed by a reload", fix="see pairvol events")
 
     sites = (VolumeAtSite(site.facts.name, each.settings.lun, each.location, each.urls) for site, each in replicas)
-    summary = asdict(summarize_volume(name, replicas[0][1]))
-    has_new_group = bool(before) and is_new_group(before, name, replicas[0][1].settings.group)
+    _, volume = replicas[0]
+    summary = asdict(VolumeSummary.of(name, volume.wwid, volume.settings))
+    has_new_group = bool(before) and is_new_group(before, name, volume.settings.group)
     return VolumeResult(
         **summary, is_changed=extract(before) != extract(after), sites=tuple(sites), has_new_group=has_new_group
     )

@@ -7,7 +7,6 @@ from msgspec.structs import asdict
 
 from storage_model.errors import UserError
 from storage_model.formats import Message
-from storage_model.options.sizes import format_exact_size
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.replica_state import DataState
 from storage_model.pair.states import PairRole
@@ -140,26 +139,6 @@ def describe_volume(context: Context, volume: SiteVolume) -> VolumeSurvey:
     )
 
 
-def summarize_volume(name: str, facts: VolumeSurvey) -> VolumeSummary:
-    settings = facts.settings
-    return VolumeSummary(
-        name=name,
-        size=format_exact_size(settings.size_bytes),
-        size_bytes=settings.size_bytes,
-        block=settings.block,
-        physical=settings.physical,
-        provisioning="thin" if settings.is_thin else "full",
-        quorum=settings.is_quorum,
-        mode=settings.mode,
-        group=settings.group or None,
-        fence=settings.fence if facts.has_pair else None,
-        reads=settings.reads if settings.needs_arbiter else None,
-        lun=settings.lun,
-        wwid=facts.wwid,
-        tuning=settings.tuning,
-    )
-
-
 @step("volume.inspect", is_read_only=True)
 async def inspect_site(context: Context, request: VolumeRequest) -> SiteSurvey:
     """Return this site's state of the volume, which need not exist, and the names, LUNs and WWIDs in use here."""
@@ -257,7 +236,7 @@ async def list_volumes(context: Context, request: Request) -> VolumeListResult:
         if volume.lun in context.array.units:  # a reload may be removing it
             facts = describe_volume(context, open_volume(context, volume.name))
             row = ListedVolume(
-                **asdict(summarize_volume(volume.name, facts)),
+                **asdict(VolumeSummary.of(volume.name, facts.wwid, facts.settings)),
                 file=facts.location,
                 urls=facts.urls,
                 pending="" if facts.pending is None else facts.pending.value,

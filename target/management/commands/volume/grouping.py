@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
 from storage_model.errors import UserError, list_names
-from target.api.commands.volumes import VolumeResult
+from target.api.commands.volumes import SettingsRequest, VolumeResult
 from target.api.plan import Loss, LossKind, Plan
 from target.array.peer_release import check_supports_auto_failover, check_supports_tuning
 from target.catalog.catalog import Creation, VolumeEntry
@@ -85,8 +85,20 @@ def _check_can_join(groups: Groups, member: Member) -> None:
         raise UserError(f"group {group.name} consists of {mode} volumes", fix=f"use {mode.option}, or another --group")
 
 
-def choose_fence(
-    context: Context, name: str, settings: VolumeSettings, requested: Fence | None, kept: Fence | None = None
+def apply_request(
+    context: Context, name: str, settings: VolumeSettings, request: SettingsRequest, kept_fence: Fence | None = None
+) -> VolumeSettings:
+    """Return ``settings``, which have their final mode and group, with the others of ``request``. Raises UserError."""
+    tuning = settings.tuning.with_options(request.tuning, is_local=settings.mode is Mode.LOCAL)
+
+    # The fence depends on the mode and the group, and the read mode on the fence.
+    fence = _choose_fence(context, name, settings, request.fence, kept_fence)
+    settings = replace(settings, tuning=tuning, fence=fence)
+    return replace(settings, reads=_choose_reads(settings, request.reads))
+
+
+def _choose_fence(
+    context: Context, name: str, settings: VolumeSettings, requested: Fence | None, kept: Fence | None
 ) -> Fence:
     """Return the failover setting of the volume ``name`` in the mode and the group of ``settings``.
 
@@ -132,7 +144,7 @@ def check_fence(fence: Fence | None, mode: Mode) -> None:
         raise UserError(problem, fix="give --active-passive as the only mode, or omit the option")
 
 
-def choose_reads(settings: VolumeSettings, requested: ReadMode | None) -> ReadMode:
+def _choose_reads(settings: VolumeSettings, requested: ReadMode | None) -> ReadMode:
     """Return the read mode of a volume with ``settings``. Raises UserError if it cannot have the ``requested`` one."""
     if settings.needs_arbiter:
         return requested or settings.reads

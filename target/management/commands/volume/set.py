@@ -35,10 +35,9 @@ from target.management.commands.volume.facts import (
     open_volume,
 )
 from target.management.commands.volume.grouping import (
+    apply_request,
     check_peer_has_settings,
-    choose_fence,
     choose_local_group,
-    choose_reads,
     plan_membership,
     warn_of_manual_failover,
 )
@@ -289,11 +288,8 @@ def _merge_settings(context: Context, settings: VolumeSettings, request: VolumeS
     else:
         group = settings.group or request.name
 
-    tuning = settings.tuning.with_options(request.tuning, is_local=mode is Mode.LOCAL)
-    merged = replace(settings, mode=mode, group=group, tuning=tuning)
-    kept = settings.fence if mode is settings.mode else None
-    merged = replace(merged, fence=choose_fence(context, request.name, merged, request.fence, kept))
-    return replace(merged, reads=choose_reads(merged, request.reads))
+    kept_fence = settings.fence if mode is settings.mode else None
+    return apply_request(context, request.name, replace(settings, mode=mode, group=group), request, kept_fence)
 
 
 def _check_source(site: InspectedSite, volume: VolumeSurvey, name: str) -> None:
