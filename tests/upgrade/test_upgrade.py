@@ -262,6 +262,14 @@ async def test_existing_cluster_gets_automatic_failover_only_by_command_after_bo
         refused = await first.cli(*line.split())
         assert refused.status == 2 and f"upgrade {second.site} first" in refused.error
 
+    # The older site inspects the peer's volume of the same name, whose tuning it does not know.
+    await sites.run(first, "volume add twin 1M --copy-priority low")
+    await sites.run(second, "volume add twin 1M")
+    await sites.run(second, "volume set twin --group own")
+    assert "twin: copy priority low" in (await sites.run(first, "volume list")).output
+    await sites.run(second, "volume set twin --active-passive --force")
+    assert "twin: copy priority" not in (await sites.run(first, "volume list")).output
+
     await upgrade(second)
     await sites.run(first, "volume set log --copy-rate 1G")
     assert await list_fences() == ["never", "data", "data", "data"]

@@ -1,8 +1,9 @@
 """The state of a volume at each site, from which the volume commands compute their plans, and ``volume list``. [IO]"""
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
+from msgspec import field
 from msgspec.structs import asdict
 
 from storage_model.errors import UserError
@@ -17,6 +18,7 @@ from target.array.peer_release import check_supports_wwid
 from target.array.portals import list_portals
 from target.catalog.rules import SiteInventory
 from target.catalog.settings import Mode, VolumeSettings
+from target.catalog.tuning import NO_TUNING, Tuning
 from target.configuration.pairs import describe_settings
 from target.configuration.volumes import Pending, check_name
 from target.management.execution.context import Context, Site, handles, step
@@ -29,7 +31,7 @@ from target.replication.resync.data_scan import Content, scan_content
 class VolumeSurvey(Message, frozen=True):
     """A volume at one site. The size in ``settings`` is the one that hosts see."""
 
-    settings: VolumeSettings
+    untuned_settings: VolumeSettings = field(name="settings")
     location: str
     wwid: str
     urls: tuple[str, ...]
@@ -51,6 +53,12 @@ class VolumeSurvey(Message, frozen=True):
     """The usable snapshots that include other volumes too."""
     pairing_obstacle: str
     is_half_copied: bool = False
+    tuning: Tuning = NO_TUNING
+    """A local volume may be tuned while the peer runs 0.2.0, which ignores this key but rejects it in the settings."""
+
+    @property
+    def settings(self) -> VolumeSettings:
+        return replace(self.untuned_settings, tuning=self.tuning)
 
     @property
     def has_pair(self) -> bool:
@@ -119,7 +127,8 @@ def describe_volume(context: Context, volume: SiteVolume) -> VolumeSurvey:
     group_snapshots = [each for each in snapshots if len(array.snapshots.table.list_records(number=each.number)) > 1]
 
     return VolumeSurvey(
-        settings,
+        untuned_settings=replace(settings, tuning=NO_TUNING),
+        tuning=settings.tuning,
         location=str(volume.path or volume_config.remote_url or "memory"),
         wwid=unit.identity.linux_wwid,
         urls=tuple(f"iscsi://{portal.address}/{config.iqn}/{volume_config.lun}" for portal in list_portals(array)),
