@@ -122,8 +122,8 @@ def test_top_level_is_fixed() -> None:
     assert_none(list(rules.top_level_is_fixed(list(repository_paths()))))
 
 
-def test_unit_tests_mirror_the_source() -> None:
-    assert_none(list(rules.unit_tests_mirror_the_source(repository_paths())))
+def test_unit_and_integration_tests_mirror_the_source() -> None:
+    assert_none(list(rules.folders_mirror_the_source(repository_paths())))
 
 
 def test_built_files_are_not_source_without_git(tmp_path: Path) -> None:

@@ -567,13 +567,15 @@ def top_level_is_fixed(paths: list[str]) -> Iterator[Violation]:
             yield Violation(entry, 1, "unexpected top-level entry: move it into a package, tests/ or scripts/.")
 
 
-def unit_tests_mirror_the_source(paths: Sequence[str]) -> Iterator[Violation]:
-    """Check that each folder ``tests/unit/PATH`` has the source folder ``target/PATH``, or else ``PATH``."""
-    folders = {str(folder) for path in paths if path.endswith(".py") for folder in PurePosixPath(path).parents}
-    for folder in sorted(folders):
-        subject = folder.removeprefix("tests/unit/")
-        if folders.isdisjoint((f"target/{subject}", subject)):
-            yield Violation(folder, 1, f"there is no target/{subject}: name the folder after the code that it tests.")
+def folders_mirror_the_source(paths: Sequence[str]) -> Iterator[Violation]:
+    """Check that each test in ``tests/unit/X`` or ``tests/integration/X`` has the source ``target/X``, or ``X``."""
+    files = [PurePosixPath(path) for path in paths if path.endswith(".py")]
+    folders = {folder.parts for file in files for folder in file.parents}
+    for file in files:
+        if file.parts[:2] in (("tests", "unit"), ("tests", "integration")) and file.name.startswith("test_"):
+            subject = file.parent.parts[2:]
+            if not subject or folders.isdisjoint([("target", *subject), subject]):
+                yield Violation(str(file), 1, "mirrors no source folder: name its folder after the code that it tests.")
 
 
 Rule = Callable[[SourceFile], Iterator[Violation]]

@@ -353,10 +353,13 @@ def test_text_that_only_resembles_forbidden_text_passes() -> None:
     assert not list(rules.no_forbidden_text("README.md", "a/frame" + "work/x and net" + "/work" + "s\n"))
 
 
-def test_folder_of_unit_tests_without_a_source_folder_is_reported() -> None:
-    paths = ["target/a/b/c.py", "scripts/d.py", "tests/unit/a/b/test_c.py", "tests/unit/scripts/test_d.py"]
-    (violation,) = rules.unit_tests_mirror_the_source([*paths, "tests/unit/b/test_c.py"])
-    assert violation.path == "tests/unit/b"
+@pytest.mark.parametrize("root", ["tests/unit", "tests/integration"])
+def test_file_of_tests_without_a_source_folder_is_reported(root: str) -> None:
+    sources = ["target/a/b/c.py", "scripts/d.py"]
+    valid = [f"{root}/a/b/test_c.py", f"{root}/scripts/test_d.py", f"{root}/conftest.py", "tests/fuzz/test_c.py"]
+    misplaced = [f"{root}/b/test_c.py", f"{root}/test_c.py"]
+    violations = rules.folders_mirror_the_source([*sources, *valid, *misplaced])
+    assert [violation.path for violation in violations] == misplaced
 
 
 def test_unexpected_top_level_entry_is_reported() -> None:
