@@ -3,8 +3,9 @@
 The experiments use only processes, pairvol, iSCSI, the logs and the kernel's counters, so they can measure any build.
 The pairs are active/active, with TLS and etcd as the witness, and each is its own consistency group.
 
-A configuration file adds the thousand volumes, and admits the thousand initiators, because one command for each would
-take longer than all experiments together.
+The sites come from ``init`` and ``join``, but a configuration file adds the thousand volumes, and admits the thousand
+initiators. A thousand ``volume add`` commands would need about an hour of CPU time, because each makes both arrays
+merge, reload, reconcile and assess all their volumes.
 """
 
 import asyncio
