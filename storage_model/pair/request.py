@@ -553,21 +553,22 @@ def proposed_epochs(
     values = {}
     for name in lock_order(records):
         record = records[name]
-        pair_request = request
         if request.verb in _RESYNC_VERBS:
             record = replace(record, state=record.visible_state)  # an armed quorum disk counts as split
 
-        if name != addressed:
+        is_addressed = name == addressed
+        if not is_addressed:
             if _is_skipped(record, request):
                 continue
-            pair_request = replace(request, claim=None, expected_epoch=0)
             if _is_win(request) and record.committed.s_vol_writable:  # the swap would keep the S-VOL's own writes
                 raise PairRefused(Refusal.WRITABLE_SPLIT, f"pair {name}")
 
-        is_group_step = request.group or name != addressed or record.committed.is_joining
-        record, pair_request = _fit_to_transitions(record, pair_request, is_group_step=is_group_step)
+        # The transition table is for a single pair. It would refuse some valid steps, such as a group's swap from PAIR.
+        pair_request = request if is_addressed else replace(request, claim=None, expected_epoch=0)
+        is_group_step = request.group or not is_addressed or record.committed.is_joining
+        fitted_record, fitted_request = _fit_to_transitions(record, pair_request, is_group_step=is_group_step)
         try:
-            values[name] = next_epoch(name, record, pair_request)
+            values[name] = next_epoch(name, fitted_record, fitted_request)
         except PairRefused as refused:
             if len(records) == 1:
                 raise

@@ -457,7 +457,8 @@ class FrameStream:
     def frames(self, data: Buffer) -> Iterator[Frame]:
         """Yield frames lazily, so that the caller can change the length limit between them.
 
-        Raises RemoteProtocolError for an invalid frame.
+        An incomplete frame waits for the next call: in ``_large`` if its payload has its own buffer, else in
+        ``_partial``. Raises RemoteProtocolError for an invalid frame.
         """
         view = memoryview(data)
         position = 0
@@ -476,6 +477,7 @@ class FrameStream:
             else:
                 # A new frame starts here. If it is incomplete, its length takes ``position`` past the end.
                 frame, length = self._parse_frame(view, position)
+                # _parse_frame may have stored a large incomplete frame in _large. Any other is buffered here.
                 if frame is None and self._large is None:
                     self._partial += view[position:]
                     self._needed_bytes = length

@@ -139,10 +139,13 @@ class RestoredPairs:
                 await control.pair.p_vol.admit_unmirrored_write()
                 await replica.dirty.merge(DirtyBitmap.from_ranges(replica.size_bytes, ranges))
 
-    async def resync(self, controls: Sequence[PairControl], sleep: Callable[[float], Awaitable[None]]) -> None:
-        """Resync ``controls`` as soon as the peer is connected, except those that an operator changes until then."""
-        split_epochs = {each: each.replica.record.committed.epoch for each in controls if _is_split_p_vol(each.replica)}
-        if any(each.replica.state is PairState.PSUE for each in controls):
+    async def resync(self, selected: Sequence[PairControl], sleep: Callable[[float], Awaitable[None]]) -> None:
+        """Resync the pairs ``selected``, which were suspended for a restore of volumes, once the peer is connected.
+
+        They are some or all of ``self.controls``. A pair that an operator changes in the meantime is left alone.
+        """
+        split_epochs = {each: each.replica.record.committed.epoch for each in selected if _is_split_p_vol(each.replica)}
+        if any(each.replica.state is PairState.PSUE for each in selected):
             # Pairs that a fault has suspended are left to the automatic resync, which the restore has blocked.
             self.controls[0].group.start_auto_resync()
 
@@ -151,7 +154,8 @@ class RestoredPairs:
             replica = due[0].replica
             try:
                 if replica.is_connected and not any(each.replica.hooks.is_busy() for each in due):
-                    await self._request(due[0], PairVerb.RESYNC, as_group=len(due) == len(self.controls))
+                    are_all_due = len(due) == len(self.controls)
+                    await self._request(due[0], PairVerb.RESYNC, as_group=are_all_due)
                     continue
             except PairRefused as refused:
                 if refused.refusal not in _TRANSIENT_REFUSALS:

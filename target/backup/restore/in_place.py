@@ -130,10 +130,13 @@ async def restore_in_place(
         order, plan = await _plan(context, vault, point, volumes, request)
     await context.present(plan.for_group(request.name, names))
 
+    # Hosts that have cached the old data must be known, but a rollback of this site's state loses their logins.
     if not request.keep_wwid:
-        await _presume_forgotten_hosts(context, vault, point, names)
+        await _presume_attached_if_rolled_back(context, vault, point, names)
+
     outcome = RestoreOutcome(context, names, plan)
-    source = PointSource(array.volumes, vault, order.point, order.restore)
+    ordered_point = order.point  # ``point``, as of the command that began this restore
+    source = PointSource(array.volumes, vault, ordered_point, order.restore)
     # These pairs return to their present roles and states afterwards. After a takeover, none does.
     pairs = array.restores.find_pairs([] if order.takeover_epochs else names)
 
@@ -150,10 +153,11 @@ async def restore_in_place(
         await release_after_restore(vault, point, order.restore.record.id)
 
     outcome.notes += _list_notes(context, order, source)
-    return BackupRestoreResult(source.point, restored=outcome.describe(_describe(context, source.point, source)))
+    restored_point = source.point  # now with the damaged ranges that were restored as zeros
+    return BackupRestoreResult(restored_point, restored=outcome.describe(_describe(context, restored_point, source)))
 
 
-async def _presume_forgotten_hosts(
+async def _presume_attached_if_rolled_back(
     context: Context, vault: VaultAccess, point: RecoveryPoint, names: Sequence[str]
 ) -> None:
     """Presume that all hosts have cached the volumes ``names``, if a rollback has lost the record of their logins."""

@@ -159,10 +159,16 @@ def split_mode(reading: Reading) -> list[Part]:
     MODE SENSE(10), and MODE SENSE(6). The header's part has only the DEVICE-SPECIFIC PARAMETER byte.
     """
     data = reading.data
-    if "page_control" in reading.headings[0].rpartition("\n")[2]:  # sg_modes prints such a heading above each page
+
+    # sg_modes prints a line with "page_control" above each page. No header gives the length, so assume the maximum.
+    line_above = reading.headings[0].rpartition("\n")[2]
+    if "page_control" in line_above:
         pages = list(_split_mode_pages(reading, 0, _MAX_MODE_PAGE_BYTES))
-        is_page = sum(len(each.shown) for each in pages) == len(data) and (len(pages) == 1 or data[0] != NO_PAGE)
-        return pages if is_page else []
+        dumped_bytes = sum(len(page.shown) for page in pages)  # without the padding of a truncated page
+        if dumped_bytes != len(data):
+            return []
+        # The vendor-specific page 00h comes last, so it can be first only if it is alone.
+        return pages if len(pages) == 1 or data[0] != NO_PAGE else []
 
     # Pages without a header: they must fill the dump exactly, and start with a standard page code.
     pages = list(_split_mode_pages(reading, 0, len(data)))

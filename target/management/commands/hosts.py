@@ -126,8 +126,10 @@ async def inspect_site(context: Context, request: _HostRequest) -> _SiteFacts:
 
 @step("host.check", is_read_only=True)
 async def list_losses(context: Context, request: _HostRequest) -> Plan:
-    """Return what the initiator would lose at this site with the given settings, or without a rule."""
+    """Return what the initiator would lose at this site with the settings ``request.host``, or by its removal."""
     name = request.name
+    is_removal = request.host is None
+
     causes = (_find_disturbance(context, request, connection) for connection in list_sessions(context).get(name, ()))
     texts = [f"{name}, which is logged in at {context.site}, {cause}" for cause in causes if cause]
 
@@ -142,7 +144,7 @@ async def list_losses(context: Context, request: _HostRequest) -> Plan:
     texts += [
         f"{name} loses the export of snapshot {record.name} of {record.scope} at {context.site}"
         for record in context.array.snapshots.table.list_records()
-        if request.host is None and record.export is not None and record.export.host == name
+        if is_removal and record.export is not None and record.export.host == name
     ]
     # Adding plans removes duplicate losses, which arise if the host has several sessions.
     return Plan() + Plan(losses=tuple(Loss(LossKind.HOST_DISK, name, text) for text in texts))

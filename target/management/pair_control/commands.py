@@ -378,7 +378,12 @@ def _has_primary(units: Sequence[PairUnit]) -> bool:
 
 
 async def takeover(pairs: PairAccess, operator: Operator, request: TakeoverRequest) -> PairResult:
-    """Make this site the primary, if necessary without the peer."""
+    """Make this site the primary, if necessary without the peer.
+
+    A replica whose resync was interrupted is restored from its resync image, if it has one, and the command waits for
+    that. ``request.incomplete`` instead promotes the replica as it is, even if it is stale or inconsistent.
+    ``request.owner`` names the host that becomes the owner of an active/passive quorum disk.
+    """
     name = request.name
     given_owner = parse_owner(request.owner)
     units = await _select_promoted(pairs, Selection(name, request.single))
@@ -388,7 +393,7 @@ async def takeover(pairs: PairAccess, operator: Operator, request: TakeoverReque
 
     options = TakeoverOptions(is_forced=True, is_incomplete=request.incomplete, is_single=request.single, owner=owner)
     group = await add_group_members(pairs, units, {unit.status.group_name for unit in units})  # it may move as a whole
-    usage = await pairs.fetch_usage(group)
+    usage_before = await pairs.fetch_usage(group)  # to report which WWIDs the takeover changes
 
     async with _explaining(pairs, units, operator):
         try:
@@ -403,7 +408,7 @@ async def takeover(pairs: PairAccess, operator: Operator, request: TakeoverReque
         await take_over_and_restore(pairs, units, replace(options, is_forced=bool(plan.losses)), operator)
 
     result = await _finish(pairs, units, operator)
-    return await _add_wwid_changes(pairs, group, usage, result)
+    return await _add_wwid_changes(pairs, group, usage_before, result)
 
 
 async def throttle(pairs: TwoSiteAccess, operator: Operator, request: ThrottleRequest) -> ThrottleResult:

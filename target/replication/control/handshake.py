@@ -274,17 +274,22 @@ class Handshake:
         this array and SENDER is the peer. The caller holds ``change_lock``.
         """
         replica = self._replica
-        health_flags = status.quarantine_flags
+        flags = status.quarantine_flags
         if status.committed.epoch != replica.record.committed.epoch:
             return  # the peer's flags belong to a past epoch
 
-        if PeerStatusFlag.RECEIVER_QUARANTINED in health_flags:
-            # A quarantined replica cannot know whether the last copy finished, so take that from the peer too.
-            await record_changes.save_state_rollback(replica, equal=PeerStatusFlag.WAS_IN_SYNC in health_flags)
-        if PeerStatusFlag.RECEIVER_WRITTEN in health_flags and replica.is_quarantined:
-            await record_changes.save_ahead(replica, replica.identity.serial)  # so that the resync assigns a new WWID
-        quarantined = {replica.identity.peer_serial} if PeerStatusFlag.SENDER_QUARANTINED in health_flags else set()
-        await record_changes.save_quarantined(replica, quarantined)
+        # This replica was rolled back, so it cannot know whether the last copy finished. Take that from the peer too.
+        if PeerStatusFlag.RECEIVER_QUARANTINED in flags:
+            was_in_sync = PeerStatusFlag.WAS_IN_SYNC in flags
+            await record_changes.save_state_rollback(replica, equal=was_in_sync)
+
+        # It may also have forgotten that it had acknowledged writes which the peer lacks. Record that again, so that
+        # the resync assigns a new WWID.
+        if PeerStatusFlag.RECEIVER_WRITTEN in flags and replica.is_quarantined:
+            await record_changes.save_ahead(replica, replica.identity.serial)
+
+        if PeerStatusFlag.SENDER_QUARANTINED in flags:
+            await record_changes.save_quarantined(replica, {replica.identity.peer_serial})
 
         # An epoch adopted from the peer may say that the pair is mirroring, although this replica lacks the data.
         if replica.is_quarantined and replica.state in MIRRORED_STATES:

@@ -244,8 +244,9 @@ class PrimaryVolume:
     ) -> None:
         """Write a byte range of the P-VOL and, while mirroring, of the S-VOL. If ``data`` is None, unmap the range.
 
-        The caller holds the host write gate. With ``atomic``, each replica gets all of the data or none. ``kept`` is
-        set if the S-VOL's array has forwarded the write. ``allocate`` turns an unmap into a write of zeros.
+        The caller holds the host write gate. With ``atomic``, each replica gets all of the data or none. ``allocate``
+        turns an unmap into a write of zeros. ``kept`` is set if the S-VOL's array has forwarded the write: it refers to
+        the copy of the data that that array has kept, so that the data need not be sent back.
         """
         flags = (_FUA if fua else 0) | (_ATOMIC if atomic else 0)
         flags |= (_ZEROS if data is None else 0) | (_ALLOCATE if allocate else 0)
@@ -255,12 +256,12 @@ class PrimaryVolume:
             await self.fetch(offset_bytes, length_bytes)
 
         extents = await self._replica.range_lock.acquire(offset_bytes, length_bytes)  # _apply releases it
-        if extents:
+        if extents:  # an empty range locks nothing
             writes = () if data is None else [(offset_bytes, data)]
             # This finds an entry only for a command whose outcome is tracked, such as COMPARE AND WRITE.
-            once = self.local_writes.by_offset.get(offset_bytes)
+            tracked_write = self.local_writes.by_offset.get(offset_bytes)
             written_bytes = length_bytes if writes or allocate else 0
-            await self._apply(_Batch(writes, extents, written_bytes, flags, kept, once))
+            await self._apply(_Batch(writes, extents, written_bytes, flags, kept, tracked_write))
 
     async def skip_holes(self, pieces: Pieces) -> Pieces:
         """Return the ``pieces`` of a P-VOL or an unpaired volume that need no unmap. The caller holds the write gate.

@@ -317,8 +317,13 @@ async def unpair(
     removal = replace(removal, loses_snapshots_at=with_snapshots)  # the plan has listed them
 
     # The peer may have made its replica a local volume while it was disconnected. This removal must keep that volume.
-    if (earlier := find_imposed_removal(context, name)) is not None and earlier.is_kept_alone:
-        removal = replace(removal, kept_at=(*removal.kept_at, earlier.alone_at))
+    # ``kept_at`` lists the sites that keep the volume; ``alone_at`` is the site that has acted without its peer.
+    peer_removal = find_imposed_removal(context, name)
+    if peer_removal is not None and peer_removal.is_kept_alone:
+        peer_serial = peer_removal.alone_at
+        removal = replace(removal, kept_at=(*removal.kept_at, peer_serial))
+
+    # If this command runs without the peer, record that, so that this site does not wait and the peer erases nothing.
     if change.peer is None:
         removal = replace(removal, alone_at=context.array.config.serial)
 
