@@ -77,6 +77,8 @@ class VolumeRecord(Stored, frozen=True):
     """The backup at this vault whose volume of the same name it succeeds, or ""."""
     promoted_after: str = ""
     """The ID of the point that was the newest of that backup at the promotion."""
+    is_moved: bool = False
+    """True if ``volume move`` has given the replica its ``store``, so that repeating that command changes nothing."""
 
 
 class PeerRecord(Stored, frozen=True):

@@ -240,7 +240,7 @@ async def bring_online(context: Context, names: Sequence[str], stores: Mapping[s
                 volume_id = await create_store(volume, stores[name], size_bytes)
             guard = partial(locked_for_store_change, force=True, needs_peer=False)
             async with hosts_held(array, volume):
-                await switch_store(context, volume, stores[name], size_bytes, volume_id, guard)
+                await switch_store(context, volume, stores[name], size_bytes, volume_id, guard, is_move=False)
         elif isinstance(error, SnapshotsUnavailable):
             await array.snapshots.table.abandon(error.records, f"abandoned, because {error.problem}")
             await context.reloader.reapply()

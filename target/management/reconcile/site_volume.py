@@ -212,13 +212,15 @@ class SiteVolume:
     async def set_source_point(self, point: SourcePoint | None) -> None:
         await self._write(replace(self._require_record(), source_point=point))
 
-    async def set_store(self, store: Store, size_bytes: int, prepare: Preparation | None = None) -> None:
+    async def set_store(
+        self, store: Store, size_bytes: int, prepare: Preparation | None = None, *, is_move: bool
+    ) -> None:
         """Record another backing store, of ``size_bytes``. ``prepare`` must switch a volume that is online to it."""
         record = self._require_record()
         settings = replace(record.settings, size_bytes=size_bytes)
         store = make_relative(store, self.base)
         old = self._array.volumes[self.name].backend if self.name in self._array.volumes else None
-        await self._write(replace(record, settings=settings, store=store, source_point=None), prepare)
+        await self._write(replace(record, settings=settings, store=store, source_point=None, is_moved=is_move), prepare)
         if old is not None and old.backed is not None:
             await self._array.storage.delete_region_map(old)
 
@@ -283,7 +285,7 @@ class SiteVolume:
         """Make the volume a local one in ``group``, with the mark ``pending``. Its pair must be SMPL."""
         record = self._require_record()
         settings = record.settings.without_pair(group)
-        await self._write(replace(record, settings=settings, origin=None, pending=pending))
+        await self._write(replace(record, settings=settings, origin=None, pending=pending, is_moved=False))
         await delete_file(self._bitmap_path)
 
     async def try_erase(self) -> bool:

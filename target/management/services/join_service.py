@@ -243,7 +243,8 @@ class JoinService:
             log.info("site %s: %s; its link is at %s", request.site, event, request.address)
 
     def _build_reply(self, context: Context) -> JsonObject:
-        volumes = {name: replace(each, store=Store()) for name, each in context.record.volumes.items() if each.origin}
+        replicated = {name: each for name, each in context.record.volumes.items() if each.origin}
+        volumes = {name: replace(each, store=Store(), is_moved=False) for name, each in replicated.items()}
         for name, volume in volumes.items():
             if (served := context.array.volumes.get(name)) is not None:
                 volumes[name] = replace(volume, settings=replace(volume.settings, size_bytes=served.size_bytes))

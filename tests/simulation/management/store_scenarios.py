@@ -126,6 +126,21 @@ async def moved_store_is_named_without_a_confirmation(world: World) -> None:
 
 
 @scenario
+async def first_move_after_a_new_pairing_is_not_taken_for_a_repetition(world: World) -> None:
+    await fill(world, "solo", GOOD_DATA)
+    await world.must("volume set solo --active-active")
+    await world.must("volume move solo --site berlin --force")
+    await world.must("pair swap solo")
+    await world.must("volume set solo --local --force")
+    await world.must("volume set solo --active-active --force")
+
+    for site in ("paris", "berlin"):
+        command = f"volume move solo --site {site} --force"
+        assert "solo.2.img is no longer used" in await world.must(command)
+        assert "already replaced" in await world.must(command)
+
+
+@scenario
 async def refused_move_of_a_local_volume_names_the_next_step(world: World) -> None:
     new = world.sites["berlin"].disk.root / "new.img"
     await expect_refusal(world, "volume move solo --site berlin", "give the new path with --file")

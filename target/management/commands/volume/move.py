@@ -150,7 +150,7 @@ async def replace_store(context: Context, request: _Order) -> VolumeMoveResult:
     if move.is_done:
         control = _require_control(context, request.pair)
         if find_store(_find_replica(context.reloader.config, volume.name)[0], volume.base) != move.store:
-            await volume.set_store(move.store, move.size_bytes)
+            await volume.set_store(move.store, move.size_bytes, is_move=True)
         if control.replica.is_quarantined:
             await context.array.restores.abandon(volume.name)
             await start_rebuild(control, asyncio.sleep, force=move.discards_writes)
@@ -277,8 +277,10 @@ async def _prepare_move(context: Context, order: _Order) -> _Move:
             volume.check_is_managed(_HAND_WRITTEN_FIX)
         store = old
 
-    # Detect a repeated command. Without --file, one sign is a store with a name that a move generates.
-    is_generated = old is not None and _is_generated(old, volume.name, default_store)
+    # Detect a repeated command. Without --file, one sign is a store that an earlier move has generated. Its name alone
+    # does not show that, because a new replica also gets a numbered name if the store of a former one still exists.
+    is_moved = site_volume.record is not None and site_volume.record.is_moved
+    is_generated = is_moved and old is not None and _is_generated(old, volume.name, default_store)
     is_done = control is not None and is_intact and await _is_replaced(control.replica, old, store, is_generated)
     if control is not None and not is_done and (is_intact or is_stalled(array.volumes[volume.name].store)):
         volume.check_is_managed(_HAND_WRITTEN_FIX)
@@ -414,7 +416,7 @@ async def _switch(context: Context, move: _Move, volume_id: str) -> None:
             await context.peer.run(take_p_vols, _PairRequest(pair.name))
 
     async with hosts_held(array, volume):
-        await switch_store(context, volume, move.store, move.size_bytes, volume_id, guard)
+        await switch_store(context, volume, move.store, move.size_bytes, volume_id, guard, is_move=True)
         if (new_control := _find_control(context, pair.name)) is None:
             raise UserError(
                 f"volume {volume.name} has its new store, but stays offline",

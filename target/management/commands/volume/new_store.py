@@ -171,7 +171,14 @@ async def _swap_store(array: Array, control: PairControl, volume: VolumeConfig, 
 
 
 async def switch_store(
-    context: Context, volume: VolumeConfig, store: Store, size_bytes: int, volume_id: str, guard: StoreGuard
+    context: Context,
+    volume: VolumeConfig,
+    store: Store,
+    size_bytes: int,
+    volume_id: str,
+    guard: StoreGuard,
+    *,
+    is_move: bool,
 ) -> None:
     """Durably give ``volume`` the result of :func:`create_store`, without any of its data. Raises UserError.
 
@@ -191,7 +198,7 @@ async def switch_store(
             await _swap_store(array, control, new, guard)
 
     if volume.is_managed:
-        await site_volume.set_store(store, size_bytes, before_reload)
+        await site_volume.set_store(store, size_bytes, before_reload, is_move=is_move)
     else:
         await context.reloader.reapply(before_reload)
     log.warning("volume %s: backing store %s -> %s", volume.name, volume.remote_url or volume.file, store.location)
