@@ -176,6 +176,12 @@ class VolumeRemoveResult(Message, frozen=True):
     """The peer, if it removes its replica only when it connects."""
 
 
+class VolumeListRequest(Request, frozen=True):
+    """The volumes of the group ``name``, or else the volume ``name``. The default is all volumes."""
+
+    name: str | None = None
+
+
 class ListedVolume(VolumeSummary, frozen=True, kw_only=True):
     """A volume of one site. ``pending`` is the mark of an unfinished command, and ``pair_state`` "" without a pair."""
 
@@ -199,4 +205,4 @@ VOLUME_SET = CommandSpec("volume set", VolumeSetRequest, VolumeResult)
 VOLUME_GROW = CommandSpec("volume grow", VolumeGrowRequest, VolumeGrowResult)
 VOLUME_FLATTEN = CommandSpec("volume flatten", VolumeFlattenRequest, VolumeFlattenResult)
 VOLUME_REMOVE = CommandSpec("volume remove", VolumeRemoveRequest, VolumeRemoveResult)
-VOLUME_LIST = CommandSpec("volume list", Request, VolumeListResult, is_read_only=True)
+VOLUME_LIST = CommandSpec("volume list", VolumeListRequest, VolumeListResult, is_read_only=True)

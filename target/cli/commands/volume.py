@@ -291,6 +291,10 @@ def _format_used(volume: ListedVolume) -> str:
     return "unknown" if volume.used_bytes is None else format_bytes(volume.used_bytes)
 
 
+def _add_list_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("name", metavar="NAME", nargs="?", help="name of a volume or a group (default: all)")
+
+
 def _format_list(result: VolumeListResult) -> Output:
     if not result.volumes:
         return f"{result.site} has no volumes; add one with pairvol volume add NAME SIZE"
@@ -401,7 +405,7 @@ COMMANDS = [
         | _ENCRYPTION_ADVICE
         | _IDENTITY_ADVICE,
     ),
-    array_command(VOLUME_LIST, "list the volumes of this site", _format_list, sites=SiteRule.ANY),
+    array_command(VOLUME_LIST, "list the volumes of this site", _format_list, _add_list_arguments, sites=SiteRule.ANY),
     array_command(
         VOLUME_SET,
         "start or stop replicating a volume, or change its mode, group, failover or tuning",

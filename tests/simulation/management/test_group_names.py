@@ -43,6 +43,14 @@ async def command_for_one_volume_names_the_members(world: World) -> None:
     await expect_refusal(world, "volume activate shop", "activate orders: not a Ceph volume")
 
 
+async def volume_list_shows_only_the_named_group_or_volume(world: World) -> None:
+    await _add_group(world, "--local")
+    for name, expected in (("shop", ["orders", "stock"]), ("stock", ["stock"])):
+        assert [each["name"] for each in (await query(world, f"volume list {name}"))["volumes"]] == expected
+    refused = await world.pairvol("volume list shopp")
+    assert refused.status and "has no volume or group shopp" in refused.error, refused
+
+
 async def host_gets_and_loses_a_group(world: World) -> None:
     await _add_group(world, "--active-active")
     await world.must(f"host add {_HOST} --volume shop db")
@@ -117,6 +125,7 @@ async def promoted_group_is_flattened(world: World) -> None:
     "scenario",
     [
         command_for_one_volume_names_the_members,
+        volume_list_shows_only_the_named_group_or_volume,
         host_gets_and_loses_a_group,
         group_changes_its_mode_only_with_all_confirmations,
         replicated_group_changes_its_mode,

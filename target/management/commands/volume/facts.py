@@ -6,13 +6,13 @@ from dataclasses import dataclass, replace
 from msgspec import field
 from msgspec.structs import asdict
 
-from storage_model.errors import UserError
+from storage_model.errors import UnknownName, UserError, suggest_name
 from storage_model.formats import Message
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.replica_state import DataState
 from storage_model.pair.states import PairRole
 from target.api.command import Request
-from target.api.commands.volumes import VOLUME_LIST, ListedVolume, VolumeListResult, VolumeSummary
+from target.api.commands.volumes import VOLUME_LIST, ListedVolume, VolumeListRequest, VolumeListResult, VolumeSummary
 from target.api.plan import Loss, LossKind
 from target.array.peer_release import check_supports_wwid
 from target.array.portals import list_portals
@@ -20,7 +20,7 @@ from target.catalog.rules import SiteInventory
 from target.catalog.settings import Mode, VolumeSettings
 from target.catalog.tuning import NO_TUNING, Tuning
 from target.configuration.pairs import describe_settings
-from target.configuration.volumes import Pending, check_name
+from target.configuration.volumes import Pending, VolumeConfig, check_name
 from target.management.execution.context import Context, Site, handles, step
 from target.management.execution.space import measure_allocation
 from target.management.reconcile.site_volume import SiteVolume
@@ -235,13 +235,13 @@ def describe_lost_registration(name: str, host: str) -> Loss:
 
 
 @handles(VOLUME_LIST)
-async def list_volumes(context: Context, request: Request) -> VolumeListResult:
-    """Return the volumes of this array, in the order of their LUNs."""
+async def list_volumes(context: Context, request: VolumeListRequest) -> VolumeListResult:
+    """Return the selected volumes of this array, in the order of their LUNs."""
     rows = []
     served = context.array.volumes
     await served.usage.measure()
 
-    for volume in sorted(context.reloader.config.volumes, key=lambda volume: volume.lun):
+    for volume in sorted(_select_volumes(context, request.name), key=lambda volume: volume.lun):
         if volume.lun in context.array.units:  # a reload may be removing it
             facts = describe_volume(context, open_volume(context, volume.name))
             row = ListedVolume(
@@ -256,3 +256,16 @@ async def list_volumes(context: Context, request: Request) -> VolumeListResult:
             )
             rows.append(row)
     return VolumeListResult(context.site, tuple(rows))
+
+
+def _select_volumes(context: Context, name: str | None) -> Sequence[VolumeConfig]:
+    """Return the volumes that the name of a group or a volume selects, or all for None. Raises UnknownName."""
+    volumes = context.reloader.config.volumes
+    if name is None:
+        return volumes
+
+    groups = context.array.volumes.groups
+    selected = {member.volume for member in groups.select(name)}
+    if not selected:
+        raise UnknownName(f"{context.site} has no volume or group {name[:80]}{suggest_name(name, groups.names)}", name)
+    return [volume for volume in volumes if volume.name in selected]
