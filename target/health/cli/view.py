@@ -192,8 +192,15 @@ def _describe_witness(sites: Sequence[SiteSummary]) -> Styled | None:
         return None
     addresses = ", ".join(endpoint.url.partition("://")[2] for endpoint in witness.endpoints)
     users = " and ".join(site.name for site in sites if site.witness is not None and site.witness.is_usable)
-    without_users = "not usable" if witness.is_needed or witness.reason else "not needed yet"
-    state = f"usable from {users}" if users else without_users
+
+    if users:
+        state = f"usable from {users}"
+    elif not (witness.is_configured or witness.endpoints):  # an array that runs 0.2.0 reports only the endpoints
+        state = "not configured"
+    elif witness.is_needed or witness.reason:
+        state = "not usable"
+    else:
+        state = "not needed yet"
     return Styled(f"{addresses}, {state}" if addresses else state, BAD if witness.is_needed and not users else "")
 
 

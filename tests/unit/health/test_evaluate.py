@@ -80,6 +80,19 @@ def test_status_of_a_protected_pair_names_the_sites_and_the_witness() -> None:
     ]
 
 
+@pytest.mark.parametrize(
+    ("witness", "text"),
+    [
+        (WitnessFacts(is_needed=True), "not configured"),
+        (WitnessFacts(is_needed=True, is_configured=True), "not usable"),  # LUN masking hides the endpoints
+        (replace(WITNESS, is_usable=False), "192.0.2.9:2379, not usable"),
+    ],
+)
+def test_status_tells_a_missing_witness_from_an_unusable_one(witness: WitnessFacts, text: str) -> None:
+    health = evaluate(replace(PARIS, witness=witness), replace(BERLIN, witness=witness))
+    assert f"witness   {text}" in format_status(health)
+
+
 def test_loss_of_peer_and_witness_is_no_service_with_a_conditional_takeover() -> None:
     def at(hour: int, minute: int, second: int) -> float:
         return time.mktime((2020, 1, 2, hour, minute, second, 0, 0, -1))
