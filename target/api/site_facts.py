@@ -220,6 +220,8 @@ class LinkFacts(Message, frozen=True):
     greeting: GreetingFacts | None = None
     peer_release: Release | None = None
     """The release that the peer last announced."""
+    is_rekey_overdue: bool = False
+    """True if ``site rekey link`` has begun at this array, and has not finished in the usual time."""
 
     @property
     def peer_name(self) -> str:

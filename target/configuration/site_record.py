@@ -114,6 +114,11 @@ class Setup(Stored, frozen=True):
     peer: PeerRecord | None = None
 
     @property
+    def is_rekeying(self) -> bool:
+        """True from this site's first step of ``site rekey link`` to its last, unless the peer was removed."""
+        return self.peer is not None and (self.next_key_pair is not None or len(self.peer.certificates) > 1)
+
+    @property
     def peer_serial(self) -> str:
         return str(int(self.serial) ^ 1)
 

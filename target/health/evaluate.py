@@ -29,6 +29,7 @@ from target.health.findings.sites import (
     check_conflicts,
     check_link,
     check_pair_lists,
+    check_rekey,
     check_site,
     check_versions,
     check_witness,
@@ -55,6 +56,7 @@ def evaluate_health(local: SiteFacts, peer: SiteFacts | None, pairs: Mapping[str
     # The problems of a whole site or of a schedule.
     found = [*check_link(local), *check_pair_lists(local, peer), *check_witness(sites), *check_certificates(sites, now)]
     found += (*check_conflicts(sites), *check_versions(local), *check_schedules(sites, diverged, now))
+    found += check_rekey(sites)
     found += (finding for site in sites for finding in (*check_site(site), *check_snapshots(site)))
 
     # The problems of volumes, hosts and clusters. One cause often affects many volumes, so equal findings are merged.

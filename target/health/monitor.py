@@ -94,6 +94,8 @@ SECOND_LOGIN_SECONDS = 30.0
 """How long a host may use an active/active volume at only one site before that is reported."""
 ACCESS_CHANGE_SECONDS = 5.0
 """How long after a change of the access rules they are not compared with the peer's."""
+REKEY_SECONDS = 10.0
+"""How long ``site rekey link`` may take before it is reported as unfinished."""
 _FREE_SPACE_BITS = 11
 """The precision of free space, about 0.1 %. Otherwise each line of any log file would change the facts."""
 _SERVICES = {
@@ -642,7 +644,14 @@ class HealthMonitor:
             settings_problem=link.probe.problem,
             greeting=peer.greeting,
             peer_release=peer.release.latest,
+            is_rekey_overdue=self._is_rekey_overdue(now),
         )
+
+    def _is_rekey_overdue(self, now: float) -> bool:
+        setup = self._volumes.config.setup
+        is_rekeying = setup is not None and setup.is_rekeying
+        since = self._history.since("rekey", is_rekeying, now)
+        return is_rekeying and now - since >= REKEY_SECONDS
 
     def _observe_witness(self, peer: Peer, now: float) -> WitnessFacts:
         endpoints = tuple(

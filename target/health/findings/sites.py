@@ -130,6 +130,14 @@ def check_certificates(sites: Sequence[SiteFacts], now: float) -> Iterator[Findi
         yield Finding(Kind.CERTIFICATE, site.name, f"the {certificate.name} {text}", site=site.name, fixes=fixes)
 
 
+def check_rekey(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
+    """Yield one finding if ``site rekey link`` is unfinished at either site."""
+    if any(site.link is not None and site.link.is_rekey_overdue for site in sites):
+        detail = "the old certificates may still be accepted; it continues when a new connection to the peer succeeds"
+        fix = Fix("If that lasts while the sites are connected", "pairvol site rekey link")
+        yield Finding(Kind.NOT_APPLIED, "link", "pairvol site rekey link has not finished", detail, fixes=(fix,))
+
+
 def _describe_space_risk(site: SiteFacts, file_system: FileSystemFacts) -> str:
     """Return the consequence if a file system that is low on space fills further, or "" if it is not low."""
     reserve_bytes = compute_reserve_bytes(file_system.total_bytes)

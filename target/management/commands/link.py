@@ -176,11 +176,8 @@ async def resume_rekey(context: Context, request: Request) -> None:
 
 
 def _is_rotating(context: Context) -> bool:
-    """Return True from the first to the last step of a rotation that this site runs, unless the peer was removed."""
     setup = context.record.setup
-    if setup is None or setup.peer is None:
-        return False
-    return setup.next_key_pair is not None or len(setup.peer.certificates) > 1
+    return setup is not None and setup.is_rekeying
 
 
 async def _rotate_keys(context: Context, peer: PeerSession) -> None:
