@@ -561,6 +561,11 @@ class MetadataStore:
         rows = [("REPLACE INTO renamed_store VALUES (?, ?)", each) for each in changes.items()]
         await self._database.execute_all("the name of a store", rows)
 
+    async def delete_renamed_store(self, volume_id: str) -> None:
+        """Durably remove an entry of :meth:`load_renamed_stores`. Raises MediumFailure."""
+        statement = "DELETE FROM renamed_store WHERE volume_id = ?"
+        await self._database.execute("the name of a store", statement, (volume_id,))
+
     def load_snapshots(self) -> list[SnapshotRecord]:
         """Return the records of all snapshots (``SnapshotCatalog``). Raises UserError."""
         try:

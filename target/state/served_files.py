@@ -102,7 +102,7 @@ class ServedFiles:
         if volume_id := next((key for key, each in self._renamed.items() if each and each == store_id), None):
             return volume_id
         while store_id in self._renamed:  # the store that had this name has taken the ID with it
-            store_id = sha256(store_id.encode()).hexdigest()[:32]
+            store_id = _derive_next_id(store_id)
         return store_id
 
     async def rename(self, volume_id: str, store_id: str) -> None:
@@ -165,8 +165,22 @@ class ServedFiles:
 
     async def forget(self, volume: VolumeConfig) -> None:
         """Delete the entry of a file that was erased, so that a new volume can have its path. Raises MediumFailure."""
-        self._served.pop(self._key(volume), None)
+        entry = self._served.pop(self._key(volume), None)
         await self._store.delete_file(self._key(volume))
+
+        if entry is not None and self._is_rename_obsolete(entry.volume_id):
+            await self._store.delete_renamed_store(entry.volume_id)
+            self._renamed.pop(entry.volume_id, None)
+
+    def _is_rename_obsolete(self, volume_id: str) -> bool:
+        """Return True if a file has taken ``volume_id`` with it, and the ID of no known store depends on that record.
+
+        A device that has since been served under the name that yields ``volume_id`` has the next ID, and must keep it.
+        """
+        if self._renamed.get(volume_id) != "" or self.has_served(volume_id):
+            return False
+        next_id = _derive_next_id(volume_id)
+        return not (self.has_served(next_id) or next_id in self._renamed)
 
     async def _warn_orphaned(self, names: Iterable[str]) -> None:
         """Warn about files without a volume. Renaming a volume changes its default file name, often unintentionally."""
@@ -186,6 +200,10 @@ class ServedFiles:
     def _stored_path(self, file: str) -> str:
         base = os.path.join(os.path.abspath(self._base), "")
         return os.path.abspath(os.path.join(base, file)).removeprefix(base)
+
+
+def _derive_next_id(volume_id: str) -> str:
+    return sha256(volume_id.encode()).hexdigest()[:32]
 
 
 def _file_size(path: Path) -> int | None:

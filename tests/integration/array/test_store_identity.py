@@ -4,6 +4,7 @@ import errno
 import gzip
 import os
 import shutil
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -153,6 +154,24 @@ async def test_next_device_under_the_name_of_a_renamed_one_gets_another_id(tmp_p
         await files.rename("vdb", "vdc")
         assert files.resolve_id("vdc") == "vdb"
         assert files.resolve_id("vdb") not in ("vdb", "vdc")
+
+
+@pytest.mark.parametrize("is_name_reused", [False, True])
+async def test_rename_of_an_erased_file_is_deleted_unless_a_device_needs_it(
+    tmp_path: Path, is_name_reused: bool
+) -> None:
+    async with running(tmp_path) as array:
+        files = array.storage.served_files
+        erased = replace(array.config.volumes[0], file="copy-of-vdb.img")
+        await files.confirm(erased, "vdb")
+        await files.rename("vdb", "")
+        next_id = files.resolve_id("vdb")
+        if is_name_reused:
+            await files.confirm(replace(erased, file="/dev/vdb"), next_id)
+
+        await files.forget(erased)
+        assert array.metadata.load_renamed_stores() == ({"vdb": ""} if is_name_reused else {})
+        assert files.resolve_id("vdb") == (next_id if is_name_reused else "vdb")
 
 
 async def test_empty_file_replaces_a_missing_one_in_a_reload(tmp_path: Path) -> None:
