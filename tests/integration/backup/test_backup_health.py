@@ -68,7 +68,7 @@ async def test_all_sites_show_progress_and_age_and_failures_clear(installation: 
     assert "300d" in (await wait_for_health(oslo, lambda health: health.schedules)).schedules[0].settings_text
     await oslo.manage("backup expect", name="shop", every=RARELY, force=True)
     for site in (oslo, paris):
-        await wait_for_health(site, lambda health: RARELY in health.schedules[0].settings_text)
+        await wait_for_health(site, lambda health: health.schedules and RARELY in health.schedules[0].settings_text)
     assert "shop: a backup every 366d to oslo; the newest recovery point is" in (await berlin.cli("health")).output
 
     await oslo.kill()
@@ -80,7 +80,7 @@ async def test_all_sites_show_progress_and_age_and_failures_clear(installation: 
     await wait_for_findings(berlin)
 
     await berlin.manage("snapshot schedule", name="shop", every=RARELY, keep=1)
-    await wait_for_health(berlin, lambda health: health.schedules[1].age_seconds)
+    await wait_for_health(berlin, lambda health: len(health.schedules) > 1 and health.schedules[1].age_seconds)
     for name in ("db", "log"):
         await berlin.manage("volume set", name=name, mode="local", force=True)
     await berlin.manage("volume set", name="log", group="log", force=True)  # as the last member, it kept the group
