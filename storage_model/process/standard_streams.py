@@ -106,7 +106,7 @@ class NonBlockingStream(io.RawIOBase):
         """Return True, because ``io`` requires this of a stream that supports writing."""
         return True
 
-    def write(self, lines: "bytes | memoryview", /) -> int:  # type: ignore[override]
+    def write(self, lines: "bytes | memoryview", /) -> int:  # type: ignore[override]  # Buffer needs Python 3.12
         """Queue the data and wait up to WRITE_TIMEOUT_SECONDS for it to drain. Always returns the full length."""
         with self._changed:
             self._queue.add(bytes(lines))
@@ -182,6 +182,7 @@ def non_blocking_streams() -> Iterator[None]:
     os.close(free)
 
     streams = NonBlockingStream(1), NonBlockingStream(2)
+    # The type stubs require the wrapped stream to have a name, but TextIOWrapper works without one.
     sys.stdout, sys.stderr = (
         io.TextIOWrapper(stream, "utf-8", "backslashreplace", line_buffering=True)  # type: ignore[type-var]
         for stream in streams
