@@ -323,13 +323,6 @@ TRANSITIONS: dict[tuple[RoleState, PairVerb], RoleState | Refusal] = {
 }
 """The new role and state, or the refusal, for each verb at a replica in each role and state."""
 
-ROLE_STATES: tuple[RoleState, ...] = (
-    _SMPL,
-    *((role, state) for role in (_P, _S) for state in (_COPY, _PAIR, _PSUS, _PSUE)),
-)
-"""The nine valid combinations of role and pair state, in the order of the rows of the patent's Figure 4."""
-
-
 VERIFY_REFUSALS = {
     PairState.SMPL: Refusal.NOT_PAIRED,
     PairState.COPY: Refusal.COPYING,

@@ -145,15 +145,7 @@ ANCHOR = 0x10  # WRITE SAME only
 UNMAP_BIT = 0x08  # WRITE SAME only
 NDOB = 0x01  # WRITE SAME(16) only
 UNMAP_ANCHOR = 0x01  # UNMAP only
-IMMED = 0x02  # SYNCHRONIZE CACHE, PRE-FETCH
 
-BLOCK_CDB_6 = c.BitStruct(
-    "operation_code" / c.BitsInteger(8),
-    c.Padding(3),
-    "lba" / c.BitsInteger(21),
-    "transfer_length" / c.BitsInteger(8),
-    "control" / c.BitsInteger(8),
-)
 BLOCK_CDB_10 = c.Struct(
     "operation_code" / c.Int8ub,
     "flags" / c.Int8ub,

@@ -1,7 +1,4 @@
-"""Third-party copy: EXTENDED COPY(LID1) and RECEIVE COPY RESULTS (SPC-4 6.4, 6.4.5, 6.4.6, 7.8.17).
-
-Both ends use the layouts: the target parses a parameter list, an initiator builds one.
-"""
+"""Third-party copy: EXTENDED COPY(LID1) and RECEIVE COPY RESULTS (SPC-4 6.4, 6.4.5, 6.4.6, 7.8.17)."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -127,53 +124,6 @@ class CopyRequest:
     segments: Sequence[Segment]
     list_identifier: int = 0
     list_id_usage: ListIdUsage = field(default=ListIdUsage.HOLD)
-
-
-def encode_copy_request(request: CopyRequest) -> bytes:
-    """Encode the parameter list of EXTENDED COPY(LID1)."""
-    cscds = b"".join(map(_encode_cscd, request.cscds))
-    segments = b"".join(map(_encode_segment, request.segments))
-    header = _HEADER.build(
-        {
-            "list_identifier": request.list_identifier,
-            "flags": request.list_id_usage << 3,
-            "cscd_list_length": len(cscds),
-            "segment_list_length": len(segments),
-            "inline_data_length": 0,
-        }
-    )
-    return bytes(header) + cscds + segments
-
-
-def _encode_cscd(cscd: Cscd) -> bytes:
-    designator = cscd.designator
-    encoded = designator.encode()  # code set, type, reserved, length: the same four bytes here
-    fields = {
-        "type_code": IDENTIFICATION_CSCD,
-        "device": (_NUL if cscd.null else 0) | cscd.peripheral_type,
-        "relative_initiator_port": 0,
-        "code_set": encoded[0] & 0x0F,
-        "designator_type": designator.association << 4 | designator.designator_type,
-        "designator_length": len(designator.value),
-        "designator": designator.value.ljust(20, b"\0"),
-        "pad": 0,
-        "block_length": cscd.block_length,
-    }
-    return bytes(_CSCD.build(fields))
-
-
-def _encode_segment(segment: Segment) -> bytes:
-    fields = {
-        "type_code": BLOCK_TO_BLOCK_SEGMENT,
-        "flags": _DC if segment.counts_destination else 0,
-        "descriptor_length": _SEGMENT_DESCRIPTOR_LENGTH - 4,
-        "source_cscd": segment.source,
-        "destination_cscd": segment.destination,
-        "blocks": segment.blocks,
-        "source_lba": segment.source_lba,
-        "destination_lba": segment.destination_lba,
-    }
-    return bytes(_SEGMENT.build(fields))
 
 
 def _illegal(asc_ascq: int, byte: int | None = None) -> CheckCondition:

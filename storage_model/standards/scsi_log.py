@@ -1,6 +1,6 @@
 """Log pages: layouts and codes (SPC-4 6.7, 6.8, 7.3)."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from enum import IntEnum
 
 import construct as c
@@ -63,17 +63,6 @@ def log_page(page_code: int, body: bytes, *, subpage: int = 0) -> bytes:
     disable_save = 0x80 if page_code != LogPage.SUPPORTED_PAGES else 0
     first = disable_save | (_SUBPAGE_FORMAT if subpage else 0) | page_code
     return bytes(_PAGE.build({"page_code": first, "subpage": subpage, "body": body}))
-
-
-def decode_log_page(data: bytes) -> tuple[int, int, bytes]:
-    """Return (page code, subpage code, body). Raises ``construct.ConstructError`` for a truncated page."""
-    page = _PAGE.parse(data)
-    return page.page_code & 0x3F, page.subpage, page.body
-
-
-def decode_log_parameters(body: bytes) -> Sequence[tuple[int, bytes]]:
-    """Return the (parameter code, value) pairs in the body of a log page."""
-    return [(parameter.code, parameter.value) for parameter in c.GreedyRange(_PARAMETER).parse(body)]
 
 
 def supported_pages(pages: Iterable[int]) -> bytes:

@@ -312,12 +312,6 @@ def lba_status(descriptors: Iterable[tuple[int, int, int]]) -> bytes:
     return (len(body) + 4).to_bytes(4, "big") + b"\0" * 4 + body
 
 
-def unmap_parameter_list(ranges: Iterable[tuple[int, int]]) -> bytes:
-    """Encode an UNMAP parameter list from (LBA, blocks) tuples (SBC-3 5.28.2)."""
-    body = b"".join(UNMAP_DESCRIPTOR.build({"lba": lba, "blocks": blocks}) for lba, blocks in ranges)
-    return (len(body) + 6).to_bytes(2, "big") + len(body).to_bytes(2, "big") + b"\0" * 4 + body
-
-
 def report_luns(luns: Iterable[int]) -> bytes:
     """Encode REPORT LUNS parameter data (SPC-4 6.35)."""
     body = b"".join(lun_to_bytes(lun) for lun in luns)

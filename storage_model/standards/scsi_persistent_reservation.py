@@ -298,24 +298,6 @@ def encode_full_status(generation: int, descriptors: Sequence[FullStatus]) -> by
     return _report(generation, b"".join(descriptor.encode() for descriptor in descriptors))
 
 
-def decode_full_status(data: bytes) -> list[FullStatus]:
-    """Decode the descriptors of complete, untruncated READ FULL STATUS data."""
-    descriptors = []
-    for fields in c.GreedyRange(_FULL_STATUS).parse(_REPORT.parse(data).descriptors):
-        (transport_id,) = decode_transport_ids(fields.transport_id, 0)
-        descriptors.append(
-            FullStatus(
-                fields.key,
-                transport_id,
-                fields.relative_target_port,
-                fields.flags.holder,
-                fields.scope_and_type,
-                fields.flags.all_tg_pt,
-            )
-        )
-    return descriptors
-
-
 def _report(generation: int, descriptors: bytes) -> bytes:
     return bytes(_REPORT.build({"generation": generation, "descriptors": descriptors}))
 

@@ -14,7 +14,6 @@ from initiator_shim.initiator.session_errors import SessionError
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairRole
 from storage_model.protocol import forward_frames
-from storage_model.standards.scsi_pages import unmap_parameter_list
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import Pieces
 from target.replication.data_path.p_vol import PrimaryVolume
@@ -26,6 +25,7 @@ from tests.simulation.durability import Durability
 from tests.simulation.event_loop import Process
 from tests.simulation.features import DATA
 from tests.simulation.sites import SimulatedSites
+from tests.support.scsi_codecs import unmap_parameter_list
 
 _OWN_REGIONS = range(REGIONS[DATA], REGIONS[DATA] + 4)
 _REGION_BLOCKS = REGION_BYTES // BLOCK

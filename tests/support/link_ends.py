@@ -17,6 +17,12 @@ ENDS = "30095", "30096"
 MEBIBYTE = 1 << 20
 
 
+def get_listen_address(transport: LinkTransport) -> tuple[str, int]:
+    """Return the bound host and port of a listening transport that has been started."""
+    assert transport._server is not None
+    return transport._server.bound[0]
+
+
 class End:
     """Link endpoint that answers each request with its payload; handlers wait while ``released`` is clear."""
 
@@ -59,7 +65,7 @@ async def two_ends(tls: tuple[LinkTls, LinkTls] | None = None) -> AsyncIterator[
     a, b = (End(serial, tls and tls[index]) for index, serial in enumerate(ENDS))
     await b.transport.start(("127.0.0.1", 0), ("127.0.0.1", 1))
     try:
-        await a.transport.start(("127.0.0.1", 0), b.transport.listen_address)
+        await a.transport.start(("127.0.0.1", 0), get_listen_address(b.transport))
         await wait_until(lambda: a.transport.is_up and b.transport.is_up, what="both ends up")
         yield a, b
     finally:

@@ -1,12 +1,13 @@
 """Constants and helpers for tests of persistent reservations on a pair."""
 
-from storage_model.standards.scsi_persistent_reservation import FullStatus, decode_full_status
+from storage_model.standards.scsi_persistent_reservation import FullStatus
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.support.hand_written_sites import (
     ArrayUnderTest,
     HandWrittenSites,
     sense_of,
 )
+from tests.support.scsi_codecs import decode_full_status
 
 REGISTER = 0
 RESERVE = 1

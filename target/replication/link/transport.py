@@ -245,12 +245,6 @@ class LinkTransport:
         """Whether this array initiates the connection, which it does if it has the lower serial number."""
         return self.hello.serial < self.hello.peer_serial
 
-    @property
-    def listen_address(self) -> tuple[str, int]:
-        """The bound host and port. Valid only on the listening array, after :meth:`start`."""
-        assert self._server is not None
-        return self._server.bound[0]
-
     def advertise_pairs(self, changed: Iterable[str]) -> None:
         """Send the current pair list, and the names of the added, removed or modified pairs, if the link is up."""
         if self._connection is not None:

@@ -3,14 +3,7 @@
 from dataclasses import replace
 
 from storage_model.nexus import ITNexus
-from storage_model.standards.scsi_copy import (
-    THIS_UNIT_CSCD_ID,
-    CopyRequest,
-    Cscd,
-    ListIdUsage,
-    Segment,
-    encode_copy_request,
-)
+from storage_model.standards.scsi_copy import THIS_UNIT_CSCD_ID, CopyRequest, Cscd, ListIdUsage, Segment
 from storage_model.standards.scsi_pages import DesignatorType
 from storage_model.standards.scsi_sense import SegmentError, SenseData, decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
@@ -21,6 +14,7 @@ from target.scsi.unit.lun_mask import LunMask
 from target.scsi.unit.task import ScsiTask, TaskOutcome
 from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B
 from tests.support.fake_disk import FakeDisk
+from tests.support.scsi_codecs import encode_copy_request
 
 SIZE = 4 << 20
 PATTERN = bytes(range(256)) * (SIZE // 256)

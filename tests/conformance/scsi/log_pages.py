@@ -1,6 +1,6 @@
 """Helpers that read the error counter log pages."""
 
-from storage_model.standards.scsi_log import decode_log_page, decode_log_parameters
+from tests.support.scsi_codecs import decode_log_page, decode_log_parameters
 
 READ = "28 00 00000000 00 0001"
 WRITE = "2a 00 00000000 00 0001"

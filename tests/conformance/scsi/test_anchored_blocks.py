@@ -2,8 +2,8 @@
 
 import pytest
 
-from storage_model.standards.scsi_pages import unmap_parameter_list
 from tests.conformance.scsi.provisioning import fill, read, status
+from tests.support.scsi_codecs import unmap_parameter_list
 
 PARAMETERS = unmap_parameter_list([(8, 16)])
 UNMAP = "42 {flags} 00000000 00 0018 00"

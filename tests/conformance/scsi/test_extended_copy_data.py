@@ -4,9 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from storage_model.standards.scsi_copy import CopyRequest, encode_copy_request
+from storage_model.standards.scsi_copy import CopyRequest
 from storage_model.standards.scsi_pages import Designator, DesignatorType
 from tests.conformance.scsi.copy_bench import PATTERN, SIZE, THIS_UNIT_CSCD_ID, CopyBench, segment
+from tests.support.scsi_codecs import encode_copy_request
 
 
 async def test_blocks_are_copied_between_lus():

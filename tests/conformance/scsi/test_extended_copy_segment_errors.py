@@ -4,11 +4,12 @@ from dataclasses import replace
 
 import pytest
 
-from storage_model.standards.scsi_copy import CopyRequest, encode_copy_request
+from storage_model.standards.scsi_copy import CopyRequest
 from storage_model.standards.scsi_pages import Designator, DesignatorType
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.volume import SpaceExhausted
 from tests.conformance.scsi.copy_bench import PATTERN, SIZE, CopyBench, segment, segment_error, sense
+from tests.support.scsi_codecs import encode_copy_request
 
 LAST = SIZE // 512
 GOOD = segment(0, 1, 4)

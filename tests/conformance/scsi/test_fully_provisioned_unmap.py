@@ -1,6 +1,6 @@
 """A fully provisioned LU does not support UNMAP (SBC-3 4.7.2, 5.28)."""
 
-from storage_model.standards.scsi_pages import unmap_parameter_list
+from tests.support.scsi_codecs import unmap_parameter_list
 
 PARAMETERS = unmap_parameter_list([(0, 1)])
 UNMAP = b"\x42" + bytes(6) + len(PARAMETERS).to_bytes(2, "big") + b"\0"

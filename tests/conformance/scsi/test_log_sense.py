@@ -2,7 +2,6 @@
 
 import pytest
 
-from storage_model.standards.scsi_log import decode_log_parameters
 from tests.conformance.scsi.log_pages import (
     EXCEPTIONS,
     READ,
@@ -16,6 +15,7 @@ from tests.conformance.scsi.log_pages import (
     page_of,
     uncorrected,
 )
+from tests.support.scsi_codecs import decode_log_parameters
 
 
 async def test_supported_pages_are_sorted_and_readable(bench):

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from storage_model.standards.scsi_persistent_reservation import FullStatus, TransportId, decode_full_status
+from storage_model.standards.scsi_persistent_reservation import FullStatus, TransportId
 from tests.conformance.scsi.bench import NEXUS_A, NEXUS_B
 from tests.conformance.scsi.persistent_reserve import (
     AR,
@@ -17,6 +17,7 @@ from tests.conformance.scsi.persistent_reserve import (
     WE,
 )
 from tests.conformance.scsi.target_ports import PORT_2_A, with_two_ports
+from tests.support.scsi_codecs import decode_full_status
 
 READ_KEYS, READ_RESERVATION, REPORT_CAPABILITIES, READ_FULL_STATUS = range(4)
 

@@ -4,8 +4,8 @@ import pytest
 
 from storage_model.standards.scsi_cdb import OperationCode as Code
 from storage_model.standards.scsi_cdb import encode_block_cdb
-from storage_model.standards.scsi_pages import unmap_parameter_list
 from tests.conformance.scsi.provisioning import fill, read, status
+from tests.support.scsi_codecs import unmap_parameter_list
 
 
 def unmap_cdb(length):

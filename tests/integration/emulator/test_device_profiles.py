@@ -11,8 +11,8 @@ from pairvol.testing import ArrayFactory, Device
 from scripts.harness.configuration import section
 from scripts.harness.managed_sites import ManagedSites
 from storage_model.errors import UserError
-from storage_model.standards.scsi_copy import CopyRequest, Cscd, ListIdUsage, Segment, encode_copy_request
-from storage_model.standards.scsi_pages import decode_designators, unmap_parameter_list, vpd_page
+from storage_model.standards.scsi_copy import CopyRequest, Cscd, ListIdUsage, Segment
+from storage_model.standards.scsi_pages import decode_designators, vpd_page
 from target.cli.main import main
 from target.configuration.login import LoginConfig
 from target.configuration.reload import volume_changes
@@ -22,6 +22,7 @@ from target.emulator.device_profiles.profile import DeviceProfile
 from target.scsi.unit.limits import BlockLimits
 from target.testing.harness.processes import ROOT
 from tests.support.configuration import load_configuration
+from tests.support.scsi_codecs import encode_copy_request, unmap_parameter_list
 
 INVALID_FIELD = "5/24/00"
 INVALID_OPCODE = "5/20/00"

@@ -28,7 +28,6 @@ from storage_model.options.token import JoinToken
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
-from storage_model.standards.scsi_persistent_reservation import decode_full_status
 from target.api.client import Unreachable
 from target.configuration.witness import parse_witness
 from target.management.setup import commands
@@ -39,6 +38,7 @@ from tests.support.credentials import can_read, list_credentials
 from tests.support.hand_written_sites import hand_written_sites, sense_of, write_cdb
 from tests.support.management import manage
 from tests.support.pair_reservations import REGISTER, RESERVE, WRITE_EXCLUSIVE_REGISTRANTS_ONLY
+from tests.support.scsi_codecs import decode_full_status
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ from initiator_shim.initiator.transport import IscsiSession, discover
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 from storage_model.options.address import Address, format_address
 from storage_model.options.secret import Secret
-from storage_model.standards.scsi_persistent_reservation import TransportId, decode_full_status
+from storage_model.standards.scsi_persistent_reservation import TransportId
 from storage_model.standards.scsi_target_port_groups import AccessState, decode_target_port_groups
 from storage_model.standards.scsi_task import ScsiStatus
 from target.management.setup import commands
@@ -22,6 +22,7 @@ from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.hand_written_sites import write_cdb
 from tests.support.pair_reservations import PREEMPT, REGISTER, RESERVE, WRITE_EXCLUSIVE_REGISTRANTS_ONLY
+from tests.support.scsi_codecs import decode_full_status
 
 TARGET = "iqn.2003-01.org.example:shop"
 HOSTS = {"berlin": "iqn.2026-11.org.example:node1", "paris": "iqn.2026-11.org.example:node2"}

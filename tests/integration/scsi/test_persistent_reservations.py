@@ -7,18 +7,13 @@ import pytest
 
 from initiator_shim.initiator.transport import DEFAULT_ISID, IscsiSession
 from storage_model.standards.iscsi_pdu import DataOutPdu, R2TPdu, ScsiCommandPdu, ScsiResponsePdu
-from storage_model.standards.scsi_persistent_reservation import (
-    BasicParameters,
-    FullStatus,
-    MoveParameters,
-    TransportId,
-    decode_full_status,
-)
+from storage_model.standards.scsi_persistent_reservation import BasicParameters, FullStatus, MoveParameters, TransportId
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from tests.support.array_process import HOST, ArrayProcess, running_array
 from tests.support.client_tools import SUITES, run_suite
 from tests.support.raw_initiator import RawInitiator
+from tests.support.scsi_codecs import decode_full_status
 
 REGISTER = 0
 RESERVE = 1

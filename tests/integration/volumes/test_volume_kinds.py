@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from storage_model.standards.scsi_pages import unmap_parameter_list
 from storage_model.standards.scsi_sense import decode_sense
 from tests.support.array_process import running_array
+from tests.support.scsi_codecs import unmap_parameter_list
 
 ANY = ("--portal", "127.0.0.1:0")
 MIB = 1 << 20

@@ -10,13 +10,13 @@ import pytest
 from storage_model.pair.dirty_bitmap import REGION_BYTES
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.protocol import forward_frames
-from storage_model.standards.scsi_pages import unmap_parameter_list
 from storage_model.standards.scsi_task import ScsiStatus
 from storage_model.volume import MediumFailure
 from target.replication.data_path import holes
 from target.replication.data_path.paired_volume import PairedVolume
 from target.scsi.commands import provisioning
 from target.snapshots.snapshot_volume import SnapshotVolume
+from tests.support.scsi_codecs import unmap_parameter_list
 from tests.support.two_sites.array import BLOCK, REGIONS, Site
 from tests.support.two_sites.pairs import Pair, active_active_pair
 from tests.support.two_sites.reserving_hosts import host

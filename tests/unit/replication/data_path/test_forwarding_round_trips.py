@@ -8,12 +8,12 @@ import pytest
 
 from storage_model.pair.states import PairState, PairVerb
 from storage_model.protocol.link_frames import Frame, FrameType, WriteFlag
-from storage_model.standards.scsi_pages import unmap_parameter_list
 from storage_model.standards.scsi_sense import decode_sense
 from storage_model.standards.scsi_task import ScsiStatus
 from target.replication.link.send_window import MIN_WINDOW_BYTES, SendWindow
 from target.replication.resync.copy_task import CopyTask
 from target.scsi.unit.task import ScsiTask, TaskOutcome
+from tests.support.scsi_codecs import unmap_parameter_list
 from tests.support.two_sites.array import BLOCK, REGIONS, block
 from tests.support.two_sites.hosts import execute, write
 from tests.support.two_sites.link import is_type

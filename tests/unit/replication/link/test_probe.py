@@ -7,7 +7,7 @@ import pytest
 
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
-from tests.support.link_ends import ENDS, End, certificates, two_ends
+from tests.support.link_ends import ENDS, End, certificates, get_listen_address, two_ends
 
 
 async def until_reported(ends: tuple[End, End], text: str) -> None:
@@ -25,7 +25,7 @@ async def test_mismatch_is_reported_until_both_ends_have_changed(first: int, tmp
     tls = certificates(tmp_path)
     async with two_ends() as ends:
         a, b = ends
-        address = b.transport.listen_address
+        address = get_listen_address(b.transport)
         connection = a.connection
         ends[first].transport.reconfigure([address], tls[first])
         await until_reported(ends, "could not reconnect")
@@ -40,7 +40,7 @@ async def test_mismatch_is_reported_until_both_ends_have_changed(first: int, tmp
 async def test_listener_moves_without_closing_the_connection() -> None:
     async with two_ends() as ends:
         a, b = ends
-        old = b.transport.listen_address
+        old = get_listen_address(b.transport)
         new = ("127.0.0.1", free_port())
         connection = a.connection
         await b.transport.listen(new)
@@ -57,6 +57,6 @@ async def test_reload_does_not_end_the_delay_before_the_link_starts() -> None:
     try:
         await end.transport.listen(("127.0.0.1", 0))
         with pytest.raises(ConnectionRefusedError):
-            await asyncio.open_connection(*end.transport.listen_address)
+            await asyncio.open_connection(*get_listen_address(end.transport))
     finally:
         await end.transport.stop()

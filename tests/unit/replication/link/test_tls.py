@@ -17,6 +17,7 @@ from target.replication.link.tls import LinkTls
 from target.replication.link.transport import LinkTransport
 from target.testing.harness.waiting import wait_until
 from tests.support.link_certificates import Authority
+from tests.support.link_ends import get_listen_address
 
 EXPIRED = {"begins": -3, "ends": -2}
 ENDS = "30095", "30096"
@@ -39,7 +40,7 @@ class End:
 
     @property
     def port(self) -> int:
-        return self.transport.listen_address[1]
+        return get_listen_address(self.transport)[1]
 
 
 @contextlib.asynccontextmanager

@@ -23,6 +23,7 @@ from target.replication.link.interface import LinkDown
 from target.replication.link.protocol import LinkFailed, LinkOpened, LinkProtocol
 from target.replication.link.transport import LinkTransport
 from target.testing.harness.waiting import wait_until
+from tests.support.link_ends import get_listen_address
 
 ADVERTISED = AdvertisedPair("quorum0", 10, 1 << 20, 512, True)
 HELLO_A = Hello("30095", "30096", (ADVERTISED,))
@@ -285,7 +286,7 @@ async def two_ends() -> AsyncIterator[tuple[End, End, int]]:
     a = End(HELLO_A)
     b = End(HELLO_B)
     await b.transport.start(("127.0.0.1", 0), ("127.0.0.1", 1))
-    port = b.transport.listen_address[1]
+    port = get_listen_address(b.transport)[1]
     await a.transport.start(("127.0.0.1", 0), ("127.0.0.1", port))
     async with asyncio.timeout(20):
         await asyncio.gather(a.up.wait(), b.up.wait())
@@ -320,7 +321,7 @@ async def test_pair_added_during_the_handshake_restarts_the_handshake_of_its_who
     b = End(HELLO_B)
     a.transport._get_pairs = lambda: next(versions, (*old, replace(ADVERTISED, name="logs", group="shop")))
     await b.transport.start(("127.0.0.1", 0), ("127.0.0.1", 1))
-    await a.transport.start(("127.0.0.1", 0), b.transport.listen_address)
+    await a.transport.start(("127.0.0.1", 0), get_listen_address(b.transport))
     try:
         frame = await asyncio.wait_for(b.handling.get(), 20)
     finally:

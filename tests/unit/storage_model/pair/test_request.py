@@ -19,7 +19,7 @@ from storage_model.pair.record import (
     transition_in_epoch,
 )
 from storage_model.pair.request import PairRequest, keeps_ownership, next_epoch
-from storage_model.pair.states import ROLE_STATES, TRANSITIONS, FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
+from storage_model.pair.states import TRANSITIONS, FenceLevel, PairRole, PairState, PairVerb, Refusal, Side
 
 A = "30095"
 B = "30096"
@@ -74,7 +74,7 @@ def test_only_quorum_volumes_can_be_claimed() -> None:
 
 
 @pytest.mark.parametrize("verb", PairVerb)
-@pytest.mark.parametrize("replica", ROLE_STATES)
+@pytest.mark.parametrize("replica", list(dict.fromkeys(replica for replica, _ in TRANSITIONS)))
 def test_refusals_of_the_transition_table_are_raised(replica: tuple[PairRole, PairState], verb: PairVerb) -> None:
     role, state = replica
     outcome = TRANSITIONS[replica, verb]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from storage_model.pair.states import ROLE_STATES, TRANSITIONS, PairRole, PairState, PairVerb, Refusal
+from storage_model.pair.states import TRANSITIONS, PairRole, PairState, PairVerb, Refusal
 from storage_model.protocol.pair_cdb import PairOut
 
 SMPL = (PairRole.SMPL, PairState.SMPL)
@@ -12,6 +12,7 @@ COPY = PairState.COPY
 PAIR = PairState.PAIR
 PSUS = PairState.PSUS
 PSUE = PairState.PSUE
+ROLE_STATES = {replica for replica, _ in TRANSITIONS}
 
 NORMAL = {
     PairVerb.CREATE: {SMPL: (P, COPY)},
@@ -36,7 +37,7 @@ NORMAL = {
 
 
 def test_table_has_the_nine_rows_of_figure_4() -> None:
-    assert len(ROLE_STATES) == len(set(ROLE_STATES)) == 9
+    assert len(ROLE_STATES) == 9
     assert set(ROLE_STATES) == {SMPL} | {(role, state) for role in (P, S) for state in (COPY, PAIR, PSUS, PSUE)}
 
 

@@ -1,5 +1,6 @@
 """The struct-based CDB codecs, checked against the declared layouts."""
 
+import construct as c
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -9,6 +10,13 @@ from storage_model.standards.scsi_cdb import OperationCode
 FLAGS = st.integers(0, 0xFF)
 LBA_32 = st.integers(0, (1 << 32) - 1)
 LBA_64 = st.integers(0, (1 << 64) - 1)
+BLOCK_CDB_6 = c.BitStruct(
+    "operation_code" / c.BitsInteger(8),
+    c.Padding(3),
+    "lba" / c.BitsInteger(21),
+    "transfer_length" / c.BitsInteger(8),
+    "control" / c.BitsInteger(8),
+)
 
 
 @given(st.binary(min_size=16, max_size=16))
@@ -20,7 +28,7 @@ def test_decoders_agree_with_the_layouts(raw):
     ):
         declared = layout.parse(raw)
         assert decode(raw) == (declared.flags, declared.lba, declared.transfer_length)
-    declared = cdb.BLOCK_CDB_6.parse(raw)
+    declared = BLOCK_CDB_6.parse(raw)
     assert cdb.decode_block_6(raw) == (0, declared.lba, declared.transfer_length or 256)
 
 

@@ -5,17 +5,10 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from storage_model.errors import CheckCondition
-from storage_model.standards.scsi_copy import (
-    CopyRequest,
-    Cscd,
-    ListIdUsage,
-    Segment,
-    copy_status,
-    encode_copy_request,
-    parse_copy_request,
-)
+from storage_model.standards.scsi_copy import CopyRequest, Cscd, ListIdUsage, Segment, copy_status, parse_copy_request
 from storage_model.standards.scsi_pages import Designator, DesignatorType
 from storage_model.standards.scsi_sense import AscAscq, SenseKey
+from tests.support.scsi_codecs import encode_copy_request
 
 cscds = st.builds(
     Cscd,

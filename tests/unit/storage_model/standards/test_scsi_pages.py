@@ -3,6 +3,7 @@
 import pytest
 
 from storage_model.standards import scsi_pages as pages
+from tests.support.scsi_codecs import unmap_parameter_list
 
 
 def test_designators_round_trip_and_tolerate_truncation():
@@ -34,4 +35,4 @@ def test_ascii_field_is_padded_truncated_and_sanitized(text, length, expected):
 
 def test_unmap_parameter_list_has_the_standard_layout():
     """SBC-3 table 117."""
-    assert pages.unmap_parameter_list([(1, 2)]).hex() == "001600100000000000000000000000010000000200000000"
+    assert unmap_parameter_list([(1, 2)]).hex() == "001600100000000000000000000000010000000200000000"
