@@ -303,7 +303,6 @@ LBPME_LBPRZ = 0xC000
 LBA_STATUS_MAPPED = 0
 LBA_STATUS_DEALLOCATED = 1
 _LBA_STATUS_DESCRIPTOR = c.Struct("lba" / c.Int64ub, "blocks" / c.Int32ub, "status" / c.Int8ub, c.Padding(3))
-UNMAP_DESCRIPTOR = c.Struct("lba" / c.Int64ub, "blocks" / c.Int32ub, c.Padding(4))
 
 
 def lba_status(descriptors: Iterable[tuple[int, int, int]]) -> bytes:

@@ -18,8 +18,9 @@ from storage_model.standards.scsi_copy import (
     Segment,
 )
 from storage_model.standards.scsi_log import _PAGE, _PARAMETER
-from storage_model.standards.scsi_pages import UNMAP_DESCRIPTOR
 from storage_model.standards.scsi_persistent_reservation import _FULL_STATUS, _REPORT, FullStatus, decode_transport_ids
+
+UNMAP_DESCRIPTOR = c.Struct("lba" / c.Int64ub, "blocks" / c.Int32ub, c.Padding(4))
 
 
 def encode_copy_request(request: CopyRequest) -> bytes:
