@@ -135,6 +135,8 @@ class PairEpoch(Stored, frozen=True):
     """The settings in force, or None in SMPL. ``fence`` differs from theirs only if the CREATE named another level."""
     is_half_copied: bool = False
     """True if the pair's data descends from the target of an unfinished copy, which an operator has forced into use."""
+    rejects_rollback: bool = False
+    """True for a forced resync whose source was not quarantined, so that the operator has accepted no rollback."""
 
     @property
     def promotes_half_copy(self) -> bool:

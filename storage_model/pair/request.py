@@ -110,7 +110,7 @@ def next_epoch(
 
     if is_swap_in_pair(record, request):
         swapped = replace(committed, epoch=committed.epoch + 1, state=record.state, p_serial=request.serial)
-        return replace(swapped, group="", is_forced=False)
+        return replace(swapped, group="", is_forced=False, rejects_rollback=False)
 
     # The transition table gives the requester's new role and state, or refuses the verb.
     role = committed.role_at(request.serial)
@@ -129,6 +129,7 @@ def next_epoch(
         should_arm=quorum and _should_arm(record, request),
         group="",
         is_forced=False,
+        rejects_rollback=False,
         is_repair=False,
         arbiter=request.arbiter,  # the previous arbiter's register may already have been used
     )
@@ -403,6 +404,7 @@ def _resync_epoch(
         _check_resync_source(record, request, source, p_vol_written)
 
     is_half_copied = _spreads_half_copy(record, request, source)
+    is_source_quarantined = any(_side_at(committed, serial) is source for serial in record.quarantined)
     if swapped:
         source = Side.S_VOL if source is Side.P_VOL else Side.P_VOL  # convert from the old roles to the new ones
 
@@ -413,6 +415,7 @@ def _resync_epoch(
         owner=committed.owner if request.claim is None else Owner(request.serial, request.claim),
         size_bytes=record.size_bytes,
         is_forced=request.force,
+        rejects_rollback=request.force and not is_source_quarantined,
         is_repair=request.is_repair,
         is_half_copied=is_half_copied,
         # The resync ends the effects of a split, a takeover and the replacement of an array.

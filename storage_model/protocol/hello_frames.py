@@ -22,6 +22,8 @@ AUTO_FAILOVER_VERSION = 8
 """The first protocol version in which an active/passive pair can have automatic failover."""
 DISK_IDENTITY_VERSION = 8
 """The first protocol version in which a pair's WWID can hold the whole identity of a migrated disk."""
+REJECTS_ROLLBACK_VERSION = 8
+"""The first protocol version that has ``PairEpoch.rejects_rollback``."""
 MAX_HELLO_LENGTH = 2 << 20
 """The HELLO size limit, which bounds the memory an unauthenticated client can tie up. 4096 pairs fit."""
 ACTIVE_ACTIVE_FEATURE = "active_active"

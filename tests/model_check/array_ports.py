@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
+from storage_model.protocol.hello_frames import VERSIONS
 from storage_model.protocol.link_frames import Frame, FrameType
 from storage_model.volume import Buffer, Extent, MediumFailure, Writes
 from target.replication.control.auto_resync import ResyncBackoff
@@ -17,6 +18,8 @@ BLOCK = 512
 
 class LinkEnd:
     """A fake ``ReplicationLink``. Request numbers are reused as early as possible, so that equal states match."""
+
+    version = VERSIONS[-1]
 
     def __init__(self, loop: SteppedLoop, carry: Callable[[Frame], None]) -> None:
         self._loop = loop

@@ -61,7 +61,8 @@ def _spreads_rollback(replica: Replica, value: PairEpoch) -> bool:
     serial = replica.identity.serial
     is_source = value.state is PairState.COPY and not is_resync_target(value, serial)
     is_only_rollback = replica.role is not PairRole.SMPL and replica.record.quarantined == (serial,)
-    return is_source and is_only_rollback and not value.is_forced
+    is_accepted = value.is_forced and not value.rejects_rollback
+    return is_source and is_only_rollback and not is_accepted
 
 
 class Votes:

@@ -187,6 +187,11 @@ class LinkConnection(asyncio.BufferedProtocol):
         """Resolved when the connection closes, with whether the handshake had succeeded."""
 
     @property
+    def version(self) -> int:
+        """The negotiated protocol version, or 0 before the handshake."""
+        return self._link.version
+
+    @property
     def peer_release(self) -> Release | None:
         """The release that the peer has announced on this connection."""
         return self._link.peer_release

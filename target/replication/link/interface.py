@@ -22,6 +22,11 @@ class ReplicationLink(Protocol):
         """Whether a connection has completed the handshake and has not failed since."""
         ...
 
+    @property
+    def version(self) -> int:
+        """The protocol version of the established connection, or 0 without one."""
+        ...
+
     def request(self, frame: Frame) -> Awaitable[Frame]:
         """Send a request immediately, in call order. Awaiting the result returns the ANSWER or raises LinkDown.
 

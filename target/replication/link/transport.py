@@ -225,6 +225,11 @@ class LinkTransport:
         return self._connection is not None
 
     @property
+    def version(self) -> int:
+        """The protocol version of the established connection, or 0 without one."""
+        return 0 if self._connection is None else self._connection.version
+
+    @property
     def is_encrypted(self) -> bool:
         """Whether the established connection uses TLS. That can differ from the settings for the next connection."""
         return self._connection is not None and bool(self._connection.peer_certificate)

@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Protocol
 
-from storage_model.protocol.hello_frames import AdvertisedPair
+from storage_model.protocol.hello_frames import VERSIONS, AdvertisedPair
 from storage_model.protocol.link_frames import Frame, FrameStream, FrameType
 from target.replication.link.interface import LinkDown
 from target.replication.link.scheduler import LinkScheduler
@@ -133,6 +133,8 @@ class Wire:
 
 class LinkEnd:
     """The ``ReplicationLink`` of one process of array ``name``. It replaces that array's previous end of ``wire``."""
+
+    version = VERSIONS[-1]
 
     def __init__(self, wire: Wire, name: str, listener: LinkListener) -> None:
         self._wire = wire

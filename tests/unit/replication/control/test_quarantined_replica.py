@@ -9,12 +9,13 @@ import pytest
 
 from storage_model.errors import CheckCondition
 from storage_model.pair.states import PairState, PairVerb, Refusal, Side
+from storage_model.protocol.hello_frames import REJECTS_ROLLBACK_VERSION
 from storage_model.protocol.link_frames import FrameType
 from storage_model.protocol.pair_status import StatusFlag
 from storage_model.standards.scsi_sense import AscAscq
 from target.replication.replica import record_changes
 from tests.support.two_sites.array import Site
-from tests.support.two_sites.link import is_type
+from tests.support.two_sites.link import LinkEnd, is_type
 from tests.support.two_sites.pairs import Pair, refusal
 
 
@@ -94,12 +95,13 @@ async def test_resync_in_doubt_copies_all_regions_to_a_target_that_was_rolled_ba
 
 @pytest.mark.parametrize("detected_by", ["a", "b"])
 @pytest.mark.parametrize(("requester", "verb"), [("a", PairVerb.RECOVER), ("b", PairVerb.SWAP_RECOVER)])
+@pytest.mark.parametrize("force", [False, True])
 async def test_resync_in_doubt_copies_nothing_from_a_source_that_was_rolled_back_since(
-    detected_by: str, requester: str, verb: PairVerb
+    detected_by: str, requester: str, verb: PairVerb, force: bool
 ) -> None:
     async with Pair(quorum=False) as pair:
         await pair.mirror()
-        resync = partial(pair.site(requester).do, verb, good_side=Side.S_VOL)
+        resync = partial(pair.site(requester).do, verb, good_side=Side.S_VOL, force=force)
         await restored(pair.b, pair, detected_by=detected_by, in_doubt=resync)
         await pair.quiet()
         assert pair.a.stored(1) == "new"
@@ -111,6 +113,34 @@ async def test_resync_in_doubt_copies_nothing_from_a_source_that_was_rolled_back
         await pair.a.do(PairVerb.RECOVER, good_side=intact, force=True)
         await pair.until(PairState.PAIR)
         assert pair.a.stored(1) == "new" == pair.b.stored(1)
+
+
+@pytest.mark.parametrize("source", [Side.P_VOL, Side.S_VOL])
+@pytest.mark.parametrize("rolled_back", ["a", "b"])
+@pytest.mark.parametrize(("requester", "verb"), [("a", PairVerb.RECOVER), ("b", PairVerb.SWAP_RECOVER)])
+async def test_forced_resync_in_doubt_completes_if_the_rollback_was_known(
+    source: Side, rolled_back: str, requester: str, verb: PairVerb
+) -> None:
+    async with Pair(quorum=False) as pair:
+        await pair.mirror()
+        await restored(pair.site(rolled_back), pair, detected_by="a")
+        kept = (pair.a if source is Side.P_VOL else pair.b).stored(1)
+
+        pair.wire.cut_at(is_type(FrameType.PROPOSE), delivered=False)
+        assert await refusal(pair.site(requester).do(verb, good_side=source, force=True)) is Refusal.NO_VOTE
+        await pair.quiet()
+        await pair.connect()
+        await pair.until(PairState.PAIR)
+        assert pair.a.stored(1) == kept == pair.b.stored(1)
+
+
+async def test_forced_resync_sends_no_unknown_field_to_an_older_peer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(LinkEnd, "version", REJECTS_ROLLBACK_VERSION - 1)
+    async with Pair(quorum=False) as pair:
+        await pair.mirror()
+        await pair.a.do(PairVerb.SPLIT)
+        await pair.a.do(PairVerb.RESYNC, force=True)
+        assert "rejects_rollback" not in pair.b.replica.record.committed.encode()
 
 
 async def test_forced_resync_from_quarantined_replica_is_accepted() -> None:

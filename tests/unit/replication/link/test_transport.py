@@ -480,6 +480,7 @@ async def test_garbage_connection_is_refused_and_the_link_stays_up() -> None:
         writer.close()
         assert FrameStream().receive_data(received)[-1].type is FrameType.REFUSED
         assert a.transport.is_up and b.transport.is_up and b.events == ["opened"]
+        assert a.transport.version == b.transport.version == a.transport.hello.versions[-1]
 
 
 async def test_idle_link_stays_up(monkeypatch: pytest.MonkeyPatch) -> None:
