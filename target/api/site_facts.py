@@ -222,6 +222,8 @@ class LinkFacts(Message, frozen=True):
     """The release that the peer last announced."""
     is_rekey_overdue: bool = False
     """True if ``site rekey link`` has begun at this array, and has not finished in the usual time."""
+    is_target_shared: bool = False
+    """True if both sites have one target name, and so one LUN space."""
 
     @property
     def peer_name(self) -> str:

@@ -23,7 +23,7 @@ class SharedTarget:
 
     def __init__(self, name: str, peer_serial: str, store: MetadataStore, peer_portals: dict[str, int]) -> None:
         self.name = name
-        self._is_shared = False
+        self.is_shared = False
         self._own_portals: PortalList | None = None  # until the array listens, the peer keeps the previous ones
         self._peer_portals = peer_portals
 
@@ -32,8 +32,8 @@ class SharedTarget:
         self._set_peer_portals(stored)
 
     def on_link_up(self, hello: Hello, send: Callable[[Frame], None]) -> None:
-        self._is_shared = hello.target_name == self.name
-        if not self._is_shared:
+        self.is_shared = hello.target_name == self.name
+        if not self.is_shared:
             self._set_peer_portals({})
         elif self._own_portals is not None:
             send(self._own_portals.to_frame())
@@ -42,7 +42,7 @@ class SharedTarget:
         """Send this array's ``portals`` to a peer with its target name, now and after each reconnection."""
         # An array without pairs may have higher tags, which the frame cannot carry.
         self._own_portals = PortalList({key: tag for key, tag in portals.items() if tag < SECOND_ARRAY_PORT_OFFSET})
-        if self._is_shared:
+        if self.is_shared:
             send(self._own_portals.to_frame())
 
     def receive(self, frame: Frame) -> None:

@@ -112,6 +112,27 @@ def find_shared_wwids(one: SiteFacts, other: SiteFacts) -> Iterator[Conflict]:
         yield Conflict(InstallationRule.WWID, own.name, text, "", choices)
 
 
+def find_shared_luns(one: SiteFacts, other: SiteFacts) -> Iterator[Conflict]:
+    """Yield a conflict for each LUN at which two sites with one target name show different unreplicated volumes."""
+    if one.link is None or not one.link.is_target_shared:
+        return
+
+    # A volume without a WWID is hidden from hosts, or may be the same disk at both sites.
+    by_lun = {each.lun: each for each in other.volumes if each.wwid and not each.pair}
+    for own in (each for each in one.volumes if each.wwid and not each.pair):
+        rival = by_lun.get(own.lun)
+        if rival is None or rival.wwid == own.wwid:  # find_shared_wwids reports the latter
+            continue
+
+        text = (
+            f"LUN {own.lun} belongs to both {own.name} at {one.name} and {rival.name} at {other.name}, so software"
+            " that names a disk by target and LUN can write to the wrong one"
+        )
+        volumes = (other, rival), (one, own)
+        choices = tuple(_suggest_local_removal(site.name, each.name) for site, each in volumes if each.is_managed)
+        yield Conflict(InstallationRule.LUN, own.name, text, "", choices)
+
+
 def list_held(conflicts: Iterable[Conflict]) -> set[str]:
     """Return the schedules and backups that must delete nothing, each as the result of ``name_entry``."""
     return {entry for conflict in conflicts for entry in conflict.held}
@@ -177,7 +198,11 @@ def _suggest_removal(site: SiteInventory, member: Member) -> _Choice:
     if member.mode is not Mode.LOCAL:
         condition = f"To stop replicating {name}, run at {site.peer_name}"
         return condition, format_make_local(name)
-    condition = f"To remove the local {name} and its snapshots, and keep its file for volume add, run at {site.name}"
+    return _suggest_local_removal(site.name, name)
+
+
+def _suggest_local_removal(site_name: str, name: str) -> _Choice:
+    condition = f"To remove the local {name} and its snapshots, and keep its file for volume add, run at {site_name}"
     return condition, f"pairvol volume remove {name}"
 
 

@@ -645,6 +645,7 @@ class HealthMonitor:
             greeting=peer.greeting,
             peer_release=peer.release.latest,
             is_rekey_overdue=self._is_rekey_overdue(now),
+            is_target_shared=peer.shared_target.is_shared,
         )
 
     def _is_rekey_overdue(self, now: float) -> bool:

@@ -17,7 +17,7 @@ from target.api.site_facts import (
     SiteFacts,
     name_volume,
 )
-from target.catalog.rules import find_shared_wwids
+from target.catalog.rules import find_shared_luns, find_shared_wwids
 from target.health.findings.snapshots import suggest_freeing_space
 
 LOW_SPACE_RATIO = 0.05
@@ -92,6 +92,7 @@ def check_conflicts(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
     # The peer's report may predate a command that has just resolved a conflict of both sites.
     remote = [each for site in others for each in site.conflicts if each.rule in _RULES_OF_ONE_SITE]
     shared = [each for site in others for each in find_shared_wwids(local, site)]
+    shared += (each for site in others for each in find_shared_luns(local, site))
 
     for conflict in dict.fromkeys((*local.conflicts, *remote, *shared)):
         fixes = tuple(Fix(*choice) for choice in conflict.choices)

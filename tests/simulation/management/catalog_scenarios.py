@@ -339,7 +339,7 @@ async def first_advice_for_a_namesake_keeps_both_volumes(world: World) -> None:
 
 
 @scenario
-async def replicas_that_both_sites_made_local_are_a_conflict_until_one_has_a_new_wwid(world: World) -> None:
+async def replicas_that_both_sites_made_local_conflict_in_wwid_and_then_in_lun(world: World) -> None:
     writer = await _write(world)
     wwid = (await _describe(world, "berlin", "wwid"))["log"]
     await world.must("snapshot create log first --site paris")
@@ -355,11 +355,15 @@ async def replicas_that_both_sites_made_local_are_a_conflict_until_one_has_a_new
     await _kill(world, "paris")
     await _start(world, "paris")
 
-    await _expect_healthy(world)
+    await asyncio.sleep(_SETTLE_SECONDS)
     assert [(await _describe(world, site, "wwid"))["log"] == wwid for site in world.sites] == [True, False]
     assert await _count_snapshots(world, "log", "paris") == 1
     assert (world.sites["paris"].disk.root / "log.img").read_bytes() == data
     assert await writer.check("log") == "complete"
+
+    for site in world.sites:
+        (finding,) = (await _query(world, "health", site))["findings"]
+        assert f"belongs to both log at {site} and log at" in finding["text"]
 
 
 @scenario

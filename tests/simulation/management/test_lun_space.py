@@ -48,11 +48,33 @@ async def namesakes_differ_until_they_are_paired_at_the_lun_of_the_data(world: W
     assert await has_data(world, "mail", GOOD_DATA, "paris")
 
 
+async def lun_that_both_sites_assigned_is_a_conflict_until_one_volume_is_added_again(world: World) -> None:
+    world.set_connected("berlin", "paris", is_connected=False)
+    await asyncio.sleep(SETTLE_SECONDS)
+    await _add(world, "mail", "berlin", "--lun 9")
+    await _add(world, "news", "paris", "--lun 9")
+    await fill(world, "mail", GOOD_DATA)
+    world.set_connected("berlin", "paris", is_connected=True)
+    await asyncio.sleep(SETTLE_SECONDS)
+
+    for site in world.sites:
+        (finding,) = (await query(world, "health", site))["findings"]
+        assert finding["kind"] == "conflict" and "LUN 9 belongs to both" in finding["text"]
+        assert "pairvol volume remove mail" in [fix["command"] for fix in finding["fixes"]]
+
+    await world.must("volume remove mail")
+    await world.must(f"volume add mail --local --file {world.sites['berlin'].disk.root / 'mail.img'}")
+    await asyncio.sleep(SETTLE_SECONDS)
+    await world.must("health")
+    assert await has_data(world, "mail", GOOD_DATA, "berlin")
+
+
 @pytest.mark.parametrize(
     "scenario",
     [
         disconnected_sites_choose_different_luns,
         lun_of_the_other_site_is_refused,
+        lun_that_both_sites_assigned_is_a_conflict_until_one_volume_is_added_again,
         namesakes_differ_until_they_are_paired_at_the_lun_of_the_data,
     ],
 )
