@@ -40,6 +40,7 @@ from target.management.execution.context import (
 from target.management.pair_control.access import Rejection
 from target.management.pair_control.display import PairUnit
 from target.replication.replica import divergence
+from target.replication.resync.images import find_mismatch_snapshot_problem
 from target.scsi.commands.pair_control import build_unit_status, read_pair_names, request_change, require_pair
 from target.scsi.unit.logical_unit import LogicalUnit
 
@@ -240,5 +241,6 @@ async def read_usage(context: Context, request: UsageRequest) -> dict[str, Repli
             has_taken_over=StatusFlag.PEER_SUPERSEDED in status.flags,
             wwid=unit.identity.linux_wwid,
             stale_hosts=tuple(context.array.server.attachments.list_stale_hosts(unit)),
+            mismatch_snapshot_problem=find_mismatch_snapshot_problem(replica, context.array.snapshots),
         )
     return usage

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from storage_model.errors import list_names
 from storage_model.nexus import ITNexus
 from storage_model.options.sizes import format_bytes
+from storage_model.pair.extents import count_bytes
 from storage_model.pair.states import PairRole, Side
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut
 from storage_model.protocol.pair_status import PairStatus, StatusFlag
@@ -91,17 +92,41 @@ def _plan_resync(
     plan += Plan(losses=tuple(_list_unprotected(name, source, target, usage)))
 
     if status.mismatches and (command.good_side is not Side.NONE or not is_swap):
-        regions = f"the regions of {name} in which a verify has found different data"
-        keeping = (
-            f"try to keep the present data of {name} at {target.site} in a snapshot mismatch-NUMBER"
-            " (see pairvol snapshot list, export and delete)"
-        )
-        plan += Plan((keeping,), (Loss(LossKind.DATA, name, f"{regions} are overwritten at {target.site}"),))
+        plan += _plan_repair(status, target, usage)
 
     if command.good_side in p_vol.usage.new_wwid_sources:
         text = f"{name} gets a new WWID, so hosts at both sites must detach it, and need pairvol host reattach"
         plan += Plan(losses=(Loss(LossKind.HOST_DISK, name, text),))
     return plan
+
+
+def _plan_repair(status: PairStatus, target: _Replica, usage: PairUsage) -> Plan:
+    """Return the effects of overwriting the mismatches at ``target``.
+
+    As with a resync image, the snapshot must be checked here, because a prepared resync commits even without it.
+    """
+    name = status.pair_name
+    regions = f"the regions of {name} in which a verify has found different data"
+    losses = [Loss(LossKind.DATA, name, f"{regions} are overwritten at {target.site}")]
+
+    problem = target.usage.mismatch_snapshot_problem
+    room_bytes = target.usage.image_room_bytes
+    needed_bytes = count_bytes(status.mismatches) + _count_out_of_sync_bytes(usage)
+    if room_bytes is not None and room_bytes < needed_bytes:
+        problem = f"it needs up to {format_bytes(needed_bytes)}, and only {format_bytes(room_bytes)} can be used"
+    if problem:
+        text = f"{target.site} may keep no snapshot of the overwritten data of {name}, because {problem}"
+        losses.append(Loss(LossKind.SNAPSHOTS, name, text))
+
+    keeping = (
+        f"try to keep the present data of {name} at {target.site} in a snapshot mismatch-NUMBER"
+        " (see pairvol snapshot list, export and delete)"
+    )
+    return Plan((keeping,), tuple(losses))
+
+
+def _count_out_of_sync_bytes(usage: PairUsage) -> int:
+    return sum(each.out_of_sync_bytes for each in (*usage.local.values(), *usage.peer.values()))
 
 
 def plan_promotion(method: TakeoverMethod, status: PairStatus, usage: PairUsage, *, is_incomplete: bool) -> Plan:
@@ -165,7 +190,7 @@ def _list_lost_images(name: str, *replicas: _Replica) -> Iterator[Loss]:
 def _list_unprotected(name: str, source: _Replica, target: _Replica, usage: PairUsage) -> Iterator[Loss]:
     """Yield a loss if the image may not fit. The volumes of one command usually share a file system."""
     room_bytes = target.usage.image_room_bytes
-    needed_bytes = sum(each.out_of_sync_bytes for each in (*usage.local.values(), *usage.peer.values()))
+    needed_bytes = _count_out_of_sync_bytes(usage)
     is_written = source.usage.out_of_sync_bytes or target.usage.out_of_sync_bytes
     if is_written and room_bytes is not None and room_bytes < needed_bytes:
         text = (

@@ -188,6 +188,21 @@ def _overwrites_mismatch(target: Replica, value: PairEpoch) -> bool:
     )
 
 
+def _name_mismatch_snapshot(replica: Replica) -> str:
+    return f"mismatch-{replica.record.committed.epoch}"
+
+
+def find_mismatch_snapshot_problem(replica: Replica, snapshots: ArraySnapshots) -> str:
+    """Return the reason, other than space, why a repair would overwrite ``replica`` without a snapshot, or ""."""
+    if not replica.record.mismatches or _describe_damage(replica):  # a damaged replica has no good data to keep
+        return ""
+    try:
+        snapshots.check_can_create(replica.identity.volume_name, _name_mismatch_snapshot(replica), SnapshotKind.USER)
+    except UserError as error:
+        return error.problem
+    return _describe_unfit_for_image(replica)
+
+
 class ResyncImages:
     """The resync images of ``replicas``. ``on_restored`` is called when a takeover's restore has finished."""
 
@@ -344,7 +359,7 @@ class ResyncImages:
     async def _keep_mismatch(self, replica: Replica, seconds: float) -> None:
         """Take a snapshot of ``replica`` that stays until an operator deletes it."""
         identity = replica.identity
-        name = f"mismatch-{replica.record.committed.epoch}"
+        name = _name_mismatch_snapshot(replica)
         creation = self._snapshots.create([identity.volume_name], identity.name, name)
         if await self._query(creation, seconds, default=0):
             log.warning(
