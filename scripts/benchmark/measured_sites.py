@@ -89,7 +89,7 @@ class MeasuredSites(ManagedSites):
     """The sites of the build of ``setup``. Create them with :meth:`run`. Their methods raise PairvolError."""
 
     def __init__(self, setup: Setup, directory: Path, stack: AsyncExitStack, hardware: Hardware) -> None:
-        super().__init__(directory)
+        super().__init__(directory, uses_cli=True)
         self._setup = setup
         self._stack = stack
         self._is_distant = hardware.is_distant
@@ -115,17 +115,13 @@ class MeasuredSites(ManagedSites):
 
             yield await stack.enter_async_context(running(sites))
 
-    async def _init_and_join(self) -> None:
+    async def _start_arrays(self) -> None:
         await self.witness.until_serving()
-        await self._set_up(self.berlin, "init", "--witness", self.witness.direct_url)
-        await self.berlin.start()
-        await self._set_up(self.paris, "join", self.berlin.settings["token"])
-        await self.paris.start()
+        await super()._start_arrays()
 
     async def _set_up(self, site: ManagedSite, verb: str, *arguments: str) -> None:
         """Run the build's own ``init`` or ``join``, because it may not read the formats of this checkout."""
-        completed = await site.pairvol(verb, "--json", *arguments, program=self._setup.build.get_command())
-        site.settings = completed.json()
+        await site.set_up(verb, *arguments, program=self._setup.build.get_command())
 
     async def add_volume(self, name: str, size_bytes: int, mode: str = ACTIVE_ACTIVE) -> SharedVolume:
         """Add an empty volume whose primary site is berlin, give it to the host, and wait until it is ready."""

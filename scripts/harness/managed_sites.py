@@ -90,6 +90,11 @@ class ManagedSite(SiteProcess):
         listen = () if self.options.listen is None else (f"--listen={self.options.listen}",)
         return await run_to_end([*program, verb, *own, *listen, *arguments], TIMEOUT_SECONDS)
 
+    async def set_up(self, verb: str, *arguments: str, program: Sequence[str] = _THIS_PAIRVOL) -> None:
+        """Run :meth:`pairvol`, and keep its result in ``settings``. Raises ProcessFailed."""
+        completed = await self.pairvol(verb, "--json", *arguments, program=program)
+        self.settings = completed.json()
+
     async def add_host(self, name: str, volumes: Sequence[str]) -> HostAccount:
         """Give ``volumes`` to a new host near this site, with the default settings. Raises UserError."""
         iqn = f"iqn.2026-11.org.example:{name}"
@@ -126,16 +131,20 @@ class ManagedSites:
 
     berlin has the lower serial number. ``witness`` is the built-in witness, which runs only if ``has_witness``.
     If ``has_cable``, the replication link passes through ``cable``, a proxy in this process that can cut or delay it.
+    If ``uses_cli``, ``init`` and ``join`` run as commands. Otherwise this process does their work, which is faster.
     """
 
-    def __init__(self, directory: Path, *, has_witness: bool = True, has_cable: bool = False) -> None:
+    def __init__(
+        self, directory: Path, *, has_witness: bool = True, has_cable: bool = False, uses_cli: bool = False
+    ) -> None:
         self.directory = directory
         self.witness = WitnessProcess(directory)
         self.berlin = ManagedSite(directory, "berlin")
         self.paris = ManagedSite(directory, "paris")
         self.cable = LinkProxy()
+        self.has_cable = has_cable
+        self.uses_cli = uses_cli
         self._has_witness = has_witness
-        self._has_cable = has_cable
         self._machines = [self.berlin, self.paris]
 
     def __getitem__(self, site: str) -> ManagedSite:
@@ -155,19 +164,34 @@ class ManagedSites:
         """Set up and start both sites, and wait for the link. Call :meth:`stop` even if this raises."""
         if self._has_witness:
             await self.witness.start()
-        if self._has_cable:
+        if self.has_cable:
             await self.cable.listen()
             self.paris.put_link_behind(self.cable)  # berlin opens the link
 
-        await self._init_and_join()
+        await self._start_arrays()
         await self.linked()
         return self
 
-    async def _init_and_join(self) -> None:
-        token = self.berlin.init(*([self.witness.direct_url] if self._has_witness else []))
+    async def _start_arrays(self) -> None:
+        witnesses = [self.witness.direct_url] if self._has_witness else []
+        if self.uses_cli:
+            await self._set_up(self.berlin, "init", *(f"--witness={url}" for url in witnesses))
+        else:
+            self.berlin.init(*witnesses)
         await self.berlin.start()
-        await self.paris.join(token)
-        await self.paris.start()
+        await self.join_and_start(self.paris, self.berlin.settings["token"])
+
+    async def join_and_start(self, machine: ManagedSite, token: str) -> None:
+        """Join the empty ``machine`` with ``token``, and start its array."""
+        if self.uses_cli:
+            await self._set_up(machine, "join", token)
+        else:
+            await machine.join(token)
+        await machine.start()
+
+    async def _set_up(self, site: ManagedSite, verb: str, *arguments: str) -> None:
+        """Run the command ``init`` or ``join``. A subclass can add options, or select another program."""
+        await site.set_up(verb, *arguments)
 
     async def linked(self) -> None:
         """Wait until the link is up at both arrays. Raises WaitTimeout."""

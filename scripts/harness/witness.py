@@ -15,7 +15,7 @@ from target.replication.witness.etcd import Etcd
 from target.replication.witness.member import Credentials
 from target.replication.witness.server import USER
 from target.replication.witness.store import StoreUnreachable, WitnessEndpoint
-from target.testing.harness.processes import ChildProcess, free_port
+from target.testing.harness.processes import ROOT, ChildProcess, free_port
 from target.testing.harness.waiting import wait_until
 
 _DATA_DIRECTORY = "witness"
@@ -41,6 +41,8 @@ class WitnessProcess:
     def __init__(self, directory: Path) -> None:
         self.paths = LinkProxy(), LinkProxy()
         self.port = free_port()
+        self.root = ROOT
+        """The checkout whose code runs from the next start on."""
         self._directory = directory
         self.state = directory / _DATA_DIRECTORY
         options = "--address=127.0.0.1", f"--port={self.port}", f"--state-dir={self.state}", "--insecure"
@@ -64,6 +66,11 @@ class WitnessProcess:
         return self._process.pid
 
     @property
+    def log(self) -> str:
+        """The log of all runs so far."""
+        return (self._directory / "witness.log").read_text(errors="replace")
+
+    @property
     def direct_url(self) -> str:
         """The endpoint that bypasses the proxies."""
         return f"http://127.0.0.1:{self.port}"
@@ -76,7 +83,7 @@ class WitnessProcess:
 
     async def start(self) -> None:
         """Start the process and wait until it accepts connections. After :meth:`kill` it still has its keys."""
-        self._process = await ChildProcess.start("witness", self._command, self._directory)
+        self._process = await ChildProcess.start("witness", self._command, self._directory, self.root)
         await self._process.until_listening(self.port)
         for path in self.paths:
             if path.target is None:

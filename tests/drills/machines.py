@@ -10,11 +10,10 @@ from typing import Self
 from unittest.mock import patch
 
 from scripts.harness.managed_sites import ManagedSite
-from target.backup.vault.setup import init_vault
 from target.management.setup import commands
 from target.management.setup.site_directory import SiteDirectory
 from target.testing.harness.arrays import NamedTarget
-from target.testing.harness.processes import ProcessResult, free_port
+from target.testing.harness.processes import ProcessResult
 from tests.drills.installation import Administrator, Shop, Stop
 from tests.drills.stores import Store
 from tests.matrix.installation import PAIRED, Kind
@@ -172,10 +171,8 @@ class ProcessShop(Shop):
         self.cleanup.push_async_callback(self.sites.witness.stop)
         for site in (self.berlin, self.paris, self.oslo):
             self.cleanup.push_async_callback(self._end, site)
-        oslo = self.oslo
-        oslo.settings = init_vault(oslo.state, oslo.options, free_port(), None)
-        self.token = oslo.settings["vault_token"]
-        await oslo.start()
+        self.token = self.oslo.init_vault(None)
+        await self.oslo.start()
         if self.kind in PAIRED:
             await self.sites.start()
         else:

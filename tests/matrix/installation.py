@@ -112,7 +112,6 @@ class MatrixSetup:
         self.cleanup = cleanup
         self.sites = ManagedSites(directory)
         self.disk = directory / "disk"
-        self.link: LinkProxy | None = None
         self.db = Volume("db", 0, Host("node"))
         self.other = Volume("other", 1, Host("bystander"))
         self.backup_host = Host("backup")
@@ -200,32 +199,24 @@ class MatrixSetup:
 
     async def start(self, *, has_link_proxy: bool, copy_rate: str) -> None:
         """Set up and start both sites, without volumes."""
-        berlin = self.sites.berlin
-        paris = self.sites.paris
+        self.sites.uses_cli = True
+        self.sites.has_cable = has_link_proxy
+        self._array_section = section("[array]", copy_rate=copy_rate or None)
+        if copy_rate or self.kind is Kind.ENCRYPTED:
+            self.sites.berlin.use_file(self._array_section)
+            self.sites.paris.use_file(self._array_section)
+
         self.cleanup.push_async_callback(self.sites.stop)
         self.cleanup.push_async_callback(self._kill_all)
-        await self.sites.witness.start()
-        berlin.settings = (await berlin.pairvol("init", "--json", "--witness", self.sites.witness.direct_url)).json()
-        self._array_section = section("[array]", copy_rate=copy_rate or None)
-        for site in (berlin, paris) if copy_rate or self.kind is Kind.ENCRYPTED else ():
-            site.use_file(self._array_section)
-        await berlin.start()
-        if has_link_proxy:
-            self.link = LinkProxy()
-            self.cleanup.push_async_callback(self.link.close)
-            await self.link.listen()
-            paris.put_link_behind(self.link)  # berlin opens the link
-        paris.settings = (await paris.pairvol("join", "--json", berlin.settings["token"])).json()
-        await paris.start()
-        await self.sites.linked()
+        await self.sites.start()
 
     async def replace_machine(self, new: ManagedSite, token: str) -> None:
         """Join and start the empty machine ``new`` in place of its lost site, with that site's file and proxy."""
         new.module = instruments.__name__
         new.use_file(self._array_section)
-        if self.link is not None and new.site == "paris":
-            new.put_link_behind(self.link)
-        new.settings = (await new.pairvol("join", "--json", token)).json()
+        if self.sites.has_cable and new.site == "paris":
+            new.put_link_behind(self.sites.cable)
+        await new.set_up("join", token)
         setattr(self.sites, new.site, new)
         await new.start()
 

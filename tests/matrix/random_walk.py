@@ -145,7 +145,7 @@ class _Walk:
 
     async def _disturb(self, fault: str, site: ManagedSite, delay_seconds: float, seconds: float) -> None:
         installation = self._installation
-        assert installation.link is not None and isinstance(site, _Machine)
+        assert installation.sites.has_cable and isinstance(site, _Machine)
         await asyncio.sleep(delay_seconds)
         installation.log(f"{fault} at {site.site} for {seconds} s")
         self.counts[fault] += 1
@@ -159,11 +159,11 @@ class _Walk:
             case "pause":
                 site.process.send_signal(signal.SIGSTOP)
             case "link cut":
-                installation.link.cut(self._random.choice(list(CutMode)))
+                installation.sites.cable.cut(self._random.choice(list(CutMode)))
             case "power cut":
                 await site.cut_power()
         await asyncio.sleep(seconds)
-        installation.link.restore()
+        installation.sites.cable.restore()
         site.process.send_signal(signal.SIGCONT)
         await asyncio.gather(*(each.start() for each in (installation.here, installation.peer) if not each.running))
 

@@ -90,13 +90,13 @@ class PeerCutOff(State):
     has_link_proxy = True
 
     async def enter(self) -> None:
-        assert self.installation.link is not None
-        self.installation.link.cut(CutMode.RESET)
+        assert self.installation.sites.has_cable
+        self.installation.sites.cable.cut(CutMode.RESET)
         await self.installation.must_write(self.installation.other, range(1))
 
     async def repair(self) -> None:
-        assert self.installation.link is not None
-        self.installation.link.restore()
+        assert self.installation.sites.has_cable
+        self.installation.sites.cable.restore()
 
 
 class PeerRestored(State):
@@ -144,7 +144,7 @@ class PeerReplaced(State):
         installation.good_site = installation.here.site
         done = await run_confirmed(installation, installation.here, f"site replace {lost.site} --json")
         new = installation.sites.new_machine(lost.site)
-        new.settings = (await new.pairvol("join", "--json", done.json()["token"])).json()
+        await new.set_up("join", done.json()["token"])
 
     async def repair(self) -> None:
         await self.installation.peer.start()
@@ -483,10 +483,10 @@ class SplitBrain(State):
     async def enter(self) -> None:
         installation = self.installation
         db = installation.db
-        assert installation.link is not None
+        assert installation.sites.has_cable
         await installation.must(installation.here, f"host add {installation.new_host.iqn} --volume db --no-chap")
         other_data = copy.deepcopy(db.contents)
-        installation.link.cut(CutMode.RESET)
+        installation.sites.cable.cut(CutMode.RESET)
         await installation.must_write(db, range(4))
         loser = installation.sites["paris" if installation.good_site == "berlin" else "berlin"]
         await installation.cli(loser, "pair takeover db --force --incomplete")
@@ -496,7 +496,7 @@ class SplitBrain(State):
         other_data.record(range(2, 6), "split", is_acknowledged=outcome == GOOD)
         db.contents.allow(other_data)
         await db.host.log_out()
-        installation.link.restore()
+        installation.sites.cable.restore()
         await installation.must(installation.here, "pair wait other protected -t 30")
 
 

@@ -91,13 +91,12 @@ def _generating_test_keys() -> Iterator[None]:
 
 
 async def _set_up(sites: UpgradeSites) -> None:
-    token = witness_service.WitnessDirectory(sites.directory / sites.witness.name).prepare("127.0.0.1", WITNESS_PORT)
+    token = witness_service.WitnessDirectory(sites.witness.state).prepare("127.0.0.1", WITNESS_PORT)
     await sites.witness.start()
     witness = await asyncio.to_thread(resolve_token, token)
     sites.berlin.settings = commands.init(sites.berlin.state, sites.berlin.options, witness)
     await sites.berlin.start()
-    await sites.paris.join(sites.berlin.settings["token"])
-    await sites.paris.start()
+    await sites.join_and_start(sites.paris, sites.berlin.settings["token"])
     await sites.until_healthy()
 
 

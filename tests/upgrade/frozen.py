@@ -15,16 +15,15 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Self
 
 from initiator_shim.initiator.chap import ChapCredentials
-from scripts.harness.managed_sites import ManagedSite, run_module
+from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites, run_module
+from scripts.harness.witness import WitnessProcess
 from storage_model.formats import Stored
 from storage_model.options.secret import Secret
 from storage_model.pair.states import PairRole
 from target.api.health_report import Health, Kind, Level
-from target.testing.harness.arrays import Program
-from target.testing.harness.processes import ChildProcess, ProcessFailed, ProcessResult
+from target.testing.harness.processes import ProcessFailed, ProcessResult
 from target.testing.harness.waiting import wait_until
 from tests.matrix.hosts import GOOD, Host
 
@@ -111,24 +110,28 @@ def run_tar(directory: Path, *arguments: str | Path) -> None:
     subprocess.run(["tar", "--xattrs", "--directory", directory, *arguments], check=True, timeout=60)
 
 
-class Witness(Program):
-    """``pairvol witness serve`` on the state directory ``witness``."""
+class _StoredWitness(WitnessProcess):
+    """A witness that takes all its settings from its state directory, and shuts down cleanly."""
 
-    async def start(self) -> Self:
-        command = sys.executable, "-m", "target", "witness", "serve", f"--state-dir={self.directory / self.name}"
-        self._process = await ChildProcess.start(self.name, command, self.directory, self.root)
-        await self._process.until_listening(WITNESS_PORT)
-        return self
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
+        self.port = WITNESS_PORT
+        self._command = [sys.executable, "-m", "target", "witness", "serve", f"--state-dir={self.state}"]
+
+    async def stop(self) -> None:
+        if self._process is not None:
+            await self._process.end(TIMEOUT_SECONDS)
+        await super().stop()
 
 
-class UpgradeSites:
+class UpgradeSites(ManagedSites):
     """The sites and the witness on their fixed ports, and the host ``node``, which may use both volumes."""
 
     def __init__(self, directory: Path) -> None:
-        self.directory = directory
+        super().__init__(directory)
         self.node = Host("node")
-        self.witness = Witness(directory, name="witness")
-        self.both = self.berlin, self.paris = ManagedSite(directory, "berlin"), ManagedSite(directory, "paris")
+        self.witness = _StoredWitness(directory)
+        self.both = self.berlin, self.paris
         for site, port in zip(self.both, (WITNESS_PORT + 2, WITNESS_PORT + 4), strict=True):
             site.options = replace(site.options, iscsi_port=port, link_port=port + 1)
         self.programs = self.witness, self.berlin, self.paris
@@ -138,11 +141,15 @@ class UpgradeSites:
         for program in self.programs:
             program.root = root
 
-    async def start(self) -> None:
-        for program in self.programs:
-            await program.start()
+    async def _start_arrays(self) -> None:
+        """Start the arrays on the state directories from :meth:`unpack`, which have already joined."""
         for site in self.both:
-            await site.until_linked()
+            await site.start()
+
+    async def stop(self) -> None:
+        self.node.disconnect(self.both)
+        await self.paris.stop()  # in every frozen state, berlin has stopped last
+        await super().stop()
 
     def unpack(self, version: FrozenVersion) -> Expected:
         """Put the state directories of ``version`` in place."""
@@ -206,6 +213,4 @@ async def installation_in(directory: Path) -> AsyncIterator[UpgradeSites]:
         try:
             yield installation
         finally:
-            installation.node.disconnect(installation.both)
-            for program in reversed(installation.programs):
-                await program.stop()
+            await installation.stop()

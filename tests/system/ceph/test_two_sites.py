@@ -8,7 +8,7 @@ import secrets
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import pytest
 
@@ -21,46 +21,40 @@ from tests.system.ceph.small_ceph import SmallCeph
 MIB = 1 << 20
 
 
-class PoolSites:
+class PoolSites(ManagedSites):
     """berlin and paris with a witness, each with a namespace of the pool, and a host that has the volume at LUN 0."""
 
     def __init__(self, ceph: SmallCeph, directory: Path) -> None:
+        super().__init__(directory, uses_cli=True)
         self.ceph = ceph
-        self.sites = ManagedSites(directory)
         self.places = {site: f"rbd/{site}-{secrets.token_hex(4)}" for site in ("berlin", "paris")}
         self.host = Host("node")
         self.contents = Contents()
         self._labels = (f"write {number}" for number in itertools.count())
 
-    async def start(self) -> None:
-        sites = self.sites
+    async def start(self) -> Self:
         for place in self.places.values():
             self.ceph.run("rbd", "namespace", "create", place)
-        await sites.witness.start()
-        done = await sites.berlin.pairvol("init", *self.name_store("berlin"), "--json")
-        sites.berlin.settings = json.loads(done.output or done.error)
-        await sites.berlin.start()
-        await self.join(sites.paris, sites.berlin.settings["token"])
-        await self.run(f"witness set {sites.witness.direct_url}")
+        return await super().start()
+
+    async def stop(self) -> None:
+        await self.host.log_out()
+        await super().stop()
+
+    async def _set_up(self, site: ManagedSite, verb: str, *arguments: str) -> None:
+        await site.set_up(verb, *arguments, *self.name_store(site.site))
 
     def name_store(self, site: str) -> list[str]:
         return ["--store", f"rbd:{self.places[site]}", "--ceph-conf", str(self.ceph.conf)]
 
-    async def join(self, machine: ManagedSite, token: str) -> None:
-        done = await machine.pairvol("join", token, *self.name_store(machine.site), "--json")
-        assert done.status == 0, done.error
-        machine.settings = json.loads(done.output)
-        await machine.start()
-        await self.sites.linked()
-
     async def run(self, command_line: str, site: str = "berlin") -> Any:
         """Run a ``pairvol`` command that must succeed, and return its result."""
-        done = await self.sites.cli(site, *command_line.split(), "--json")
+        done = await self.cli(site, *command_line.split(), "--json")
         assert done.status == 0, done.output + done.error
         return json.loads(done.output)
 
     async def refuse(self, command_line: str) -> str:
-        done = await self.sites.cli("berlin", *command_line.split())
+        done = await self.cli("berlin", *command_line.split())
         assert done.status != 0, done.output
         return done.error
 
@@ -76,17 +70,17 @@ class PoolSites:
     async def write(self, site: str, region: int) -> bool:
         label = next(self._labels)
         regions = range(region, region + 1)
-        is_acknowledged = await self.host.write(self.sites[site], 0, regions, label) == GOOD
+        is_acknowledged = await self.host.write(self[site], 0, regions, label) == GOOD
         self.contents.record(regions, label, is_acknowledged=is_acknowledged)
         return is_acknowledged
 
     async def verify(self, site: str) -> None:
         async def is_served() -> bool:
-            path = await self.host.find_path(self.sites[site], 0)
+            path = await self.host.find_path(self[site], 0)
             return path is not None and path.is_active
 
         await wait_until(is_served, within=60, what=f"{site} serves the volume")
-        labels = await self.host.read(self.sites[site], 0)
+        labels = await self.host.read(self[site], 0)
         assert labels is not None and set(labels) != {ZEROS}
         assert self.contents.describe_difference(labels) == ""
 
@@ -111,21 +105,16 @@ class PoolSites:
 
     async def wait_until_healthy(self) -> None:
         async def is_healthy() -> bool:
-            return (await self.sites.cli("berlin", "health")).status == 0
+            return (await self.cli("berlin", "health")).status == 0
 
         await wait_until(is_healthy, within=60, what="HEALTHY")
 
 
 @pytest.fixture
 async def pools(ceph: SmallCeph, tmp_path: Path) -> AsyncIterator[PoolSites]:
-    pools = PoolSites(ceph, tmp_path)
-    try:
-        await pools.start()
+    async with PoolSites(ceph, tmp_path) as pools:
         yield pools
-    finally:
-        await pools.host.log_out()
-        await pools.sites.stop()
-    assert "Traceback" not in pools.sites.berlin.log + pools.sites.paris.log
+    assert "Traceback" not in pools.berlin.log + pools.paris.log
 
 
 async def test_changes_are_backed_up_and_a_point_is_restored_in_place(pools: PoolSites, tmp_path: Path) -> None:
@@ -166,11 +155,11 @@ async def test_add_grow_snapshot_restore_and_failover(pools: PoolSites) -> None:
 
     await pools.wait_until_healthy()
     async with pools.writing("paris"):
-        await pools.sites.berlin.process.kill()
+        await pools.berlin.process.kill()
     assert await pools.write("paris", 1)
-    await pools.sites.berlin.start()
+    await pools.berlin.start()
     await pools.wait_until_healthy()
-    await pools.sites.paris.process.kill()
+    await pools.paris.process.kill()
     await pools.verify("berlin")
 
 
@@ -180,13 +169,13 @@ async def test_replica_that_was_rolled_back_while_stopped_stays_offline_until_it
     assert await pools.write("berlin", 0)
     pools.ceph.run("rbd", "snap", "create", snapshot)
     assert await pools.write("berlin", 0)
-    await pools.sites.paris.stop()
+    await pools.paris.stop()
     pools.ceph.run("rbd", "snap", "rollback", "--no-progress", snapshot)
-    await pools.sites.paris.start()
-    assert "has older or other data" in (await pools.sites.cli("paris", "health")).output
-    await pools.sites.linked()
+    await pools.paris.start()
+    assert "has older or other data" in (await pools.cli("paris", "health")).output
+    await pools.linked()
     await pools.run("volume move db --site paris --force")
-    await pools.sites.berlin.stop()
+    await pools.berlin.stop()
     await pools.verify("paris")
 
 
@@ -239,12 +228,12 @@ async def test_replica_moves_between_a_directory_and_a_pool(pools: PoolSites, tm
 async def test_removed_image_is_not_recreated_and_is_rebuilt_from_the_peer(pools: PoolSites) -> None:
     await pools.add_volume("--active-active")
     assert await pools.write("berlin", 5)
-    await pools.sites.paris.stop()
+    await pools.paris.stop()
     pools.ceph.run("rbd", "rm", f"{pools.places['paris']}/db")
-    await pools.sites.paris.start()
-    await pools.sites.linked()
+    await pools.paris.start()
+    await pools.linked()
     assert pools.list_images("paris") == {}
-    assert "volume move db --site paris" in (await pools.sites.cli("paris", "health")).output
+    assert "volume move db --site paris" in (await pools.cli("paris", "health")).output
     await pools.run("volume move db --site paris")
     await pools.verify("paris")
 
@@ -252,10 +241,11 @@ async def test_removed_image_is_not_recreated_and_is_rebuilt_from_the_peer(pools
 async def test_replacement_site_leaves_the_images_of_the_lost_one_alone(pools: PoolSites) -> None:
     await pools.add_volume("--active-active")
     assert await pools.write("berlin", 5)
-    await pools.sites.paris.process.kill()
+    await pools.paris.process.kill()
     await pools.verify("berlin")
     token = (await pools.run("site replace paris --force"))["token"]
-    await pools.join(pools.sites.new_machine("paris"), token)
+    await pools.join_and_start(pools.new_machine("paris"), token)
+    await pools.linked()
     await pools.wait_until_healthy()
     assert pools.list_images("paris").keys() == {"db", "db.2"}
     await pools.verify("paris")
@@ -271,21 +261,21 @@ async def test_unusable_pool_and_full_provisioning_are_refused(pools: PoolSites)
 
 async def test_other_image_with_the_name_of_a_local_volume_is_not_served(pools: PoolSites) -> None:
     await pools.add_volume("--local")
-    await pools.sites.berlin.stop()
+    await pools.berlin.stop()
     image = f"{pools.places['berlin']}/db"
     pools.ceph.run("rbd", "rm", image)
     pools.ceph.run("rbd", "create", "--size=8M", image)
-    await pools.sites.berlin.start()
-    assert "is not the disk that volume db had" in pools.sites.berlin.log
+    await pools.berlin.start()
+    assert "is not the disk that volume db had" in pools.berlin.log
     assert pools.list_images("berlin") == {"db": 8 * MIB}
 
 
 async def test_volume_comes_online_if_ceph_starts_after_the_array(pools: PoolSites) -> None:
     await pools.add_volume("--local")
     assert await pools.write("berlin", 5)
-    await pools.sites.berlin.stop()
+    await pools.berlin.stop()
     with pools.ceph.frozen_monitor():
-        await pools.sites.berlin.start()
-        assert "volume db (LUN 0) is offline" in pools.sites.berlin.log
+        await pools.berlin.start()
+        assert "volume db (LUN 0) is offline" in pools.berlin.log
         await pools.run("host add iqn.2026-11.org.example:other --no-chap --timeout-seconds 8")
     await pools.verify("berlin")
