@@ -1,36 +1,22 @@
 """From three empty namespaces to an active/active volume with TLS and CHAP that a host writes, without an editor."""
 
 import json
-import sys
+import shlex
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from ipaddress import IPv4Address
 from pathlib import Path
 
-from target.testing.harness.arrays import ArrayProgram
 from target.testing.harness.processes import ChildProcess
 from target.testing.harness.waiting import wait_until
 from tests.support.link_certificates import Authority
+from tests.system.linux.guide_machines import GuideMachines
 from tests.system.linux.network import Namespace
 
 ADDRESSES = {"berlin": "192.0.2.1", "paris": "192.0.2.2", "witness": "192.0.2.9"}
 WITNESS = f"https://{ADDRESSES['witness']}:2379"
 HOST = "iqn.1993-08.org.debian:node1"
 MAX_COMMANDS = 7
-
-
-async def make_machines(stack: AsyncExitStack, directory: Path) -> dict[str, Namespace]:
-    """Create one namespace for each address. That of the witness has the bridge that connects them."""
-    bridge = "ip link add br0 type bridge", f"ip address add {ADDRESSES['witness']}/24 dev br0", "ip link set br0 up"
-    machines = {"witness": await Namespace.make("witness", directory, *bridge)}
-    stack.push_async_callback(machines["witness"].stop)
-    for site in ("berlin", "paris"):
-        machine = machines[site] = await Namespace.make(f"{site}-network", directory)
-        stack.push_async_callback(machine.stop)
-        cable = f"ip link add {site} type veth peer name eth0 netns {machine.pid} && ip link set {site} master br0 up"
-        await machines["witness"].run("sh", "-c", cable)
-        await machine.run("sh", "-c", f"ip address add {ADDRESSES[site]}/24 dev eth0 && ip link set eth0 up")
-    return machines
 
 
 async def start_etcd(stack: AsyncExitStack, machine: Namespace, etcd: str, authority: Authority, folder: Path) -> None:
@@ -66,19 +52,23 @@ async def test_seven_commands_suffice_for_a_protected_volume(
 
     async def enter(site: str, *words: str) -> str:
         entered.append(f"{site}$ {' '.join(words)}")
-        program = (sys.executable, "-m", "target") if words[0] == "pairvol" else words[:1]
-        return await machines[site].run("env", f"PAIRVOL_STATE_DIR={tmp_path / site}", *program, *words[1:])
+        if site == "witness":
+            return await machines.network.run(*words)
+        status, output = await machines.arrays[site].run(shlex.join(words))
+        assert status == 0, f"{entered[-1]}: {output}"
+        return output
 
     async with AsyncExitStack() as stack:
-        machines = await make_machines(stack, tmp_path)
-        await start_etcd(stack, machines["witness"], require_tool("etcd"), authority, tmp_path)
+        machines = GuideMachines(tmp_path, stack)
+        await machines.start_network({site: ADDRESSES[site] for site in ("berlin", "paris")})
+        await machines.network.run("ip", "address", "add", f"{ADDRESSES['witness']}/24", "dev", "br0")
+        await start_etcd(stack, machines.network, require_tool("etcd"), authority, tmp_path)
+
         token = (await enter("berlin", "pairvol", "init", "berlin", "--address", ADDRESSES["berlin"])).split()[-1]
         await enter("paris", "pairvol", "join", "paris", "--address", ADDRESSES["paris"], token)
-        for site in ("berlin", "paris"):
-            wrapper = machines[site].inside("env", f"PAIRVOL_STATE_DIR={tmp_path / site}")
-            array = await ArrayProgram(tmp_path, name=site, wrapper=wrapper).start()
-            stack.push_async_callback(array.stop)
-        await wait_until(lambda: " is up" in array.log, within=120, what="the link")
+        for machine in machines.arrays.values():
+            await machine.array.start()
+        await wait_until(lambda: " is up" in machines.arrays["paris"].array.log, within=120, what="the link")
         tls = f"--ca={client.ca}", f"--certificate={client.certificate}", f"--private-key={client.private_key}"
         await enter("berlin", "pairvol", "witness", "set", WITNESS, *tls)
         await enter("berlin", *"pairvol volume add db 100G --active-active --group shop".split())
@@ -87,8 +77,8 @@ async def test_seven_commands_suffice_for_a_protected_volume(
         print(*entered, f"{len(entered)} commands", sep="\n")
         assert len(entered) <= MAX_COMMANDS
 
-        await machines["witness"].run(*qemu_io(qemu, host, "paris", "read -P 0x5a 0 1M"))
+        await machines.network.run(*qemu_io(qemu, host, "paris", "read -P 0x5a 0 1M"))
         host["chap"]["secret"] = "not the right one"
-        await machines["witness"].run(*qemu_io(qemu, host, "paris", "read 0 1M"), status=1)
+        await machines.network.run(*qemu_io(qemu, host, "paris", "read 0 1M"), status=1)
         await enter("paris", "pairvol", "pair", "wait", "shop", "protected", "-t", "60")
         assert "reconnected to berlin with TLS" in await enter("paris", "pairvol", "site", "reconnect")

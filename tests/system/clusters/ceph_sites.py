@@ -3,8 +3,6 @@
 import asyncio
 import itertools
 import signal
-from contextlib import ExitStack
-from functools import cached_property
 
 from target.testing.harness.arrays import ArrayProgram
 from target.testing.harness.processes import ProcessResult
@@ -27,27 +25,19 @@ class CephSites(ClusterSites):
     Gateways have no replication link and so do not join each other. They are started as in ``target/docs/ceph.md``.
     """
 
-    @cached_property
-    def _opened(self) -> ExitStack:
-        return ExitStack()
-
     async def _begin(self) -> None:
         (directory := self.directory / "ceph").mkdir()
-        self._ceph = self._opened.enter_context(small_ceph(directory, THIRD_PLACE, self.switches.inside()))
+        self._ceph = self.cleanup.enter_context(small_ceph(directory, THIRD_PLACE, self.network.inside()))
         self._ceph.run("rbd", "create", "--size", "1G", "rbd/disk")
         self._osds = itertools.cycle(OSDS)
-        for site in SITES:
-            self._arrays.append(await self._make_array(site).start())
-
-    async def stop(self) -> None:
-        with self._opened:
-            await super().stop()
+        for site, machine in enumerate(self._machines):
+            machine.array = await self._make_array(site).start()
 
     def _make_array(self, site: int) -> ArrayProgram:
         volume = f"rbd=rbd/disk,ceph-conf={self._ceph.conf}"
         arguments = "--portal", f"{portal(site)},{site + 2}", "--iqn", target(site), "--volume", volume
         return ArrayProgram(
-            self.directory, *arguments, name=f"array-{'ab'[site]}", wrapper=self._machines[site].inside()
+            self.directory, *arguments, name=f"array-{'ab'[site]}", wrapper=self._machines[site].namespace.inside()
         )
 
     async def run(self, site: int, *arguments: str) -> ProcessResult:

@@ -109,7 +109,7 @@ class Host:
         directory = self._sites.directory / f"boot{len(self._boots) + 1}-{self.site + 1}"
         directory.mkdir()
         self._boots.append(directory / f"guest{self.site + 1}")
-        self._guest = await Guest.boot(self.site + 1, self._files, self._sites.switches, directory)
+        self._guest = await Guest.boot(self.site + 1, self._files, self._sites.network, directory)
 
     async def join(self, *, first: bool = False) -> None:
         """Start the cluster script. If ``first`` is true, the disk is empty and must be formatted."""

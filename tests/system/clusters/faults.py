@@ -78,11 +78,11 @@ async def _p_site_cut_off(cluster: GuestCluster, p: int, s: int) -> None:
 
 
 async def _witness_lost(cluster: GuestCluster, p: int, s: int) -> None:
-    await cluster.sites.kill_witness()
+    await cluster.sites.witness.kill()
 
 
 async def _witness_then_s_site(cluster: GuestCluster, p: int, s: int) -> None:
-    await cluster.sites.kill_witness()
+    await cluster.sites.witness.kill()
     await cluster.sites.until_without_witness()
     await _s_site_killed(cluster, p, s)
 
@@ -90,7 +90,7 @@ async def _witness_then_s_site(cluster: GuestCluster, p: int, s: int) -> None:
 async def _p_site_then_witness(cluster: GuestCluster, p: int, s: int) -> None:
     await _p_site_killed(cluster, p, s)
     await cluster.sites.until_standalone(s)
-    await cluster.sites.kill_witness()
+    await cluster.sites.witness.kill()
 
 
 async def _osd_killed(cluster: GuestCluster, p: int, s: int) -> None:

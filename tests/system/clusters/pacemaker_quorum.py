@@ -192,7 +192,7 @@ async def cut_link(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
 
 async def lose_witness(cluster: QuorumCluster, owner: Node, standby: Node) -> None:
     async with undisturbed(cluster, owner):
-        await cluster.sites.kill_witness()
+        await cluster.sites.witness.kill()
 
 
 async def lose_standbys_site(cluster: QuorumCluster, owner: Node, standby: Node) -> None:

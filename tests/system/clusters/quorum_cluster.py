@@ -69,7 +69,7 @@ class Node:
     async def boot(self) -> None:
         directory = self._sites.directory / f"{self.name}-{len(self._shares) + 1}"
         directory.mkdir()
-        self.guest = await Guest.boot(self.site + 1, self._files, self._sites.switches, directory, self._disk)
+        self.guest = await Guest.boot(self.site + 1, self._files, self._sites.network, directory, self._disk)
         self._shares.append(directory / self.guest.name)
 
     async def kill(self) -> None:

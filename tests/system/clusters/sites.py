@@ -15,14 +15,14 @@ import re
 import signal
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from contextlib import AsyncExitStack
 from pathlib import Path
 
-from target.management.setup.witness_service import WitnessDirectory
 from target.testing.harness.arrays import ArrayProgram
-from target.testing.harness.processes import READY_SECONDS, ChildProcess, ProcessResult, end_all, run_to_end
+from target.testing.harness.processes import READY_SECONDS, ProcessResult, run_to_end
 from target.testing.harness.waiting import wait_until
-from tests.system.linux.network import Namespace, guest_address, tap
+from tests.system.linux.guide_machines import ArrayMachine, GuideMachines
+from tests.system.linux.network import Network, guest_address, tap
 
 PAIR = "data0"
 SITES = (0, 1)
@@ -35,23 +35,20 @@ def address(site: int) -> str:
     return f"10.99.0.{site + 1}"
 
 
-@dataclass
-class ClusterSites:
+class ClusterSites(GuideMachines):
     """The storage and network of sites 0 and 1. Guest 1 is at site 0. Create it with :meth:`start`."""
 
-    directory: Path
-    switches: Namespace
-    _machines: list[Namespace] = field(default_factory=list)
-    _arrays: list[ArrayProgram] = field(default_factory=list)
-    _witness: ChildProcess | None = None
+    witness_address = THIRD_PLACE
+    witness_bridge = "third"
 
     @classmethod
     async def start(cls, directory: Path) -> "ClusterSites":
         """Start the network, witness and arrays, and wait until the pair is failover-ready."""
-        sites = cls(directory, await Namespace.make("switches", directory, *_switches()))
+        sites = cls(directory, AsyncExitStack())
         try:
-            for site in SITES:
-                sites._machines.append(await sites._plug_machine(site))
+            switches = await Network.make("switches", directory, *_switches())
+            sites.cleanup.push_async_callback(switches.stop)
+            await sites.use_network(switches, {SITE_NAMES[site]: address(site) for site in SITES})
             await sites._begin()
             await sites.until_whole()
         except BaseException:
@@ -64,12 +61,10 @@ class ClusterSites:
         await self.cli(0, "volume", "add", PAIR, "1G", "--active-active")
 
     async def _set_up_sites_with_witness(self) -> None:
-        await self.start_witness()
-        token = WitnessDirectory(self.directory / "witness").read_token().encode()
+        token = await self.start_witness()
         await self._set_up_sites("--witness", token)
 
     async def _set_up_sites(self, *init_options: str) -> None:
-        self._arrays = [self._make_array(site) for site in SITES]
         printed = await self.cli(0, "init", SITE_NAMES[0], "--address", address(0), "--json", *init_options)
         await self._arrays[0].start()
         await self.cli(1, "join", SITE_NAMES[1], "--address", address(1), json.loads(printed)["token"])
@@ -82,61 +77,59 @@ class ClusterSites:
         return printed[printed.index("# Then log in") :]
 
     async def stop(self) -> None:
+        # Both at once, because each array waits for its hosts to log out.
         await asyncio.gather(*(array.stop() for array in self._arrays))
-        await end_all([self._witness] if self._witness else [])
-        for namespace in (*self._machines, self.switches):
-            await namespace.stop()
+        await self.cleanup.aclose()
 
     # --------------------------------------------------------------------------------------------------------- network
 
-    async def _plug_machine(self, site: int) -> Namespace:
-        """Create the network namespace of a site's array, and connect it to its three switches."""
-        machine = await Namespace.make(f"machine-{'ab'[site]}", self.directory)
-        for number, (name, switch) in enumerate(_cables(site)):
-            interface = f"eth{number}"
-            peer = ("type", "veth", "peer", "name", interface, "netns", str(machine.pid))
-            await self.switches.run("ip", "link", "add", name, *peer)
-            await self.switches.run("ip", "link", "set", name, "master", switch, "up")
-            await machine.run("ip", "address", "add", f"10.9{9 - number}.0.{site + 1}/24", "dev", interface)
-            await machine.run("ip", "link", "set", interface, "up")
+    async def _connect(self, name: str, own_address: str, /) -> None:
+        """Connect the machine of a site's array to its three switches."""
+        site = SITE_NAMES.index(name)
+        machine = self.arrays[name].namespace
+        for number, (port, switch) in enumerate(_cables(site)):
+            interface_address = f"10.9{9 - number}.0.{site + 1}"
+            await self.network.connect(machine, f"eth{number}", interface_address, port=port, bridge=switch)
+
         # A site has one address. The peer reaches it over the replication network, which can be cut separately.
-        await machine.run("ip", "route", "add", address(1 - site), "via", f"10.98.0.{2 - site}", "src", address(site))
-        return machine
+        await machine.run("ip", "route", "add", address(1 - site), "via", f"10.98.0.{2 - site}", "src", own_address)
 
     async def cut_link(self) -> None:
         """Silently drop the replication traffic. Hosts still reach both arrays."""
-        await self.switches.run("ip", "link", "set", "copy-a", "nomaster")
+        await self.network.run("ip", "link", "set", "copy-a", "nomaster")
 
     async def part(self) -> None:
         """Partition the sites. Each still reaches the witness."""
         await self.cut_link()
-        await self.switches.run("ip", "link", "set", "trunk-a", "nomaster")
+        await self.network.run("ip", "link", "set", "trunk-a", "nomaster")
 
     async def silence(self, site: int) -> None:
         """Disconnect the site's array and host without resetting any connection, as a power failure would."""
         for name, _ in (*_cables(site), (tap(site + 1), "")):
-            await self.switches.run("ip", "link", "set", name, "nomaster")
+            await self.network.run("ip", "link", "set", name, "nomaster")
 
     async def cut_path(self, host: int, site: int) -> None:
         """Silently drop the traffic from the array at ``site`` to one host."""
-        await self._machines[site].run("ip", "route", "add", "blackhole", guest_address(host + 1))
+        await self._machines[site].namespace.run("ip", "route", "add", "blackhole", guest_address(host + 1))
 
     async def repair_cables(self) -> None:
         for machine in self._machines:
-            await machine.run("ip", "route", "flush", "type", "blackhole")
+            await machine.namespace.run("ip", "route", "flush", "type", "blackhole")
         cables = [("trunk-a", "san-a")]
         for site in SITES:
             cables += [*_cables(site), (tap(site + 1), f"san-{'ab'[site]}")]
         for name, switch in cables:
-            await self.switches.run("ip", "link", "set", name, "master", switch)
+            await self.network.run("ip", "link", "set", name, "master", switch)
 
     # ---------------------------------------------------------------------------------------------- arrays and witness
 
-    def _make_array(self, site: int) -> ArrayProgram:
-        return ArrayProgram(self.directory, name=SITE_NAMES[site], wrapper=self._on_machine(site))
+    @property
+    def _machines(self) -> list[ArrayMachine]:
+        return list(self.arrays.values())
 
-    def _on_machine(self, site: int) -> list[str]:
-        return self._machines[site].inside("env", f"PAIRVOL_STATE_DIR={self.directory / SITE_NAMES[site]}")
+    @property
+    def _arrays(self) -> list[ArrayProgram]:
+        return [machine.array for machine in self._machines]
 
     async def start_array(self, site: int) -> None:
         await self._arrays[site].start()
@@ -151,20 +144,8 @@ class ClusterSites:
         """Stop the array with SIGSTOP. Its connections stay open but unresponsive."""
         self._arrays[site].process.send_signal(signal.SIGSTOP)
 
-    async def start_witness(self) -> None:
-        serve = "witness", "serve", f"--address={THIRD_PLACE}", f"--state-dir={self.directory / 'witness'}"
-        command = self.switches.inside(sys.executable, "-m", "target", *serve)
-        self._witness = await ChildProcess.start("witness", command, self.directory)
-        async with asyncio.timeout(_MIRRORING_SECONDS):
-            assert b"The witness is running" in await self._witness.read_line(), self._witness.log_tail()
-
-    async def kill_witness(self) -> None:
-        assert self._witness is not None
-        await self._witness.kill()
-        self._witness = None
-
     async def _repair_third_site(self) -> None:
-        if self._witness is None:
+        if not self.witness.running:
             await self.start_witness()
 
     async def repair(self) -> None:
@@ -180,7 +161,7 @@ class ClusterSites:
 
     async def run(self, site: int, *arguments: str) -> ProcessResult:
         """Run pairvol on the machine of a site's array."""
-        command = [*self._on_machine(site), sys.executable, "-m", "target", *arguments]
+        command = self._machines[site].inside(sys.executable, "-m", "target", *arguments)
         return await run_to_end(command, _MIRRORING_SECONDS)
 
     async def cli(self, site: int, *arguments: str) -> str:

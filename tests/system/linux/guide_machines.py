@@ -58,17 +58,6 @@ def list_commands(name: str, heading: str) -> list[Command]:
     return commands
 
 
-async def start_witness(address: str, network: Network, directory: Path) -> tuple[ChildProcess, str]:
-    """Start ``pairvol witness serve`` at an address of the network, and return the process and its token."""
-    state = directory / f"witness-{address}"
-    await network.run("ip", "address", "replace", f"{address}/24", "dev", "br0")
-    serve = sys.executable, "-m", "target", "witness", "serve", f"--address={address}", f"--state-dir={state}"
-    process = await ChildProcess.start(state.name, network.inside(*serve), directory)
-    async with asyncio.timeout(_COMMAND_SECONDS):
-        assert b"The witness is running" in await process.read_line(), process.log_tail()
-    return process, WitnessDirectory(state).read_token().encode()
-
-
 class ArrayMachine:
     """The machine of one site. Its default state directory is ``state``, and it emulates the systemd unit."""
 
@@ -81,16 +70,9 @@ class ArrayMachine:
         self._prefix = namespace.inside("env", f"PAIRVOL_STATE_DIR={self.state}", f"PYTHONPATH={ROOT}", f"PATH={path}")
         self.array = ArrayProgram(directory, name=site, wrapper=self._prefix)
 
-    @classmethod
-    async def plug_in(cls, site: str, address: str, network: Network, directory: Path) -> "ArrayMachine":
-        namespace = await Namespace.make(f"machine-{site}", directory)
-        await network.run(
-            "ip", "link", "add", site, "type", "veth", "peer", "name", "eth0", "netns", str(namespace.pid)
-        )
-        await network.run("ip", "link", "set", site, "master", "br0", "up")
-        await namespace.run("ip", "address", "add", f"{address}/24", "dev", "eth0")
-        await namespace.run("ip", "link", "set", "eth0", "up")
-        return cls(site, namespace, directory)
+    def inside(self, *command: str) -> list[str]:
+        """Wrap a command to run on this machine."""
+        return [*self._prefix, *command]
 
     async def run(self, command: str) -> tuple[int, str]:
         """Run a shell command, and return its exit status and its output."""
@@ -198,6 +180,9 @@ class HostMachine:
 class GuideMachines:
     """Machines for arrays, a witness and Linux hosts on one bridge, by name. ``cleanup`` stops them."""
 
+    witness_address = WITNESS_ADDRESS
+    witness_bridge = "br0"
+
     def __init__(self, directory: Path, cleanup: AsyncExitStack) -> None:
         self.directory = directory
         self.cleanup = cleanup
@@ -206,17 +191,35 @@ class GuideMachines:
 
     async def start_network(self, addresses: Mapping[str, str]) -> None:
         """Start the bridge, with an empty machine for each site in ``addresses``. Call this first."""
-        self.network = await Network.start(self.directory)
-        self.cleanup.push_async_callback(self.network.stop)
-        for site, address in addresses.items():
-            self.arrays[site] = await ArrayMachine.plug_in(site, address, self.network, self.directory)
-            self.cleanup.push_async_callback(self.arrays[site].stop)
+        network = await Network.start(self.directory)
+        self.cleanup.push_async_callback(network.stop)
+        await self.use_network(network, addresses)
 
-    async def start_witness(self, address: str = WITNESS_ADDRESS) -> str:
-        """Start or restart the witness at ``address``, and return its token."""
-        self.witness, token = await start_witness(address, self.network, self.directory)
+    async def use_network(self, network: Network, addresses: Mapping[str, str]) -> None:
+        """Like :meth:`start_network`, but on an existing network, which the caller stops."""
+        self.network = network
+        for site, address in addresses.items():
+            namespace = await Namespace.make(f"machine-{site}", self.directory)
+            self.arrays[site] = ArrayMachine(site, namespace, self.directory)
+            self.cleanup.push_async_callback(self.arrays[site].stop)
+            await self._connect(site, address)
+
+    async def _connect(self, name: str, address: str, /) -> None:
+        """Connect the new machine ``name`` to the network."""
+        await self.network.connect(self.arrays[name].namespace, "eth0", address, port=name, bridge="br0")
+
+    async def start_witness(self, address: str = "") -> str:
+        """Start or restart the witness, by default at ``witness_address``, and return its token."""
+        address = address or self.witness_address
+        state = self.directory / f"witness-{address}"
+        await self.network.run("ip", "address", "replace", f"{address}/24", "dev", self.witness_bridge)
+
+        serve = sys.executable, "-m", "target", "witness", "serve", f"--address={address}", f"--state-dir={state}"
+        self.witness = await ChildProcess.start(state.name, self.network.inside(*serve), self.directory)
         self.cleanup.push_async_callback(self.witness.kill)
-        return token
+        async with asyncio.timeout(_COMMAND_SECONDS):
+            assert b"The witness is running" in await self.witness.read_line(), self.witness.log_tail()
+        return WitnessDirectory(state).read_token().encode()
 
     async def boot_host(self, number: int, name: str, files: GuestFiles, *, uses_seccomp: bool = False) -> HostMachine:
         """Boot a guest, and return it. Its services do not run yet."""

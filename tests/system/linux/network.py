@@ -93,6 +93,13 @@ class Network(Namespace):
             lines += [f"ip tuntap add dev {name} mode tap", f"ip link set {name} master br0 up"]
         return await cls.make("network", directory, *lines)
 
+    async def connect(self, machine: Namespace, interface: str, address: str, *, port: str, bridge: str) -> None:
+        """Give ``machine`` an interface with ``address``, whose cable ends at the new ``port`` of ``bridge``."""
+        await self.run("ip", "link", "add", port, "type", "veth", "peer", "name", interface, "netns", str(machine.pid))
+        await self.run("ip", "link", "set", port, "master", bridge, "up")
+        await machine.run("ip", "address", "add", f"{address}/24", "dev", interface)
+        await machine.run("ip", "link", "set", interface, "up")
+
     async def pull_cable(self, guest: int) -> None:
         """Silently drop all of the guest's packets."""
         await self.run("ip", "link", "set", tap(guest), "nomaster")

@@ -20,7 +20,7 @@ import pytest
 from target.testing.harness.waiting import wait_until
 from tests.system.linux.guest import Guest
 from tests.system.linux.guest_files import GUEST_PACKAGES, GuestFiles, guest_files
-from tests.system.linux.guide_machines import ArrayMachine, HostMachine, make_setup_script, start_witness
+from tests.system.linux.guide_machines import ArrayMachine, GuideMachines, HostMachine, make_setup_script
 from tests.system.linux.network import Network
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
@@ -196,12 +196,10 @@ async def test_restored_and_promoted_database_is_intact_and_lacks_at_most_an_int
     host = HostMachine(guest, linux_directory)
     successor = HostMachine(second_guest, linux_directory)
     async with AsyncExitStack() as stack:
-        witness, token = await start_witness("192.0.2.3", network, linux_directory)
-        stack.push_async_callback(witness.kill)
-        machines = [await ArrayMachine.plug_in(*each, network, linux_directory) for each in _ADDRESSES.items()]
-        for each in machines:
-            stack.push_async_callback(each.stop)
-        berlin, paris, oslo = machines
+        machines = GuideMachines(linux_directory, stack)
+        await machines.use_network(network, _ADDRESSES)
+        token = await machines.start_witness()
+        berlin, paris, oslo = machines.arrays.values()
         await set_up_sites(berlin, paris, token)
         vault = await query(oslo, f"init oslo --address {_ADDRESSES['oslo']} --vault --systemd")
         old_wwids = await attach(host, berlin, should_format=True)
@@ -211,7 +209,7 @@ async def test_restored_and_promoted_database_is_intact_and_lacks_at_most_an_int
         await run(host, _START_BENCHMARK + _START_LOAD)
         await (timeline := Timeline(host, oslo)).wait_for_worst_moment()
         destroyed_at = time.time()
-        await asyncio.gather(berlin.destroy(), paris.destroy(), guest.kill(), witness.kill())
+        await asyncio.gather(berlin.destroy(), paris.destroy(), guest.kill(), machines.witness.kill())
         timeline.update()
 
         point = (await query(oslo, "backup promote shop"))["point"]
