@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.configuration import PairSpec
-from tests.support.hand_written_sites import HandWrittenSites, hand_written_sites
+from tests.support.hand_written_sites import HandWrittenSites
 
 
 @pytest.fixture
 async def arrays(tmp_path: Path) -> AsyncIterator[HandWrittenSites]:
     """Two connected arrays with the pair data in SMPL."""
-    async with hand_written_sites(tmp_path, PairSpec("data")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("data")]) as arrays:
         yield arrays

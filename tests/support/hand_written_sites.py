@@ -1,34 +1,82 @@
 """Two arrays with hand-written pairs in child processes, connected through a link proxy that a test can cut."""
 
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Self
 
+from initiator_shim.initiator.session_errors import SessionError
 from initiator_shim.initiator.task import ScsiOutcome
 from initiator_shim.initiator.transport import IscsiSession
 from initiator_shim.pair_client import report_pair_status, send_pair_control
-from scripts.harness.configuration import PairSpec
+from scripts.harness.configuration import PairSpec, section
 from storage_model.nexus import ITNexus
 from storage_model.pair.protection import Protection
 from storage_model.pair.states import FenceLevel, PairState
 from storage_model.protocol.pair_cdb import PairControlOut, PairOption, PairOut, encode_claim
-from storage_model.protocol.pair_status import PairStatus
+from storage_model.protocol.pair_status import PairStatus, StatusFlag
 from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
 from target.emulator.faults.proxy import CutMode, LinkProxy
-from target.testing.harness.processes import ROOT, free_port
+from target.testing.harness.arrays import ArrayProgram, NamedTarget
+from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.management import manage, reattach
-from tests.support.site_array import OPERATOR, SiteArray
 
 BLOCK = 512
+SERIALS = {"a": "30095", "b": "30096"}
+"""Array serial numbers by site. The array with the lower one, A, opens the replication link."""
+OPERATOR = "iqn.2026-11.org.pairvol:operator"
+STATUS_SECONDS = 10.0
 
 
-class ArrayUnderTest(SiteArray):
-    """The array of one site, with an operator session for SCSI and pair commands."""
+class ArrayUnderTest(ArrayProgram):
+    """The array at site ``"a"`` or ``"b"``. The constructor writes its configuration file, ``config``.
+
+    A pair's index in ``pairs`` is its LUN. ``listen`` and ``peer`` are the ``host:port`` addresses of the replication
+    link, and ``witness`` is a URL. The portal defaults to a free loopback port in the default portal group; ``tag``
+    puts it in another group. Ports and the state directory, ``state``, stay the same across restarts.
+    If ``has_operator``, each start opens ``session``, which carries the SCSI and pair commands.
+    """
 
     has_operator = True
     session: IscsiSession | None = None
+
+    def __init__(
+        self,
+        site: str,
+        directory: Path,
+        pairs: Sequence[PairSpec],
+        listen: str,
+        peer: str,
+        witness: str = "",
+        *,
+        portal: NamedTarget | None = None,
+        tag: int | None = None,
+        wrapper: Sequence[str] = (),
+    ) -> None:
+        self.config = directory / f"site-{site}.toml"
+        super().__init__(directory, "--config", str(self.config), name=f"array-{site}", wrapper=wrapper)
+        self.site = site
+        self.state = directory / f"state-{site}"
+        self._portal = portal or NamedTarget(("127.0.0.1", free_port()), f"iqn.2026-11.org.pairvol:{site}")
+
+        portals = [f"{self.address[0]}:{self.port}"]
+        peer_serial = SERIALS["b" if site == "a" else "a"]
+        sections = [
+            section(
+                "[array]", iqn=self.iqn, serial=SERIALS[site], state_dir=self.state, portals=[] if tag else portals
+            ),
+            section("[[portal_groups]]", tag=tag, portals=portals) if tag else "",
+            section("[remote_copy]", listen=listen, peer=peer, peer_serial=peer_serial),
+            section("[witness]", endpoints=[witness]) if witness else "",
+            *(pair.sections(site, lun) for lun, pair in enumerate(pairs)),
+        ]
+        directory.mkdir(parents=True, exist_ok=True)
+        self.config.write_text("".join(sections))
+
+    @property
+    def portal(self) -> NamedTarget:
+        return self._portal
 
     async def start(self) -> Self:
         await super().start()
@@ -74,10 +122,24 @@ class ArrayUnderTest(SiteArray):
         return await self.execute(lun, read_cdb(lba, blocks), b"", blocks * BLOCK)
 
     async def status(self, lun: int) -> PairStatus:
-        if not self.has_operator:
-            return await super().status(lun)
-        assert self.session is not None
-        return await report_pair_status(self.session, lun, 5.0)
+        """Return the status of the pair at ``lun``. Raises SessionError."""
+        if self.has_operator:
+            assert self.session is not None
+            return await report_pair_status(self.session, lun, 5.0)
+
+        session = await self.connect(OPERATOR)
+        try:
+            return await report_pair_status(session, lun, STATUS_SECONDS)
+        finally:
+            session.close()
+
+    async def is_linked(self, lun: int = 0) -> bool:
+        """Return True if the pair at ``lun`` reports that the replication link is up."""
+        return StatusFlag.LINK_UP in (await self.status(lun)).flags
+
+    async def until_linked(self, lun: int = 0) -> None:
+        """Wait until :meth:`is_linked` is true. Raises WaitTimeout."""
+        await wait_until(partial(self.is_linked, lun), what=f"{self.name}: link up", retry_on=(SessionError,))
 
     async def control(
         self,
@@ -127,7 +189,7 @@ def sense_of(outcome: ScsiOutcome) -> tuple[int, int]:
 
 
 class HandWrittenSites:
-    """The arrays ``a`` and ``b`` on loopback, running the code of checkout ``root``. ``async with`` runs them.
+    """The arrays ``a`` and ``b`` on loopback. ``async with`` runs them.
 
     The replication link passes through ``cable``, a proxy in this process that can cut or delay it. ``witnesses`` has
     the witness URL for each array. Unless ``has_operator``, no session stays open, which the arrays would list.
@@ -137,24 +199,26 @@ class HandWrittenSites:
         self,
         directory: Path,
         pairs: Sequence[PairSpec],
-        root: Path = ROOT,
         witnesses: tuple[str, str] = ("", ""),
         *,
         has_operator: bool = True,
     ) -> None:
         port_a = free_port()
         port_b = free_port()
+        self.directory = directory
         self.pairs = pairs
         self.cable = LinkProxy(("127.0.0.1", port_b))
         self._cable_port = free_port()
 
         to_b = f"127.0.0.1:{self._cable_port}"
         to_a = "127.0.0.1:1"  # unused, because A opens the link
-        self.a = ArrayUnderTest("a", directory, pairs, f"127.0.0.1:{port_a}", to_b, witnesses[0])
-        self.b = ArrayUnderTest("b", directory, pairs, f"127.0.0.1:{port_b}", to_a, witnesses[1])
+        self.a = self._make_array("a", f"127.0.0.1:{port_a}", to_b, witnesses[0])
+        self.b = self._make_array("b", f"127.0.0.1:{port_b}", to_a, witnesses[1])
         for array in (self.a, self.b):
-            array.root = root
             array.has_operator = has_operator
+
+    def _make_array(self, site: str, listen: str, peer: str, witness: str) -> ArrayUnderTest:
+        return ArrayUnderTest(site, self.directory, self.pairs, listen, peer, witness)
 
     async def __aenter__(self) -> Self:
         try:
@@ -218,13 +282,6 @@ class HandWrittenSites:
     def equal(self, lun: int = 0) -> bool:
         name = self.pairs[lun].name
         return self.a.file(name) == self.b.file(name)
-
-
-@asynccontextmanager
-async def hand_written_sites(directory: Path, *pairs: PairSpec, root: Path = ROOT) -> AsyncIterator[HandWrittenSites]:
-    """Run two arrays from the source checkout ``root`` for the duration of a ``with`` block."""
-    async with HandWrittenSites(directory, pairs, root) as arrays:
-        yield arrays
 
 
 class PairOfManagedVolumes(HandWrittenSites):

@@ -10,7 +10,7 @@ from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
-from tests.support.hand_written_sites import HandWrittenSites, hand_written_sites
+from tests.support.hand_written_sites import HandWrittenSites
 from tests.support.shims import RESERVE_6, ShimUnderTest, shim
 
 DEADLINE = 1.5
@@ -45,7 +45,7 @@ async def cluster(directory: Path, *data: PairSpec, group: str = "") -> AsyncIte
     pairs = (PairSpec("quorum0", quorum=True, fence="data", group=group), *(data or [PairSpec("data0")]))
     deadline = ("--deadline", str(DEADLINE))
     async with (
-        hand_written_sites(directory, *pairs) as arrays,
+        HandWrittenSites(directory, pairs) as arrays,
         shim(directory, arrays.a.port, *deadline, name="shim-a") as shim_a,
         shim(directory, arrays.b.port, *deadline, name="shim-b") as shim_b,
     ):

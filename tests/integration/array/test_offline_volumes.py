@@ -10,7 +10,7 @@ from storage_model.pair.states import PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import HostService, StatusFlag
 from target.testing.harness.waiting import wait_until
-from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, hand_written_sites, sense_of
+from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, sense_of
 from tests.support.pair_reload import reload
 
 NEEDS_OPERATOR = (2, 0x0403)
@@ -26,7 +26,7 @@ async def describe(array: ArrayUnderTest, lun: int) -> tuple[bytes, ...]:
 @pytest.mark.slow
 async def test_array_starts_without_lost_volumes_and_a_reload_adds_their_replacements(tmp_path: Path) -> None:
     specs = PairSpec("lost"), PairSpec("plain", is_paired=False), PairSpec("kept")
-    async with hand_written_sites(tmp_path, *specs) as arrays:
+    async with HandWrittenSites(tmp_path, specs) as arrays:
         a = arrays.a
         b = arrays.b
         for lun in (0, 2):
@@ -64,7 +64,7 @@ async def test_array_starts_without_lost_volumes_and_a_reload_adds_their_replace
 @pytest.mark.parametrize("fault", ["active_active", "unmounted", "restored"])
 async def test_whole_group_is_offline_until_a_reload_finds_it_usable(tmp_path: Path, fault: str) -> None:
     specs = [PairSpec(name, group="db", active_active=True) for name in ("data", "log")]
-    async with hand_written_sites(tmp_path, *specs) as arrays:
+    async with HandWrittenSites(tmp_path, specs) as arrays:
         b = arrays.b
         file = arrays.b.state / "data.vol"
         text = arrays.b.config.read_text()

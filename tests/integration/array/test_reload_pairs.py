@@ -12,7 +12,7 @@ from storage_model.pair.protection import Protection
 from storage_model.pair.states import FenceLevel, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from target.testing.harness.waiting import wait_until
-from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, hand_written_sites
+from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites
 from tests.support.pair_reload import PAIR, VOLUME, both_linked, reload, write
 
 SERIAL_NUMBER = bytes.fromhex("1201 80 00ff 00")
@@ -34,7 +34,7 @@ async def until_capacity(arrays: HandWrittenSites, size_bytes: int, lun: int = 7
 @pytest.fixture
 async def arrays(tmp_path: Path) -> AsyncIterator[HandWrittenSites]:
     """Two arrays with one pair in PAIR, and an unpaired volume at array A."""
-    async with hand_written_sites(tmp_path, PairSpec("first")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("first")]) as arrays:
         await arrays.create()
         assert "configuration reloaded" in await reload(arrays.a, VOLUME.format(2))
         assert (await arrays.a.write(7, 5, b"k" * BLOCK)).status == 0
@@ -216,7 +216,7 @@ async def test_pair_grows_after_a_reload_at_one_array_and_a_restart_of_the_other
 
 async def test_group_stays_in_pair_when_one_volume_grows(tmp_path: Path) -> None:
     specs = [PairSpec(name, group="db") for name in ("log", "data")]
-    async with hand_written_sites(tmp_path, *specs) as arrays:
+    async with HandWrittenSites(tmp_path, specs) as arrays:
         await arrays.a.control(0, PairOut.CREATE, PairOption.GROUP)
         for lun in (0, 1):
             await arrays.mirroring(lun)

@@ -22,7 +22,7 @@ from target.cli.check import check_start
 from target.volumes.volume_identity import generate_volume_id, read_volume_id, write_volume_id
 from tests.support.array_process import running_array
 from tests.support.array_reload import reload_array
-from tests.support.hand_written_sites import hand_written_sites
+from tests.support.hand_written_sites import HandWrittenSites
 from tests.support.loop_device import AttachLoop
 from tests.support.management import local_cli, manage
 from tests.support.snapshot_array import (
@@ -247,7 +247,7 @@ async def test_accept_lists_the_losses_and_serves_the_volume(tmp_path: Path, dou
 
 @pytest.mark.slow
 async def test_foreign_replica_is_not_resynced_until_it_is_accepted(tmp_path: Path) -> None:
-    async with hand_written_sites(tmp_path, PairSpec("data")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("data")]) as arrays:
         b = arrays.b
         file = arrays.b.state / "data.vol"
         await arrays.create()
@@ -272,7 +272,7 @@ async def test_foreign_replica_is_not_resynced_until_it_is_accepted(tmp_path: Pa
 
 @pytest.mark.slow
 async def test_copy_of_the_peers_file_gets_its_own_wwid(tmp_path: Path) -> None:
-    async with hand_written_sites(tmp_path, PairSpec("data")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("data")]) as arrays:
         await arrays.create()
         copy = shutil.copy2(arrays.a.state / "data.vol", tmp_path / "copy.img")
         await manage(arrays.b.state, "volume add", name="copy", size="4MiB", file=str(copy))
@@ -310,7 +310,7 @@ async def test_same_data_is_refused_for_a_file_of_another_volume_or_size(tmp_pat
 
 @pytest.mark.slow
 async def test_accept_warns_that_it_gives_up_the_only_current_replica(tmp_path: Path) -> None:
-    async with hand_written_sites(tmp_path, PairSpec("data")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("data")]) as arrays:
         a = arrays.a
         await arrays.create()
         await a.control(0, PairOut.SPLIT)

@@ -8,7 +8,7 @@ import pytest
 
 from scripts.harness.configuration import PairSpec
 from target.cli.main import main
-from tests.support.hand_written_sites import hand_written_sites
+from tests.support.hand_written_sites import HandWrittenSites
 
 
 def snapshot(directory: Path) -> dict[Path, tuple[int, int]]:
@@ -24,7 +24,7 @@ async def test_check_refuses_what_a_start_refuses(tmp_path: Path, capsys: pytest
         assert status == (2 if error else 0) and error.count("\n") <= 1
         return error
 
-    async with hand_written_sites(tmp_path, PairSpec("data0", "2MiB")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("data0", "2MiB")]) as arrays:
         await arrays.create()
         good = arrays.b.config.read_text()
         state = arrays.b.state

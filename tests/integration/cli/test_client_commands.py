@@ -22,7 +22,7 @@ from target.testing.harness.processes import ROOT, free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.array_process import running_array
 from tests.support.cli import cli
-from tests.support.hand_written_sites import hand_written_sites
+from tests.support.hand_written_sites import HandWrittenSites
 
 
 async def changed(port: int, *arguments: str) -> str:
@@ -48,7 +48,7 @@ async def watching(port: int, *arguments: str) -> AsyncIterator[AsyncIterator[st
 
 
 async def test_create_split_swap_and_delete_a_pair(tmp_path: Path) -> None:
-    async with hand_written_sites(tmp_path, PairSpec("data0"), PairSpec("data1")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("data0"), PairSpec("data1")]) as arrays:
         a = arrays.a.port
         b = arrays.b.port
         assert (await changed(a, "cci", "paircreate", "data0", "--wait")).startswith("data0: P-VOL\n")
@@ -80,7 +80,7 @@ async def test_create_split_swap_and_delete_a_pair(tmp_path: Path) -> None:
 @pytest.mark.slow
 async def test_cci_command_names_options_and_exit_statuses(tmp_path: Path) -> None:
     pairs = (PairSpec("data0", group="g"), PairSpec("data1", group="g"), PairSpec("other"))
-    async with hand_written_sites(tmp_path, *pairs) as arrays:
+    async with HandWrittenSites(tmp_path, pairs) as arrays:
         a = arrays.a.port
         b = arrays.b.port
         assert (await cli(a, "cci", "pairvolchk", "-g", "g", "-ss"))[0] == 11
@@ -129,7 +129,7 @@ async def test_cci_command_names_options_and_exit_statuses(tmp_path: Path) -> No
 
 @pytest.mark.slow
 async def test_verify_finds_corruption_and_resync_repairs_it(tmp_path: Path) -> None:
-    async with hand_written_sites(tmp_path, PairSpec("data0", group="g"), PairSpec("data1", group="g")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("data0", group="g"), PairSpec("data1", group="g")]) as arrays:
         a = arrays.a.port
         b = arrays.b.port
         await arrays.create(0)
@@ -163,7 +163,7 @@ async def test_verify_finds_corruption_and_resync_repairs_it(tmp_path: Path) -> 
 @pytest.mark.slow
 async def test_copy_rate_can_be_changed_and_progress_is_displayed(tmp_path: Path) -> None:
     slow = PairSpec("data0", size="16MiB", copy_rate="64KiB")
-    async with hand_written_sites(tmp_path, slow) as arrays:
+    async with HandWrittenSites(tmp_path, [slow]) as arrays:
         a = arrays.a.port
         b = arrays.b.port
         for lba in range(0, 32768, 128):
@@ -198,7 +198,7 @@ async def test_copy_rate_can_be_changed_and_progress_is_displayed(tmp_path: Path
 
 @pytest.mark.slow
 async def test_takeover_swaps_when_connected_and_needs_force_when_partitioned(tmp_path: Path) -> None:
-    async with hand_written_sites(tmp_path, PairSpec("data0"), PairSpec("data1")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("data0"), PairSpec("data1")]) as arrays:
         a = arrays.a.port
         b = arrays.b.port
         await arrays.create()
@@ -240,7 +240,7 @@ async def test_takeover_swaps_when_connected_and_needs_force_when_partitioned(tm
 @pytest.mark.slow
 async def test_group_is_changed_and_taken_over_atomically(tmp_path: Path) -> None:
     pairs = (PairSpec("data0", group="g"), PairSpec("data1", group="g"), PairSpec("other"))
-    async with hand_written_sites(tmp_path, *pairs) as arrays:
+    async with HandWrittenSites(tmp_path, pairs) as arrays:
         a = arrays.a.port
         b = arrays.b.port
         assert (await cli(a, "cci", "paircreate", "-g", "g"))[0] == 0
@@ -282,7 +282,7 @@ async def test_group_is_changed_and_taken_over_atomically(tmp_path: Path) -> Non
 
 
 async def test_symlink_name_selects_the_verb_and_watch_follows_until_sigint(tmp_path: Path) -> None:
-    async with hand_written_sites(tmp_path, PairSpec("data0")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("data0")]) as arrays:
         url = f"iscsi://127.0.0.1:{arrays.a.port}"
         link = tmp_path / "pairvolchk"
         link.symlink_to(ROOT / "target/__main__.py")
@@ -301,7 +301,7 @@ async def test_symlink_name_selects_the_verb_and_watch_follows_until_sigint(tmp_
 
 @pytest.mark.slow
 async def test_errors_and_link_loss_are_explained(tmp_path: Path) -> None:
-    async with hand_written_sites(tmp_path, PairSpec("data0")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("data0")]) as arrays:
         assert (await cli(arrays.a.port, "cci", "pairsplit", "nope"))[::2] == (
             2, "pairvol: no volume or group nope (replicated volumes: data0);"
             " give a name that pairvol status lists under VOLUME or GROUP\n",
@@ -340,7 +340,7 @@ async def test_errors_and_link_loss_are_explained(tmp_path: Path) -> None:
 
 
 async def test_create_reports_a_pair_name_mismatch_between_sites(tmp_path: Path) -> None:
-    async with hand_written_sites(tmp_path, PairSpec("data0")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("data0")]) as arrays:
         await arrays.b.stop()
         arrays.b.config.write_text(arrays.b.config.read_text().replace("data0", "disk0"))
         await arrays.b.start()
@@ -387,7 +387,7 @@ async def test_failed_login_at_the_default_portal_reports_that_no_array_was_sele
 
 @pytest.mark.slow
 async def test_losses_of_resync_and_delete_are_planned_and_need_force(tmp_path: Path) -> None:
-    async with hand_written_sites(tmp_path, PairSpec("data0")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("data0")]) as arrays:
         a = arrays.a
         b = arrays.b
         await arrays.create()

@@ -22,12 +22,11 @@ from target.cli.commands.events import parse_since
 from target.events.command_log import describe_command
 from target.testing.harness.processes import ROOT, running
 from target.testing.harness.waiting import wait_until
-from tests.support.hand_written_sites import HandWrittenSites
+from tests.support.hand_written_sites import OPERATOR, ArrayUnderTest, HandWrittenSites
 from tests.support.management import TIMEOUT_SECONDS, connect_admin, local_cli, manage
-from tests.support.site_array import OPERATOR, SiteArray
 
 
-async def list_events(array: SiteArray, **arguments: Any) -> list[str]:
+async def list_events(array: ArrayUnderTest, **arguments: Any) -> list[str]:
     return [f"{each['site']}: {each['text']}" for each in (await manage(array.state, "events", **arguments))["events"]]
 
 
@@ -35,7 +34,7 @@ def has_line(lines: list[str], pattern: str) -> bool:
     return any(re.match(pattern, line) for line in lines)
 
 
-async def run_commands(berlin: SiteArray, paris: SiteArray) -> None:
+async def run_commands(berlin: ArrayUnderTest, paris: ArrayUnderTest) -> None:
     """Run accepted and refused commands, on the admin socket of berlin and over iSCSI at paris."""
     admin = await connect_admin(berlin.state)
     remote = await paris.connect(OPERATOR)

@@ -8,7 +8,7 @@ from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
-from tests.support.hand_written_sites import BLOCK, hand_written_sites, write_cdb
+from tests.support.hand_written_sites import BLOCK, HandWrittenSites, write_cdb
 from tests.support.shims import GOOD, RESERVATION_CONFLICT, RESERVE_6, shim
 
 
@@ -22,7 +22,7 @@ async def reserve(host: IscsiSession) -> int:
 
 @pytest.mark.slow
 async def test_ownership_follows_the_initiator_name_across_isids(tmp_path: Path) -> None:
-    async with hand_written_sites(tmp_path, PairSpec("quorum0", quorum=True, fence="never")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("quorum0", quorum=True, fence="never")]) as arrays:
         await arrays.create()
         await arrays.b.control(0, PairOut.SPLIT)
         async with shim(tmp_path, arrays.b.port, name="shim-1") as first_shim:

@@ -8,7 +8,7 @@ from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from tests.support.client_tools import patterned, run_tool
-from tests.support.hand_written_sites import HandWrittenSites, hand_written_sites, sense_of, write_cdb
+from tests.support.hand_written_sites import HandWrittenSites, sense_of, write_cdb
 from tests.support.shims import ShimUnderTest, shim
 
 SIZE = 16 << 20
@@ -20,7 +20,7 @@ RequireTool = Callable[[str], str]
 async def two_sites(directory: Path) -> AsyncIterator[tuple[HandWrittenSites, ShimUnderTest, ShimUnderTest]]:
     """Yield a pair in PAIR with its P-VOL at site A, and a shim in front of each array."""
     async with (
-        hand_written_sites(directory, DATA) as arrays,
+        HandWrittenSites(directory, [DATA]) as arrays,
         shim(directory, arrays.a.port, name="shim-a") as at_a,
         shim(directory, arrays.b.port, name="shim-b") as at_b,
     ):

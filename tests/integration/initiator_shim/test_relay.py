@@ -16,7 +16,7 @@ from storage_model.standards.scsi_task import TaskFunction
 from target.testing.harness.waiting import wait_until
 from tests.support.array_process import running_array
 from tests.support.client_tools import run
-from tests.support.hand_written_sites import hand_written_sites
+from tests.support.hand_written_sites import HandWrittenSites
 from tests.support.raw_initiator import RawInitiator
 from tests.support.shims import GOOD, RESERVE_6, ShimUnderTest, plain_array, shim
 from tests.support.shims import PLAIN_TARGET as TARGET
@@ -97,7 +97,7 @@ async def test_log_distinguishes_logins_logouts_and_lost_connections(tmp_path: P
 
 
 async def test_log_names_the_array_when_its_crash_closes_a_connection(tmp_path: Path) -> None:
-    async with hand_written_sites(tmp_path, PairSpec("data0")) as arrays, shim(tmp_path, arrays.a.port) as running:
+    async with HandWrittenSites(tmp_path, [PairSpec("data0")]) as arrays, shim(tmp_path, arrays.a.port) as running:
         host = await running.host()
         await arrays.a.kill()
         await host.ended

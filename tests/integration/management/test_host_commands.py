@@ -23,9 +23,8 @@ from target.cli.commands.host import format_multipath_conf
 from target.testing.harness.processes import ROOT
 from target.testing.harness.waiting import wait_until
 from tests.support.client_tools import run_tool
-from tests.support.hand_written_sites import HandWrittenSites
+from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
 from tests.support.management import connect_admin, local_cli, manage
-from tests.support.site_array import SiteArray
 from tests.support.terminal import run_on_terminal
 
 NODE = "iqn.1993-08.org.debian:node1"
@@ -55,7 +54,7 @@ async def report(state: Path) -> ArrayReport:
         await session.logout()
 
 
-async def log_in(array: SiteArray, host: JsonObject) -> IscsiSession:
+async def log_in(array: ArrayUnderTest, host: JsonObject) -> IscsiSession:
     accounts: list[Any] = []
     for account in filter(None, (host["chap"], host["mutual"])):
         accounts += account["user"], Secret(account["secret"].encode())
@@ -71,7 +70,7 @@ async def sense_codes(session: IscsiSession, lun: int) -> list[str]:
     return codes
 
 
-async def list_hosts(array: SiteArray, key: str) -> list[dict[str, Any]]:
+async def list_hosts(array: ArrayUnderTest, key: str) -> list[dict[str, Any]]:
     sites = (await manage(array.state, "host list"))["sites"]
     return [{host["name"]: host[key] for host in site["hosts"]} for site in sites]
 

@@ -26,10 +26,9 @@ from target.network import certificates
 from target.state.site_files import SiteFiles
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
-from tests.support.hand_written_sites import BLOCK, HandWrittenSites, hand_written_sites, write_cdb
+from tests.support.hand_written_sites import BLOCK, SERIALS, HandWrittenSites, write_cdb
 from tests.support.link_certificates import Authority
 from tests.support.management import local_cli, manage
-from tests.support.site_array import SERIALS
 
 ALL_CRASH_POINTS = bool(os.environ.get("PAIRVOL_ALL_CRASH_POINTS"))
 
@@ -233,14 +232,14 @@ async def test_hand_written_link_and_witness_are_not_changed(
 
 @pytest.mark.slow
 async def test_witness_password_is_not_sent_over_an_unencrypted_link(tmp_path: Path) -> None:
-    async with hand_written_sites(tmp_path, PairSpec("db")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("db")]) as arrays:
         with pytest.raises(UserError, match="the replication link is not encrypted"):
             await manage(arrays.a.state, "witness set", endpoints=["http://127.0.0.1:1"], user="me", password="secret")
 
 
 @pytest.mark.slow
 async def test_reconnect_is_refused_if_the_fence_level_would_fail_writes(tmp_path: Path) -> None:
-    async with hand_written_sites(tmp_path, PairSpec("db", fence="status")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("db", fence="status")]) as arrays:
         await arrays.create()
         with pytest.raises(UserError, match="fence level status, so its hosts would get errors"):
             await manage(arrays.b.state, "site reconnect")

@@ -35,7 +35,7 @@ from target.replication.witness.etcd import Etcd
 from target.state.site_files import SiteFiles
 from target.testing.harness.waiting import wait_until
 from tests.support.credentials import can_read, list_credentials
-from tests.support.hand_written_sites import hand_written_sites, sense_of, write_cdb
+from tests.support.hand_written_sites import HandWrittenSites, sense_of, write_cdb
 from tests.support.management import manage
 from tests.support.pair_reservations import REGISTER, RESERVE, WRITE_EXCLUSIVE_REGISTRANTS_ONLY
 from tests.support.scsi_codecs import decode_full_status
@@ -368,7 +368,7 @@ async def test_replacement_is_completed_by_repeating_it_after_sigkill(sites: Man
 
 
 async def test_hand_written_site_is_replaced_once_its_successor_runs(tmp_path: Path) -> None:
-    async with hand_written_sites(tmp_path, PairSpec("data0")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("data0")]) as arrays:
         await arrays.a.write(0, 0, b"x" * 512)
         await arrays.a.control(0, PairOut.CREATE)
         await arrays.a.until(0, PairState.PAIR, TIMEOUT_SECONDS)

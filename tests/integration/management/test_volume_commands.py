@@ -26,7 +26,6 @@ from tests.support.hand_written_sites import (
     BLOCK,
     ArrayUnderTest,
     HandWrittenSites,
-    hand_written_sites,
     until_protected,
 )
 from tests.support.management import local_cli, manage
@@ -206,7 +205,7 @@ async def test_unfinished_addition_is_hidden_and_reported_until_the_peer_is_back
 @pytest.mark.slow
 async def test_hand_written_pair_is_handed_over_with_its_data_and_its_wwid(tmp_path: Path) -> None:
     """The procedure of configuration.md."""
-    async with hand_written_sites(tmp_path, PairSpec("db")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("db")]) as arrays:
         a = arrays.a
         b = arrays.b
         await arrays.create()

@@ -25,7 +25,6 @@ from tests.support.hand_written_sites import (
     ArrayUnderTest,
     HandWrittenSites,
     PairOfManagedVolumes,
-    hand_written_sites,
     until_protected,
 )
 from tests.support.loop_device import LOOP_BYTES, AttachLoop
@@ -221,7 +220,7 @@ async def test_pair_in_split_brain_is_not_grown(tmp_path: Path) -> None:
 
 
 async def test_hand_written_pair_grows_only_by_the_advised_edits(tmp_path: Path) -> None:
-    async with hand_written_sites(tmp_path, PairSpec("db")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("db")]) as arrays:
         a = arrays.a
         b = arrays.b
         await arrays.create()

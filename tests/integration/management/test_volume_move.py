@@ -20,16 +20,15 @@ from target.api.protocol import JsonObject
 from target.testing.harness.waiting import wait_until
 from tests.support.hand_written_sites import (
     BLOCK,
+    SERIALS,
     ArrayUnderTest,
     HandWrittenSites,
     PairOfManagedVolumes,
-    hand_written_sites,
     sense_of,
 )
 from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
 from tests.support.management import local_cli, manage
 from tests.support.pair_reservations import equal_tables, read_wwid, register_and_reserve
-from tests.support.site_array import SERIALS
 
 RECORD = b"precious".ljust(BLOCK, b".")
 
@@ -330,7 +329,7 @@ async def test_advice_replaces_the_stalled_disk_of_a_hand_written_pair(
 ) -> None:
     old = disk / "data.vol"
     old.write_bytes(bytes(4 << 20))
-    async with hand_written_sites(tmp_path, PairSpec("data", backends={"b": {"file": old}})) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("data", backends={"b": {"file": old}})]) as arrays:
         a = arrays.a
         b = arrays.b
         await arrays.create()

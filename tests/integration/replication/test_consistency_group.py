@@ -19,7 +19,7 @@ from target.emulator.faults.proxy import CutMode
 from target.management.pair_control.takeover import TakeoverResult
 from target.testing.harness.waiting import wait_until
 from tests.support.cli import cli
-from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, hand_written_sites
+from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites
 
 PAIRS = 16
 GROUP = PairOption.GROUP
@@ -69,7 +69,7 @@ async def settled(arrays: HandWrittenSites) -> PairRole:
 async def test_sigkill_during_takeover_leaves_all_p_vols_on_one_array(tmp_path: Path, killed: str) -> None:
     rng = random.Random(int(killed, 16))
     ends = []
-    async with hand_written_sites(tmp_path, *sixteen()) as arrays:
+    async with HandWrittenSites(tmp_path, sixteen()) as arrays:
         await create(arrays)
         duration = 0.1  # seconds; updated with each measured takeover
         for _ in range(5):
@@ -101,7 +101,7 @@ async def test_sigkill_during_takeover_leaves_all_p_vols_on_one_array(tmp_path: 
 async def test_sigkill_during_create_or_delete_leaves_all_pairs_or_none(tmp_path: Path, killed: str) -> None:
     rng = random.Random(int(killed, 16))
     ends = []
-    async with hand_written_sites(tmp_path, *sixteen()) as arrays:
+    async with HandWrittenSites(tmp_path, sixteen()) as arrays:
         duration = 0.1  # seconds; updated with each measured change
         for turn in range(8):
             paired = await settled(arrays) is not PairRole.SMPL
@@ -131,7 +131,7 @@ async def test_sigkill_during_create_or_delete_leaves_all_pairs_or_none(tmp_path
 
 @pytest.mark.slow
 async def test_group_is_created_and_deleted_atomically(tmp_path: Path) -> None:
-    async with hand_written_sites(tmp_path, *sixteen()) as arrays:
+    async with HandWrittenSites(tmp_path, sixteen()) as arrays:
         await arrays.b.control(3, PairOut.CREATE)
         with pytest.raises(PairCommandFailed) as refused:
             await arrays.a.control(0, PairOut.CREATE, GROUP)
@@ -157,7 +157,7 @@ async def test_group_is_created_and_deleted_atomically(tmp_path: Path) -> None:
 @pytest.mark.slow
 async def test_size_mismatch_of_one_volume_prevents_creating_the_group(tmp_path: Path) -> None:
     pairs = sixteen()[:3]
-    async with hand_written_sites(tmp_path, *pairs) as arrays:
+    async with HandWrittenSites(tmp_path, pairs) as arrays:
         await arrays.b.stop()
         before, _, after = arrays.b.config.read_text().partition("lun = 1\n")
         arrays.b.config.write_text(f"{before}lun = 1\n{after.replace('1MiB', '2MiB', 1)}")
@@ -176,7 +176,7 @@ async def test_size_mismatch_of_one_volume_prevents_creating_the_group(tmp_path:
 @pytest.mark.slow
 async def test_s_vols_are_crash_consistent_after_link_loss(tmp_path: Path) -> None:
     """Dependent writes go to the volumes in turn, so the S-VOLs must hold a prefix of the sequence."""
-    async with hand_written_sites(tmp_path, *sixteen()) as arrays:
+    async with HandWrittenSites(tmp_path, sixteen()) as arrays:
         await create(arrays)
         for turn, seconds in enumerate((0.05, 0.1, 0.2)):
             asyncio.get_running_loop().call_later(seconds, arrays.cable.cut, CutMode.RESET)
@@ -205,7 +205,7 @@ async def test_s_vols_are_crash_consistent_after_link_loss(tmp_path: Path) -> No
 async def test_reserve_of_the_quorum_volume_takes_the_group_over(tmp_path: Path) -> None:
     """Figure 12 with a group: the shim's swap resync after RESERVE (115 in Figure 5) also swaps the data pairs."""
     quorum = PairSpec("quorum0", "1MiB", quorum=True, group="db")
-    async with hand_written_sites(tmp_path, quorum, *(replace(pair, group="db") for pair in sixteen()[1:4])) as arrays:
+    async with HandWrittenSites(tmp_path, [quorum, *(replace(pair, group="db") for pair in sixteen()[1:4])]) as arrays:
         for lun in range(4):
             await arrays.create(lun)
         await arrays.a.write(2, 5, b"data".ljust(BLOCK, b"\0"))
@@ -223,7 +223,7 @@ async def test_reserve_of_the_quorum_volume_takes_the_group_over(tmp_path: Path)
 
 @pytest.mark.slow
 async def test_takeover_of_16_pairs_is_one_commit(tmp_path: Path) -> None:
-    async with hand_written_sites(tmp_path, *sixteen()) as arrays:
+    async with HandWrittenSites(tmp_path, sixteen()) as arrays:
         await create(arrays)
         seconds = []
         for turn in range(10):
@@ -242,7 +242,7 @@ async def test_takeover_of_16_pairs_is_one_commit(tmp_path: Path) -> None:
 async def test_forced_delete_of_a_group_with_one_split_brain_reports_each_pair(tmp_path: Path) -> None:
     """Each pair is deleted as it would be outside a group."""
     pairs = [PairSpec(name, fence="data", group="g") for name in ("data0", "data1")]
-    async with hand_written_sites(tmp_path, *pairs) as arrays:
+    async with HandWrittenSites(tmp_path, pairs) as arrays:
         a = arrays.a
         b = arrays.b
         await arrays.create(0)

@@ -22,7 +22,7 @@ from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOut
 from storage_model.standards.scsi_cdb import OperationCode, encode_block_cdb
 from target.testing.harness.waiting import wait_until
-from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, hand_written_sites, write_cdb
+from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, write_cdb
 
 WORKERS = 8
 BLOCKS_EACH = 512
@@ -102,7 +102,7 @@ async def one_crash(arrays: HandWrittenSites, victim: ArrayUnderTest, writer: Wr
 @pytest.mark.slow
 @pytest.mark.parametrize("victim", ["P-VOL's array", "S-VOL's array"])
 async def test_no_acknowledged_write_is_lost(tmp_path: Path, victim: str) -> None:
-    async with hand_written_sites(tmp_path, PairSpec("data", size="2MiB")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("data", size="2MiB")]) as arrays:
         await arrays.create()
         writer = Writer()
         for _ in range(3):
@@ -112,7 +112,7 @@ async def test_no_acknowledged_write_is_lost(tmp_path: Path, victim: str) -> Non
 @pytest.mark.slow
 async def test_s_vol_has_every_acknowledged_write_when_the_p_vol_array_is_killed(tmp_path: Path) -> None:
     """Replication is synchronous, so the S-VOL's file is checked without any resync."""
-    async with hand_written_sites(tmp_path, PairSpec("data", size="2MiB", fence="data")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("data", size="2MiB", fence="data")]) as arrays:
         await arrays.create()
         writer = Writer()
         session = await arrays.a.connect("iqn.2026-11.org.pairvol:writer")
@@ -127,7 +127,7 @@ async def test_s_vol_has_every_acknowledged_write_when_the_p_vol_array_is_killed
 @pytest.mark.slow
 async def test_interrupted_initial_copy_resumes(tmp_path: Path) -> None:
     """Killing the S-VOL's array during the initial copy gives PSUE. The rest is copied after its restart."""
-    async with hand_written_sites(tmp_path, PairSpec("data", size="64MiB")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("data", size="64MiB")]) as arrays:
         for lba in range(0, 64 << 11, 2048):
             await arrays.a.write(0, lba, lba.to_bytes(4, "big") * (1 << 18))
         await arrays.a.control(0, PairOut.CREATE)
@@ -145,7 +145,7 @@ async def test_interrupted_initial_copy_resumes(tmp_path: Path) -> None:
 async def test_crash_during_resync_resumes_from_the_last_checkpoint(tmp_path: Path, victim: str) -> None:
     """The array is killed 2 s into a 3 s resync. Regions copied before the checkpoint at 1 s are not sent again."""
     regions = 192 * 16
-    async with hand_written_sites(tmp_path, PairSpec("data", size="192MiB", copy_rate="64MiB")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("data", size="192MiB", copy_rate="64MiB")]) as arrays:
         await arrays.create()  # instant, because the volume is sparse
         await arrays.a.control(0, PairOut.SPLIT)
         for lba in range(0, 192 << 11, 2048):
@@ -172,7 +172,7 @@ async def test_crash_during_resync_resumes_from_the_last_checkpoint(tmp_path: Pa
 
 @pytest.mark.slow
 async def test_write_intent_log_is_empty_once_idle_and_after_a_clean_stop(tmp_path: Path) -> None:
-    async with hand_written_sites(tmp_path, PairSpec("data", size="2MiB")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("data", size="2MiB")]) as arrays:
         await arrays.create()
 
         def is_log_empty() -> bool:
@@ -191,7 +191,7 @@ async def test_resync_after_scattered_writes_to_4_tib_and_a_crash_compares_littl
     """The last write reaches only the P-VOL, so the resync must still find its region."""
     *lbas, last_lba = Random(1).sample(range((4 << 40) // BLOCK), 240)
 
-    async with hand_written_sites(tmp_path, PairSpec("data", size="4TiB")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("data", size="4TiB")]) as arrays:
 
         async def write(lba: int) -> None:
             cdb = encode_block_cdb(OperationCode.WRITE_16, lba, 1)
@@ -216,7 +216,7 @@ async def test_resync_after_scattered_writes_to_4_tib_and_a_crash_compares_littl
 
 
 async def test_restart_of_the_primary_fails_no_command_of_a_host_with_one_path(tmp_path: Path) -> None:
-    async with hand_written_sites(tmp_path, PairSpec("data", fence="data")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("data", fence="data")]) as arrays:
         await arrays.create()
         await arrays.a.kill()
         os.kill(arrays.b.process.pid, signal.SIGSTOP)

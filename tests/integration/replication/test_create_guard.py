@@ -8,14 +8,14 @@ from scripts.harness.configuration import PairSpec
 from storage_model.pair.states import PairState
 from target.replication.resync.data_scan import MAX_SCAN_BYTES
 from tests.support.cli import cli
-from tests.support.hand_written_sites import BLOCK, hand_written_sites
+from tests.support.hand_written_sites import BLOCK, HandWrittenSites
 
 RECORD = b"precious".ljust(BLOCK, b".")
 
 
 @pytest.mark.slow
 async def test_create_refuses_a_target_with_data_or_hosts(tmp_path: Path) -> None:
-    async with hand_written_sites(tmp_path, PairSpec("log", group="db"), PairSpec("data", group="db")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("log", group="db"), PairSpec("data", group="db")]) as arrays:
         a = arrays.a
         b = arrays.b
 
@@ -47,7 +47,7 @@ async def test_create_refuses_a_target_with_data_or_hosts(tmp_path: Path) -> Non
 async def test_create_refuses_a_target_with_data_between_the_samples(
     tmp_path: Path, allocated_bytes: int, reason: str
 ) -> None:
-    async with hand_written_sites(tmp_path, PairSpec("data", size="512MiB")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("data", size="512MiB")]) as arrays:
         with (arrays.b.state / "data.vol").open("r+b") as file:
             file.write(bytes(allocated_bytes))
             file.seek((8 << 20) + (128 << 10))

@@ -16,8 +16,7 @@ from storage_model.nexus import ITNexus
 from storage_model.pair.states import PairRole, PairState
 from storage_model.protocol.pair_cdb import PairOut
 from target.emulator.faults.proxy import CutMode
-from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites, hand_written_sites
-from tests.support.site_array import SERIALS
+from tests.support.hand_written_sites import SERIALS, ArrayUnderTest, HandWrittenSites
 
 RESYNC = PairOut.RESYNC
 SWAP = PairOut.SWAP_RESYNC
@@ -48,7 +47,7 @@ FIGURE_4 = [
 @asynccontextmanager
 async def pair_in_state(directory: Path, role: str, state: str) -> AsyncIterator[ArrayUnderTest]:
     """Yield the array whose volume has ``role`` in a pair that is in ``state``."""
-    async with hand_written_sites(directory, PairSpec("pair", size="16MiB")) as arrays:
+    async with HandWrittenSites(directory, [PairSpec("pair", size="16MiB")]) as arrays:
         if state == "COPY":
             await hold_in_copy(arrays)
         elif state != "SMPL":
@@ -95,7 +94,7 @@ async def test_resync_and_swap_resync_end_as_in_figure_4(
 @pytest.mark.parametrize("first", ["P-VOL", "S-VOL", "both at once"])
 async def test_race_out_of_psus_has_one_winner(tmp_path: Path, first: str) -> None:
     """¶38: the second command finds that the pair is no longer suspended, and fails."""
-    async with hand_written_sites(tmp_path, PairSpec("quorum", quorum=True)) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("quorum", quorum=True)]) as arrays:
         await arrays.create()
         await arrays.a.control(0, PairOut.SPLIT)
         contenders = [(arrays.a, PairOut.RESYNC), (arrays.b, PairOut.SWAP_RESYNC)]

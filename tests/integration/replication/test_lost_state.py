@@ -14,7 +14,7 @@ from storage_model.protocol.pair_cdb import PairOption, PairOut
 from target.emulator.faults.proxy import CutMode
 from target.testing.harness.waiting import wait_until
 from tests.support.cli import cli
-from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, hand_written_sites, sense_of
+from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, sense_of
 from tests.support.pair_reload import PAIR, VOLUME, both_linked, reload
 from tests.support.pair_reservations import equal_tables, read_wwid, register_and_reserve
 
@@ -25,7 +25,7 @@ RECORD = b"precious".ljust(BLOCK, b".")
 
 @pytest.mark.slow
 async def test_array_without_its_state_directory_is_rejected_until_the_pair_is_deleted(tmp_path: Path) -> None:
-    async with hand_written_sites(tmp_path, DATA) as arrays:
+    async with HandWrittenSites(tmp_path, [DATA]) as arrays:
         await arrays.create()
         await arrays.a.write(0, 7, RECORD)
         await arrays.a.control(0, PairOut.SPLIT)
@@ -49,7 +49,7 @@ async def test_array_without_its_state_directory_is_rejected_until_the_pair_is_d
 @pytest.mark.slow
 @pytest.mark.parametrize("lost_site", ["a", "b"])
 async def test_resync_rebuilds_a_lost_site_and_keeps_the_reservation(tmp_path: Path, lost_site: str) -> None:
-    async with hand_written_sites(tmp_path, DATA) as arrays:
+    async with HandWrittenSites(tmp_path, [DATA]) as arrays:
         lost, survivor, source = (arrays.a, arrays.b, "30096") if lost_site == "a" else (arrays.b, arrays.a, "30095")
         resync = "pair", "resync", "data", "--from", source, "--accept", "data:data"
         await arrays.create()
@@ -74,7 +74,7 @@ async def test_resync_rebuilds_a_lost_site_and_keeps_the_reservation(tmp_path: P
 
 @pytest.mark.slow
 async def test_superseded_survivor_needs_incomplete_and_does_not_retire_the_peer_without_it(tmp_path: Path) -> None:
-    async with hand_written_sites(tmp_path, DATA) as arrays:
+    async with HandWrittenSites(tmp_path, [DATA]) as arrays:
         a = arrays.a
         b = arrays.b
         await arrays.create()
@@ -110,7 +110,7 @@ async def test_superseded_survivor_needs_incomplete_and_does_not_retire_the_peer
 
 @pytest.mark.slow
 async def test_wait_fails_if_the_link_is_lost_and_forced_delete_names_what_it_drops(tmp_path: Path) -> None:
-    async with hand_written_sites(tmp_path, PairSpec("data", copy_rate="64KiB")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("data", copy_rate="64KiB")]) as arrays:
         await arrays.a.write(0, 0, b"x" * (1 << 20))
         await arrays.a.write(0, 2048, b"x" * (1 << 20))
         create = asyncio.create_task(cli(arrays.a.port, "cci", "paircreate", "data", "--wait"))
@@ -125,7 +125,7 @@ async def test_wait_fails_if_the_link_is_lost_and_forced_delete_names_what_it_dr
 @pytest.mark.slow
 @pytest.mark.parametrize("evidence", ["peer", "file"])
 async def test_rebuilt_array_serves_nothing_until_it_is_paired_again(tmp_path: Path, evidence: str) -> None:
-    async with hand_written_sites(tmp_path, DATA) as arrays:
+    async with HandWrittenSites(tmp_path, [DATA]) as arrays:
         await arrays.create()
         await arrays.a.write(0, 7, RECORD)
         await arrays.a.stop()
@@ -155,7 +155,7 @@ async def test_rebuilt_array_serves_nothing_until_it_is_paired_again(tmp_path: P
 
 @pytest.mark.slow
 async def test_rebuilt_array_without_a_witness_serves_no_empty_volume_while_its_peer_is_down(tmp_path: Path) -> None:
-    async with hand_written_sites(tmp_path, DATA) as arrays:
+    async with HandWrittenSites(tmp_path, [DATA]) as arrays:
         await arrays.create()
         await arrays.a.write(0, 7, RECORD)
         await arrays.b.kill()
@@ -201,7 +201,7 @@ async def create_refusal(array: ArrayUnderTest, options: PairOption) -> Refusal 
 
 @pytest.mark.slow
 async def test_missing_bitmap_marks_every_region_dirty(tmp_path: Path) -> None:
-    async with hand_written_sites(tmp_path, DATA) as arrays:
+    async with HandWrittenSites(tmp_path, [DATA]) as arrays:
         await arrays.create()
         await arrays.a.control(0, PairOut.SPLIT)
         await arrays.a.write(0, 7, RECORD)

@@ -10,7 +10,7 @@ from storage_model.pair.states import PairRole, PairState, Refusal
 from storage_model.pair.timeouts import RECONNECT_GRACE_SECONDS
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from target.testing.harness.waiting import wait_until
-from tests.support.hand_written_sites import BLOCK, HandWrittenSites, hand_written_sites, sense_of
+from tests.support.hand_written_sites import BLOCK, HandWrittenSites, sense_of
 
 IN_TRANSITION = (0x2, 0x040A)
 WRITE_PROTECTED = (0x7, 0x2700)
@@ -125,7 +125,7 @@ async def test_link_loss_gives_psue_and_reconnection_resyncs(arrays: HandWritten
 @pytest.mark.parametrize("fence", ["data", "status"])
 async def test_fence_level_stops_a_write_that_cannot_be_mirrored(tmp_path: Path, fence: str) -> None:
     """The write fails with a retryable status, and succeeds once the link is back."""
-    async with hand_written_sites(tmp_path, PairSpec("data", fence=fence)) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("data", fence=fence)]) as arrays:
         await arrays.create()
         await arrays.cut()
         assert sense_of(await arrays.a.write(0, 0, block("early"))) == IN_TRANSITION
@@ -138,7 +138,7 @@ async def test_fence_level_stops_a_write_that_cannot_be_mirrored(tmp_path: Path,
 @pytest.mark.slow
 async def test_fence_level_fails_the_write_when_the_link_stays_down(tmp_path: Path) -> None:
     pairs = PairSpec("data", fence="data"), PairSpec("status", fence="status")
-    async with hand_written_sites(tmp_path, *pairs) as arrays:
+    async with HandWrittenSites(tmp_path, pairs) as arrays:
         for lun in range(2):
             await arrays.create(lun)
         await arrays.cut()
@@ -153,7 +153,7 @@ async def test_fence_level_fails_the_write_when_the_link_stays_down(tmp_path: Pa
 
 
 async def test_pair_state_survives_a_restart(tmp_path: Path) -> None:
-    async with hand_written_sites(tmp_path, PairSpec("kept"), PairSpec("mirrored")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("kept"), PairSpec("mirrored")]) as arrays:
         await arrays.create(0)
         await arrays.create(1)
         await arrays.a.control(0, PairOut.SPLIT)

@@ -16,7 +16,7 @@ from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.standards.scsi_persistent_reservation import BasicParameters
 from target.testing.harness.waiting import wait_until
 from tests.support.client_tools import SUITES, run_suite
-from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, hand_written_sites, write_cdb
+from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, write_cdb
 from tests.support.pair_reservations import (
     CHECK,
     CONFLICT,
@@ -78,7 +78,7 @@ class Host:
 
 @pytest.fixture
 async def arrays(tmp_path: Path) -> AsyncIterator[HandWrittenSites]:
-    async with hand_written_sites(tmp_path, PairSpec("data0", "64MiB")) as made:
+    async with HandWrittenSites(tmp_path, [PairSpec("data0", "64MiB")]) as made:
         await made.create()
         yield made
 
@@ -133,7 +133,7 @@ async def test_reservation_survives_split_swap_and_restart(arrays: HandWrittenSi
 async def test_reservation_survives_a_group_takeover(tmp_path: Path) -> None:
     data = PairSpec("data0", "1MiB", group="db")
     quorum = PairSpec("quorum0", "1MiB", quorum=True, group="db")
-    async with hand_written_sites(tmp_path, data, quorum) as arrays:
+    async with HandWrittenSites(tmp_path, [data, quorum]) as arrays:
         for lun in range(2):
             await arrays.create(lun)
         a, b = await two_hosts(arrays)

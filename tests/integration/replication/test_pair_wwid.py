@@ -13,9 +13,8 @@ from storage_model.protocol.pair_cdb import PairOption, PairOut
 from target.testing.harness.waiting import wait_until
 from tests.support.array_process import identity
 from tests.support.cli import cli
-from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites, hand_written_sites, sense_of, write_cdb
+from tests.support.hand_written_sites import OPERATOR, ArrayUnderTest, HandWrittenSites, sense_of, write_cdb
 from tests.support.management import manage
-from tests.support.site_array import OPERATOR
 
 HOST = "iqn.2026-11.org.example:host"
 NOT_SUPPORTED = (0x5, 0x2500)
@@ -134,7 +133,7 @@ async def test_logout_ends_the_attachment_at_the_former_peer_too(arrays: HandWri
 @pytest.mark.parametrize("also", ["state lost", "state and volume lost"])
 async def test_array_that_lost_its_state_serves_a_different_wwid(tmp_path: Path, also: str) -> None:
     """Otherwise multipath software would merge its stale or empty volume with the peer's disk."""
-    async with hand_written_sites(tmp_path, PairSpec("data")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("data")]) as arrays:
         await arrays.create()
         good = await disk(arrays.a)
         await arrays.cut()
@@ -229,7 +228,7 @@ async def test_volume_that_replaces_one_of_a_deleted_pair_gets_a_new_wwid(arrays
 
 @pytest.mark.slow
 async def test_cci_prints_the_steps_of_the_hosts_after_a_change_of_the_wwid(tmp_path: Path) -> None:
-    async with hand_written_sites(tmp_path, PairSpec("data")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("data")]) as arrays:
         await arrays.create()
         await arrays.a.control(0, PairOut.SPLIT)
         await arrays.a.write(0, 0, DATA)

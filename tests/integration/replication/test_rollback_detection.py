@@ -16,7 +16,7 @@ from storage_model.pair.states import FenceLevel, PairState, Refusal
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.protocol.pair_status import StatusFlag
 from target.testing.harness.waiting import wait_until
-from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, hand_written_sites, sense_of
+from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, sense_of
 from tests.support.management import manage
 
 OLD = b"O" * BLOCK
@@ -89,7 +89,7 @@ async def test_rollback_invalidates_the_snapshots_of_an_unpaired_volume(arrays: 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["scratch", "data"])
 async def test_rollback_invalidates_the_snapshots_of_an_offline_volume(tmp_path: Path, name: str) -> None:
-    async with hand_written_sites(tmp_path, PairSpec("data")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("data")]) as arrays:
         await arrays.create()
         await manage(arrays.b.state, "volume add", name="scratch", size="1MiB")
         await manage(arrays.b.state, "snapshot create", name=name, snapshot="s")
@@ -167,7 +167,7 @@ async def start_offline(array: ArrayUnderTest) -> str:
 
 @pytest.mark.slow
 async def test_edited_configuration_takes_the_volume_offline(tmp_path: Path) -> None:
-    async with hand_written_sites(tmp_path, PairSpec("q", quorum=True), PairSpec("data")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("q", quorum=True), PairSpec("data")]) as arrays:
         for lun in (0, 1):
             await arrays.create(lun)
         array = arrays.b
@@ -259,7 +259,7 @@ async def test_truncated_and_extended_volume_is_marked_quarantined(arrays: HandW
 @pytest.mark.slow
 async def test_volume_is_trusted_again_when_the_original_file_is_back(tmp_path: Path) -> None:
     """The array was started while the file was only partly copied to a new location."""
-    async with hand_written_sites(tmp_path, PairSpec("data"), PairSpec("more")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("data"), PairSpec("more")]) as arrays:
         for lun in (0, 1):
             await arrays.create(lun)
         await arrays.b.stop()
@@ -277,7 +277,7 @@ async def test_volume_is_trusted_again_when_the_original_file_is_back(tmp_path: 
 
 
 async def test_create_with_a_fence_level_is_rejected_with_automatic_failover(tmp_path: Path) -> None:
-    async with hand_written_sites(tmp_path, PairSpec("data", fence="data")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("data", fence="data")]) as arrays:
         for array in (arrays.a, arrays.b):
             array.config.write_text(array.config.read_text().replace('fence = "data"', "auto_failover = true"))
             await array.stop()
@@ -289,7 +289,7 @@ async def test_create_with_a_fence_level_is_rejected_with_automatic_failover(tmp
 
 
 async def test_create_is_rejected_at_both_arrays_if_fence_levels_differ(tmp_path: Path) -> None:
-    async with hand_written_sites(tmp_path, PairSpec("data", fence="data")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("data", fence="data")]) as arrays:
         await arrays.b.stop()
         arrays.b.config.write_text(arrays.b.config.read_text().replace('fence = "data"', 'fence = "never"'))
         await arrays.b.start()

@@ -18,7 +18,7 @@ from storage_model.pair.states import PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from target.testing.harness.waiting import wait_until
 from tests.support.array_process import running_array
-from tests.support.hand_written_sites import HandWrittenSites, hand_written_sites, write_cdb
+from tests.support.hand_written_sites import HandWrittenSites, write_cdb
 from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
 
 PORTAL = "--portal", "127.0.0.1:0"
@@ -84,7 +84,7 @@ async def pairs_with_an_s_vol_on(disk: Path, directory: Path) -> AsyncIterator[t
     state.mkdir()
     (disk / "hung.img").write_bytes(bytes(4 << 20))
     (state / "hung.vol").symlink_to(disk / "hung.img")
-    async with hand_written_sites(directory, PairSpec("hung"), PairSpec("good")) as arrays:
+    async with HandWrittenSites(directory, [PairSpec("hung"), PairSpec("good")]) as arrays:
         for lun in range(2):
             await arrays.create(lun)
             assert (await arrays.a.write(lun, 0, PAGE)).status == 0
@@ -157,7 +157,7 @@ async def test_stalled_state_directory_affects_neither_io_nor_the_link(
     (tmp_path / "state-a").symlink_to(disk)
     (tmp_path / "good.img").write_bytes(bytes(4 << 20))
     (disk / "good.vol").symlink_to(tmp_path / "good.img")
-    async with hand_written_sites(tmp_path, PairSpec("good")) as arrays:
+    async with HandWrittenSites(tmp_path, [PairSpec("good")]) as arrays:
         await arrays.create()
         assert (await arrays.a.write(0, 0, PAGE)).status == 0  # persists the region's dirty bit
         session = arrays.a.session

@@ -3,15 +3,13 @@
 import asyncio
 import json
 import sys
-from dataclasses import dataclass, field
 from pathlib import Path
 
 from scripts.harness.configuration import PairSpec
 from target.testing.harness.arrays import NamedTarget
 from target.testing.harness.processes import READY_SECONDS
 from target.testing.harness.waiting import wait_until
-from tests.support.management import reattach
-from tests.support.site_array import SiteArray
+from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
 from tests.system.linux.network import HOST_ADDRESS, Network
 
 PAIR = "quorum0"
@@ -26,34 +24,32 @@ def portal(site: int) -> str:
     return f"{HOST_ADDRESS}:{_PORTS[site]}"
 
 
-@dataclass
-class PairInNetwork:
-    """The arrays of sites 0 and 1."""
+class PairInNetwork(HandWrittenSites):
+    """The arrays of sites 0 and 1. This process is outside their network, so they do not use its cable or sessions."""
 
-    network: Network
-    directory: Path
-    _arrays: list[SiteArray] = field(default_factory=list)
+    def __init__(self, network: Network, directory: Path) -> None:
+        self.network = network
+        super().__init__(directory, _PAIRS, has_operator=False)
+        self._arrays = self.a, self.b
 
-    async def start(self) -> None:
-        for site, letter in enumerate("ab"):
-            array = SiteArray(
-                letter,
-                self.directory,
-                _PAIRS,
-                _LINKS[site],
-                _LINKS[1 - site],
-                portal=NamedTarget((HOST_ADDRESS, _PORTS[site]), TARGETS[site]),
-                tag=site + 2,
-                wrapper=self.network.inside(),
-            )
-            self._arrays.append(await array.start())
-        await wait_until(self._linked, within=READY_SECONDS, what="the arrays' link")
+    def _make_array(self, site: str, listen: str, peer: str, witness: str) -> ArrayUnderTest:
+        number = "ab".index(site)
+        return ArrayUnderTest(
+            site,
+            self.directory,
+            self.pairs,
+            _LINKS[number],
+            _LINKS[1 - number],
+            portal=NamedTarget((HOST_ADDRESS, _PORTS[number]), TARGETS[number]),
+            tag=number + 2,
+            wrapper=self.network.inside(),
+        )
 
-    async def _linked(self) -> bool:
-        return all(unit["link_up"] for unit in json.loads(await self.cli(0, "cci", "pairdisplay", "--json")))
+    async def linked(self) -> None:
+        async def is_linked() -> bool:
+            return all(unit["link_up"] for unit in json.loads(await self.cli(0, "cci", "pairdisplay", "--json")))
 
-    async def stop(self) -> None:
-        await asyncio.gather(*(array.stop() for array in self._arrays))
+        await wait_until(is_linked, within=READY_SECONDS, what="the arrays' link")
 
     async def kill(self, site: int) -> None:
         """Kill the site's array with SIGKILL."""
@@ -65,7 +61,7 @@ class PairInNetwork:
 
     async def reattach(self, site: int, host: str) -> None:
         """Run ``host reattach`` at a site. Raises UserError."""
-        await reattach(self._arrays[site].state, host)
+        await self._arrays[site].reattach(host)
 
     async def cli(self, site: int, *arguments: str, status: int = 0) -> str:
         """Run pairvol against a site's array, assert its exit status, and return its output."""

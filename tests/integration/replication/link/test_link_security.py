@@ -11,9 +11,8 @@ from storage_model.protocol.pair_status import StatusFlag
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.cli import cli
-from tests.support.hand_written_sites import ArrayUnderTest
+from tests.support.hand_written_sites import SERIALS, ArrayUnderTest
 from tests.support.link_certificates import Authority
-from tests.support.site_array import SERIALS
 
 PAIR = PairSpec("data", fence="never")
 

@@ -25,8 +25,7 @@ from target.state.metadata_store import MetadataStore
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.configuration import parse_config
-from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, hand_written_sites
-from tests.support.site_array import SERIALS
+from tests.support.hand_written_sites import BLOCK, SERIALS, ArrayUnderTest, HandWrittenSites
 
 ANSWER_SECONDS = 8.0
 PAIR = PairSpec("data", fence="never")
@@ -356,7 +355,7 @@ async def test_wrong_peer_serial_is_logged_by_both_arrays(tmp_path: Path) -> Non
 
 
 async def test_rejected_client_does_not_disturb_a_pair(tmp_path: Path) -> None:
-    async with hand_written_sites(tmp_path, PAIR) as arrays:
+    async with HandWrittenSites(tmp_path, [PAIR]) as arrays:
         await arrays.create()
         assert arrays.cable.target is not None
         async with LinkClient.connection(arrays.cable.target[1]) as client:

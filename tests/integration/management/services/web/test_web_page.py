@@ -26,11 +26,10 @@ from target.testing.harness.processes import free_port, running
 from target.testing.harness.waiting import wait_until
 from tests.support.backups import RARELY, scribble
 from tests.support.browser import DEADLINE_SECONDS, Browser, open_browser
-from tests.support.hand_written_sites import HandWrittenSites, write_cdb
+from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites, write_cdb
 from tests.support.management import TIMEOUT_SECONDS, connect_admin, manage
 from tests.support.quorum_sites import quorum_sites, send
 from tests.support.shims import RESERVE_6
-from tests.support.site_array import SiteArray
 
 PAIRS = (
     PairSpec("db", "64MiB", active_active=True, group="shop"),
@@ -63,7 +62,7 @@ async def check_page(browser: Browser, situation: str, colour: str, *phrases: st
         assert await browser.evaluate("document.documentElement.scrollWidth") <= width, (situation, view)
 
 
-async def create_pair(array: SiteArray, lun: int, options: PairOption = PairOption.NO_COPY) -> None:
+async def create_pair(array: ArrayUnderTest, lun: int, options: PairOption = PairOption.NO_COPY) -> None:
     session = await connect_admin(array.state)
     await send_pair_control(session, lun, PairControlOut(PairOut.CREATE, options), b"", TIMEOUT_SECONDS)
     await session.logout()
