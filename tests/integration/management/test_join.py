@@ -181,6 +181,14 @@ async def test_single_site_does_not_wait_for_a_peer(sites: ManagedSites) -> None
             await sites.berlin.manage("volume add", name="db", size="1M", mode="active/passive")
 
 
+async def test_volume_set_at_a_single_site_corrects_a_mistyped_name(sites: ManagedSites) -> None:
+    sites.berlin.init()
+    await sites.berlin.start()
+    await sites.berlin.manage("volume add", name="log", size="1M", mode="local")
+    with pytest.raises(UserError, match="did you mean log"):
+        await sites.berlin.manage("volume set", name="logs", group="shop")
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("first", "second"), [("berlin", "paris"), ("paris", "berlin")])
 async def test_command_waits_for_a_pending_join(sites: ManagedSites, first: str, second: str) -> None:

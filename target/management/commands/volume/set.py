@@ -69,7 +69,9 @@ async def set_volume(context: Context, request: VolumeSetRequest) -> VolumeResul
     if _select_group(context, request):
         return await _set_group(context, request)
 
-    config = open_volume(context, name).config
+    volume = open_volume(context, name)
+    # With a second site, a name that is unknown here may be that of a volume there.
+    config = volume.require() if context.array.peer is None else volume.config
     is_local = config is not None and not context.reloader.config.is_paired(config)
     stays_local = is_local and request.mode is None
     async with changing_catalog(context, needs_peer=request.mode is not Mode.LOCAL and not stays_local) as change:
