@@ -95,6 +95,8 @@ async def test_backup_from_before_a_rekey_is_held_until_the_advice_has_repaired_
         backup.rename(restored.state)
         await restored.start()
         assert not await can_read(restored)
+        # Health knows the cause only after the array has fetched the greeting of its peer.
+        await wait_until(partial(list_advice, restored, "site set --trust"), within=TIMEOUT_SECONDS)
         (advice,) = await list_advice(restored)
         with pytest.raises(UserError, match="has seen a later state of this array"):
             await restored.manage("site replace", name=current_site)
