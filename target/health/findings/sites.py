@@ -134,7 +134,7 @@ def check_certificates(sites: Sequence[SiteFacts], now: float) -> Iterator[Findi
 def check_rekey(sites: Sequence[SiteFacts]) -> Iterator[Finding]:
     """Yield one finding if ``site rekey link`` is unfinished at either site."""
     if any(site.link is not None and site.link.is_rekey_overdue for site in sites):
-        detail = "the old certificates may still be accepted; it continues when a new connection to the peer succeeds"
+        detail = "the old certificates may still be accepted; the rekey continues after a new link connection"
         fix = Fix("If that lasts while the sites are connected", "pairvol site rekey link")
         yield Finding(Kind.NOT_APPLIED, "link", "pairvol site rekey link has not finished", detail, fixes=(fix,))
 
