@@ -58,6 +58,12 @@ class OfflineSet:
         """The names of the offline volumes."""
         return {volume.name for volume in self.volumes}
 
+    @property
+    def group_names(self) -> set[str]:
+        """The names of the consistency groups whose replicas are offline."""
+        paired = set(self.pairs.values())
+        return {member.group for member in self.members if member.volume in paired}
+
     def list_problems(self) -> list[str]:
         """Return a message for the operator about each offline volume and each pair without a volume."""
         return [

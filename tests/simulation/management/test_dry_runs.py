@@ -58,6 +58,24 @@ async def stores_missing(world: World) -> None:
     berlin.start()
 
 
+async def _join_offline_group(world: World) -> None:
+    await world.must("volume add spare 1M --active-passive")
+    await stores_missing(world)
+    await asyncio.sleep(_SETTLE_SECONDS)
+
+    for site in world.sites:
+        for line in ("volume add wal 1M --active-passive --group log", "volume set spare --group log"):
+            planned = await world.pairvol(f"{line} --dry-run", site)
+            assert "group log is offline at berlin" in planned.error, f"{site}: {line}: {planned}"
+            assert planned == await world.pairvol(line, site)
+
+    await world.must("volume add wal 1M --active-passive --group spare")
+
+
+def test_only_an_offline_group_refuses_new_members(simulate: Callable[[Scenario], None]) -> None:
+    simulate(_join_offline_group)
+
+
 async def _walk(state: Scenario, seed: int, world: World) -> None:
     """Run all invocations in a random order and at random sites, so that each meets the results of the others."""
     token = await world.start_vault()

@@ -86,6 +86,7 @@ class SiteSurvey(Message, frozen=True):
     """The LUNs at which hosts may still have a disk, such as an export that has ended."""
     volumes_by_wwid: dict[str, str]
     logged_in: tuple[str, ...]
+    offline_groups: tuple[str, ...] = ()
 
     @property
     def volumes_by_lun(self) -> dict[int, str]:
@@ -172,6 +173,7 @@ async def inspect_site(context: Context, request: VolumeRequest) -> SiteSurvey:
             array.units[each.lun].identity.linux_wwid: each.name for each in config.volumes if each.lun in array.units
         },
         logged_in=tuple({each.nexus.initiator_name for each in array.portal.logged_in if each.nexus is not None}),
+        offline_groups=tuple(sorted(array.volumes.offline.group_names)),
     )
 
 

@@ -11,7 +11,7 @@ from target.catalog.catalog import Creation, VolumeEntry
 from target.catalog.groups import Groups, Member
 from target.catalog.rules import check_change
 from target.catalog.settings import Fence, Mode, ReadMode, VolumeSettings
-from target.management.commands.volume.facts import InspectedSite, list_replicas
+from target.management.commands.volume.facts import InspectedSite, SiteSurvey, list_replicas
 from target.management.execution.context import Context
 
 
@@ -61,20 +61,22 @@ def _check_rules(context: Context, sites: Sequence[InspectedSite], name: str, se
     member = Member.of(name, settings)
     present_groups = {each.group for site in inventories for each in site.members if each.volume == name}
     if member.group not in present_groups:
-        for inventory in inventories:
-            _check_can_join(Groups(inventory.members), member)
+        for site in sites:
+            _check_can_join(site.facts, member)
     for inventory in inventories:
         check_change(before, inventory, after, inventory.with_member(member))
 
 
-def _check_can_join(groups: Groups, member: Member) -> None:
-    """Raise UserError if the group has another mode, or would get a second quorum disk.
+def _check_can_join(site: SiteSurvey, member: Member) -> None:
+    """Raise UserError if the group is offline at ``site``, has another mode, or would get a second quorum disk.
 
     A volume that is a member already is exempt. Modes change one volume at a time, and an old group may have two disks.
     """
-    if (group := groups.by_name.get(member.group)) is None:
+    if (group := Groups(site.inventory.members).by_name.get(member.group)) is None:
         return
 
+    if group.name in site.offline_groups:
+        raise UserError(f"group {group.name} is offline at {site.name}", fix="see pairvol health")
     if member.is_quorum and (disks := [each.volume for each in group.members if each.is_quorum]):
         raise UserError(
             f"group {group.name} already has the quorum disk {disks[0]}, and can follow only one owner",
