@@ -82,9 +82,20 @@ async def volume_set_does_not_overwrite_a_replica_that_serves_again(world: World
 
 
 async def _check_local_at_both_sites(world: World) -> None:
+    """Check that each site has kept its own ``log``, and that both are healthy after following health's advice."""
     for site in world.sites:
         volume = await _describe_log(world, site)
         assert (volume["mode"], volume["pending"]) == ("local", ""), volume
+
+        # The two volumes are now different disks, but both have the LUN of their former pair.
+        health = await world.pairvol("health", site)
+        assert f"LUN 1 belongs to both log at {site} and" in health.output, health
+        assert "run at paris: pairvol volume remove log" in health.output, health
+
+    await world.must("volume remove log --force", "paris")
+    await asyncio.sleep(SETTLE_SECONDS)
+    assert (await _describe_log(world, "berlin"))["mode"] == "local"
+    for site in world.sites:
         await world.must("health", site)
 
 
