@@ -1,9 +1,9 @@
-"""The two test suites, fixtures for external programs, and settings that make a run independent of its caller.
+"""The selection of tests, fixtures for external programs, and settings that make a run independent of its caller.
 
-The default suite needs only Python. ``--system`` selects the other suite: tests marked ``system`` or ``slow``, and
-tests that use one of the ``require_*`` fixtures. No test is ever skipped: a missing requirement is a failure.
+A *system test* is marked ``system`` or ``slow``, or uses one of the ``require_*`` fixtures. It runs only with
+``--system``. No test is ever skipped: a missing requirement is a failure.
 
-``scripts/test`` divides the default suite with ``--sample`` and ``--with-rest``; see ``tests/support/sample.py``.
+``--suite`` selects the tests of a stage or a campaign; see ``tests/levels/suites.py``.
 """
 
 import asyncio
@@ -20,25 +20,26 @@ import hypothesis
 import pytest
 
 from target.testing.harness import processes
+from tests.levels.sample import select_sample
+from tests.levels.suites import Suite, can_have_tests, find_suites
 from tests.support.campaigns import SAMPLE_PERCENT
 from tests.support.fork_server import ForkServer
 from tests.support.loop_device import AttachLoop, loop_devices
-from tests.support.sample import select_sample
 
 # Debian installs daemons in sbin, which is not on an ordinary user's PATH.
 _TOOL_PATH = os.pathsep.join([os.environ.get("PATH", os.defpath), "/usr/local/sbin", "/usr/sbin", "/sbin"])
-_INSTALL_HINT = "`scripts/test --system` prints the command that installs it"
+_INSTALL_HINT = "`sudo scripts/test --install` installs it"
 _SYSTEM_FIXTURES = {"require_tool", "require_module", "require_root"}
-_SHARED_SERVICES = {"ceph", "linux", "systemd"}
+_SHARED_SERVICES = {"ceph", "clusters", "linux", "systemd"}
 """Folders whose tests share a Ceph cluster, a guest or a container, and therefore one pytest-xdist worker."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--system", action="store_true", help="run the slow tests and those that need programs or root")
+    parser.addoption("--system", action="store_true", help="add the slow tests and those that need programs or root")
     parser.addoption("--fork-server", action="store_true", help="with --system, start pairvol from the fork server")
-    parser.addoption("--sample", action="store_true", help="run only the sample of the default suite")
-    parser.addoption("--with-rest", action="store_true", help="with --system, add the tests that --sample leaves out")
-    parser.addoption("--omit", action="append", default=[], metavar="PATH", help="omit the system suite's part of PATH")
+    parser.addoption(
+        "--suite", action="append", default=[], type=Suite, choices=list(Suite), help="run only this suite"
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -73,42 +74,50 @@ def _reset_signals() -> None:
             signal.signal(number, signal.default_int_handler if number is signal.SIGINT else lambda *_: None)
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Import only the files of the selected suites, because importing all takes ten seconds."""
+    suites = config.getoption("suite")
+    if not suites or collection_path.is_dir():
+        return None
+
+    file = os.path.relpath(collection_path, config.rootpath)
+    return None if any(can_have_tests(suite, file) for suite in suites) else True
+
+
 @pytest.hookimpl(tryfirst=True)  # pytest-xdist reads the groups in its own implementation of this hook
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Keep the tests of the selected suite."""
-    default_suite = [item for item in items if not _is_system_test(item)]
-    if config.getoption("system"):
-        selected = _select_system_suite(items, set(default_suite), tuple(config.getoption("omit")))
-        if config.getoption("with_rest"):
-            selected |= _select_rest(default_suite)
-    elif config.getoption("sample"):
-        selected = set(default_suite) - _select_rest(default_suite)
-    else:
-        selected = set(default_suite)
+    """Keep the tests that ``--system`` and ``--suite`` select."""
+    fast_tests = [item for item in items if not _is_system_test(item)]
+    selected = set(items if config.getoption("system") else fast_tests)
+
+    if suites := set(config.getoption("suite")):
+        sample = select_sample(item.nodeid for item in fast_tests)
+        selected = {item for item in selected if suites & _find_suites(item, sample)}
+
     config.hook.pytest_deselected(items=[item for item in items if item not in selected])
     items[:] = [item for item in items if item in selected]
+    if config.getoption("system"):
+        for item in items:
+            _assign_worker_group(item)
 
 
-def _select_system_suite(
-    items: list[pytest.Item], default_suite: set[pytest.Item], omitted: tuple[str, ...]
-) -> set[pytest.Item]:
-    """Return the system tests and the property tests, which run in both suites, but with more examples in this one."""
-    selected = set()
-    for item in items:
-        if item not in default_suite and item.path.parent.name in _SHARED_SERVICES:
-            item.add_marker(pytest.mark.xdist_group(item.path.parent.name))
-        if item not in default_suite or hypothesis.is_hypothesis_test(getattr(item, "obj", None)):
-            selected.add(item)
-    return {item for item in selected if not item.nodeid.startswith(omitted)}
+def _find_suites(item: pytest.Item, sample: set[str]) -> set[Suite]:
+    if _is_system_test(item):
+        return find_suites(item.nodeid)
+    if item.nodeid not in sample:
+        return {Suite.SYSTEM}
+
+    # CI repeats a property test with more examples.
+    is_property_test = hypothesis.is_hypothesis_test(getattr(item, "obj", None))
+    return {Suite.QUICK, Suite.SYSTEM} if is_property_test else {Suite.QUICK}
 
 
-def _select_rest(default_suite: list[pytest.Item]) -> set[pytest.Item]:
-    """Return the tests outside the sample. Those of one file get one worker, which sets up its fixtures only once."""
-    sample = select_sample(item.nodeid for item in default_suite)
-    rest = {item for item in default_suite if item.nodeid not in sample}
-    for item in rest:
+def _assign_worker_group(item: pytest.Item) -> None:
+    """Give tests with common fixtures to one pytest-xdist worker, which sets them up only once."""
+    if not _is_system_test(item):
         item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0]))
-    return rest
+    elif item.path.parent.name in _SHARED_SERVICES:
+        item.add_marker(pytest.mark.xdist_group(item.path.parent.name))
 
 
 @pytest.hookimpl(wrapper=True)
@@ -135,10 +144,13 @@ def _is_system_test(item: pytest.Item) -> bool:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
-    """Name the option if the selected files have tests in the other suite only."""
-    if terminalreporter.stats.keys() - {"", "warnings"} == {"deselected"}:
-        option = "without" if config.getoption("system") else "with"
-        terminalreporter.write_line(f"no test was selected; the other suite runs {option} --system")
+    """Print the figures that tests have recorded, and name the option if only system tests were found."""
+    for report in terminalreporter.getreports("passed"):
+        for name, value in report.user_properties:
+            terminalreporter.write_line(f"{name}: {value}")
+
+    if terminalreporter.stats.keys() - {"", "warnings"} == {"deselected"} and not config.getoption("system"):
+        terminalreporter.write_line("no test was selected; slow tests, and those that need programs, run with --system")
 
 
 @pytest.fixture(scope="session")
@@ -168,7 +180,7 @@ def require_module() -> Callable[[str], ModuleType]:
 def require_root() -> None:
     """Fail the test unless it runs as root."""
     if os.geteuid() != 0:
-        pytest.fail("this test needs root; run `sudo scripts/test --system`", pytrace=False)
+        pytest.fail("this test needs root; run it with sudo", pytrace=False)
 
 
 @pytest.fixture

@@ -102,6 +102,12 @@ def test_tests_have_no_fixed_sleeps() -> None:
     assert_none([violation for source in tests for violation in rules.no_constant_sleep(source)])
 
 
+def test_every_test_is_collected() -> None:
+    """The product is exempt, because it has functions such as ``test_unit_ready``."""
+    others = [source for source in sources() if source.package not in rules.PACKAGES]
+    assert_none([violation for source in others for violation in rules.every_test_is_collected(source)])
+
+
 def test_scripts_have_docstrings() -> None:
     scripts = [source for source in sources() if source.package == "scripts"]
     assert_none([violation for source in scripts for violation in rules.has_module_docstring(source)])

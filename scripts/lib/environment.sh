@@ -101,3 +101,10 @@ pairvol_compile() {
     [ -z "${PYTHONDONTWRITEBYTECODE:-}" ] ||
         "$PAIRVOL_PYTHON" -m compileall -qq -j 0 "$PAIRVOL_ROOT"/{storage_model,target,initiator_shim,scripts} || true
 }
+
+# pairvol_run_level SCRIPT [STAGE...]: replaces the shell with the runner of that level of testing (tests/levels).
+pairvol_run_level() {
+    local python
+    python="$(pairvol_base_python)" || exit 1
+    cd "$PAIRVOL_ROOT" && exec "$python" -B -m tests.levels "$@"
+}

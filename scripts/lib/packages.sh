@@ -1,5 +1,5 @@
 # The Debian packages that the system tests and benchmarks need. Source this file after environment.sh (bash).
-# Only the option --install and the CI scripts call pairvol_install_packages; every other script only checks.
+# Only the option --install calls pairvol_install_packages; every other script only checks.
 
 # Prints one line per package: a command or file pattern that shows it is installed, its name, and its purpose.
 pairvol_package_table() {
@@ -11,6 +11,9 @@ tgtd tgt the reference target of the benchmarks
 nbdkit nbdkit NBD volumes
 qemu-img qemu-utils QEMU's iSCSI initiator, and the replicating peer of the benchmarks
 /usr/lib/*/qemu/block-iscsi.so qemu-block-extra QEMU's iSCSI initiator
+qemu-system-x86_64 qemu-system-x86 the initiators of iPXE and OVMF
+mformat mtools the initiators of iPXE and OVMF
+rsync rsync the guide to moving a site
 mosquitto mosquitto MQTT events with a real broker
 etcd etcd-server etcd as the witness
 strace strace failing flushes at the witness
@@ -19,7 +22,7 @@ strace strace failing flushes at the witness
 /usr/lib/python3/dist-packages/nbd.py python3-libnbd NBD volumes
 tshark tshark packet traces
 systemd-analyze systemd the service units
-debootstrap debootstrap the service units, and scripts/test-debian
+debootstrap debootstrap the service units, and scripts/verify debian
 prometheus prometheus metrics, alert rules and the dashboard
 mandb man-db the manual pages in the wheel
 hexdump bsdextrautils dumps in device profiles
@@ -67,8 +70,8 @@ pairvol: these Debian packages are missing:
 $(sed 's/^/  /' <<<"$missing")
 Install them with:
   sudo apt-get install --no-install-recommends $(cut -d' ' -f1 <<<"$missing" | xargs)
-Debian starts and enables the daemons in these packages. To install them without that, and run the system tests:
-  sudo scripts/test --system --install
+Debian starts and enables the daemons in these packages. To install them without that, run:
+  sudo scripts/test --install
 END
     exit 2
 }
@@ -112,6 +115,3 @@ pairvol_install_packages() (
     { "${apt[@]}" update && "${apt[@]}" install --no-install-recommends "${packages[@]}"; } </dev/null 2>&1 |
         grep --line-buffered -E '^(E:|Err:|dpkg:|Fetched|Need to get|Setting up)' >&2
 )
-
-# Debian lacks schemathesis. It gets an environment of its own, because its pytest plugin would slow down every run.
-pairvol_provide_schemathesis() { pairvol_provide_tool schemathesis; }

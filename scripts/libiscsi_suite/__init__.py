@@ -1,6 +1,6 @@
 """A runner for libiscsi's conformance suite (``iscsi-test-cu``) against every kind of volume.
 
-``scripts/test-suites`` starts it. The modules are:
+``scripts/verify libiscsi`` starts it. The modules are:
 
     kinds.py          the kinds of volume, and the suites that run on each
     suite_output.py   the parser of the tool's output

@@ -1,4 +1,4 @@
-"""The command line of ``scripts/test-suites``: run libiscsi's suite on every kind of volume and print the results."""
+"""The command line of ``scripts/verify libiscsi``: run libiscsi's suite on every kind of volume."""
 
 import argparse
 import asyncio
@@ -23,7 +23,7 @@ TOOL = "iscsi-test-cu"
 
 def _arguments() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
-        prog="scripts/test-suites",
+        prog="scripts/verify libiscsi",
         description=f"Run libiscsi's {TOOL} against a new array for each kind of volume, and print a table of results.",
         epilog="exit status: 0 no test failed, and each ran unskipped on at least one of the kinds; 1 otherwise;"
         " 2 invalid arguments, or the tool is not installed; 130 interrupted",
@@ -102,7 +102,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         with _directory(options.directory) as directory:
             return 0 if asyncio.run(_report(tool, options, directory)) else _FAILED
     except UserError as error:
-        print(f"scripts/test-suites: {error}", file=sys.stderr)
+        print(f"scripts/verify libiscsi: {error}", file=sys.stderr)
         return _USAGE
 
 

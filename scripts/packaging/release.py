@@ -18,8 +18,7 @@ from storage_model.process.version import COMMIT_FILE, RELEASE, RELEASE_MARK
 from target.testing.harness.processes import ROOT
 
 PACKAGE_VARIABLE = "PAIRVOL_TEST_PACKAGE"
-"""The environment variable that names the file which ``_PACKAGE_TESTS`` installs."""
-_PACKAGE_TESTS = "tests/integration/scripts/test_wheel.py"
+"""The environment variable that names the file which the tests of the suite ``package`` install."""
 _FREEZE_MODULE = "tests.upgrade.freeze"
 _CONSTRAINTS = "scripts/lib/constraints.txt"
 
@@ -56,7 +55,7 @@ def _build(source: Path, directory: Path) -> list[Path]:
 
 def _test(package: Path, scratch: Path) -> None:
     print(f"== test {package.name}", flush=True)
-    command = sys.executable, "-m", "pytest", "-q", "--system", f"--basetemp={scratch}", _PACKAGE_TESTS
+    command = sys.executable, "-m", "pytest", "-q", "--system", "--suite=package", f"--basetemp={scratch}"
     subprocess.run(command, cwd=ROOT, env=os.environ | {PACKAGE_VARIABLE: str(package)}, check=True)
 
 

@@ -1,4 +1,4 @@
-"""Print every requirement in pyproject.toml, one per line, for ``scripts/lock`` and ``scripts/test-lowest``.
+"""Print every requirement in pyproject.toml, one per line, for ``scripts/lock`` and ``scripts/verify lowest``.
 
 This module needs only the standard library, because it runs before the dependencies are installed.
 """

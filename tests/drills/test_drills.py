@@ -1,4 +1,4 @@
-"""The completeness of the drills, and the samples of them that CI runs. ``scripts/verify drills`` runs all."""
+"""The completeness of the drills, and the samples that the levels run. ``scripts/verify drills`` runs all."""
 
 import sys
 from collections.abc import Callable

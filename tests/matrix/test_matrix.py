@@ -1,4 +1,4 @@
-"""The completeness of the command matrix, and the sample of it that CI runs."""
+"""The completeness of the command matrix, and the sample of it that ``scripts/verify tools`` runs."""
 
 from collections.abc import Callable
 

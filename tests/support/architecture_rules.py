@@ -550,6 +550,23 @@ def no_constant_sleep(source: SourceFile) -> Iterator[Violation]:
             )
 
 
+def every_test_is_collected(source: SourceFile) -> Iterator[Violation]:
+    """Check that pytest finds each test function without being given its file. Only then is the test in a suite."""
+    is_test_file = source.package == "tests" and PurePosixPath(source.path).name.startswith("test_")
+    uncollected = [] if is_test_file else list(source.tree.body)
+    for node in source.tree.body:
+        if isinstance(node, ast.ClassDef) and not (is_test_file and node.name.startswith("Test")):
+            uncollected += node.body
+
+    for node in uncollected:
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name.startswith("test_"):
+            yield source.violation(
+                node,
+                f"nothing runs {node.name}: pytest collects only files tests/**/test_*.py, and classes Test*. "
+                "If the test is too long for CI, also list it in tests/levels/suites.py.",
+            )
+
+
 def no_forbidden_text(path: str, text: str) -> Iterator[Violation]:
     """Check that the text contains no local path, registry host or reference to a file outside the repository."""
     present = {word: reason for word, reason in FORBIDDEN_TEXT.items() if word in text}

@@ -1,4 +1,4 @@
-"""The sizes of random tests. The default suite runs a part of each, and the system suite runs the rest."""
+"""The sizes of random tests. Without ``--system``, only a part of each runs."""
 
 from collections.abc import Sequence
 
@@ -6,11 +6,11 @@ import hypothesis
 import pytest
 
 SAMPLE_PERCENT = 25
-"""The part of each property test's examples that the default suite runs."""
+"""The part of each property test's examples that runs without ``--system``."""
 
 
 def examples(count: int) -> hypothesis.settings:
-    """Return the settings of a property test that runs ``count`` examples in the system suite, instead of 100."""
+    """Return the settings of a property test that runs ``count`` examples with ``--system``, instead of 100."""
     return hypothesis.settings(max_examples=count * hypothesis.settings().max_examples // 100)
 
 

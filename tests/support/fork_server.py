@@ -1,6 +1,6 @@
 """A fork server, which starts ``python -m MODULE`` without the cost of importing pairvol again.
 
-Imports take half a second of CPU time in each ``pairvol`` process, and the default suite starts hundreds of them.
+Imports take half a second of CPU time in each ``pairvol`` process, and the tests start hundreds of them.
 The server imports everything once and forks for each command. The result is a real process with its own arguments,
 environment, signals and exit status. Unlike a new interpreter, it has all modules loaded, cannot read standard input,
 and shows the server's command line in /proc; a test for which that matters uses the fixture ``without_fork_server``.

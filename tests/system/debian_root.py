@@ -1,6 +1,6 @@
 """Minimal Debian root file systems with Python, built once with debootstrap and cached.
 
-This module needs only the standard library, because ``scripts/test-debian`` runs without a virtual environment.
+This module needs only the standard library, because ``scripts/verify debian`` runs without a virtual environment.
 """
 
 import configparser

@@ -32,7 +32,7 @@ exit  # keeps bash from replacing itself with the command: as process 1, it must
 
 
 def _report(line: str) -> None:
-    print(f"scripts/test-debian: {line}", flush=True)
+    print(f"scripts/verify debian: {line}", flush=True)
 
 
 def _run_in_root(root: Path, user: str, script: str) -> int:
@@ -69,16 +69,16 @@ def _run_commands(root: Path, user: str, commands: list[str]) -> bool:
 
 def main() -> int:
     epilog = "With --install as its first argument, the script installs debootstrap if it is missing."
-    parser = argparse.ArgumentParser(prog="scripts/test-debian", description=__doc__, epilog=epilog)
+    parser = argparse.ArgumentParser(prog="scripts/verify debian", description=__doc__, epilog=epilog)
     parser.add_argument("--release", type=int, choices=SUITES, default=13, help="Debian's version (default: 13)")
     parser.add_argument("--as-root", action="store_true", help="run the commands as root, not as an ordinary user")
     parser.add_argument("commands", nargs="*", metavar="COMMAND", default=README_COMMANDS, help="other shell commands")
     options = parser.parse_args()
     debootstrap = shutil.which("debootstrap")
     if os.geteuid() != 0:
-        parser.exit(2, "scripts/test-debian needs root; run it with sudo\n")
+        parser.exit(2, "scripts/verify debian needs root; run it with sudo\n")
     if debootstrap is None:
-        parser.exit(2, "scripts/test-debian needs debootstrap; run: sudo apt-get install debootstrap\n")
+        parser.exit(2, "scripts/verify debian needs debootstrap; run: sudo apt-get install debootstrap\n")
     try:
         with debian_root(debootstrap, SUITES[options.release], _report) as template:
             # Not in /tmp, which may be a small tmpfs, or mounted with noexec.

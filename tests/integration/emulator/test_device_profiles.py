@@ -1,4 +1,4 @@
-"""Volumes that emulate a disk, and ``pairvol capture``. tests/system/linux/device_profiles.py uses the real disks."""
+"""Volumes that emulate a disk, and ``pairvol capture``. ``scripts/verify linux`` uses the real disks."""
 
 import re
 from collections.abc import Callable

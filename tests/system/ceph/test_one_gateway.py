@@ -59,7 +59,7 @@ async def served_here(gateways: Gateways) -> RbdVolume:
 async def test_libiscsi_results_match_those_of_a_file_volume(
     gateways: Gateways, tmp_path: Path, require_tool: Callable[[str], str]
 ) -> None:
-    """Omits SANITIZE, which takes minutes; ``scripts/test-suites --volume`` covers it."""
+    """Omits SANITIZE, which takes minutes; ``scripts/verify libiscsi --volume`` covers it."""
     tool = require_tool("iscsi-test-cu")
     tests = [test for test in await list_tests(tool) if not test.startswith("Sanitize.")]
     kinds = Kind("file", "64MiB", "thin.img"), Kind("rbd", gateways.volume)

@@ -1,4 +1,4 @@
-"""``scripts/clusters``: inject faults under cluster software, and print the outcomes as a Markdown table."""
+"""``scripts/verify clusters``: inject faults under cluster software, and print the outcomes as a Markdown table."""
 
 import argparse
 import asyncio
@@ -97,7 +97,7 @@ def _directory(requested: Path | None) -> Iterator[Path]:
 def main() -> int:
     """Run the selected test cases and return the exit status (listed in --help)."""
     parser = argparse.ArgumentParser(
-        prog="scripts/clusters",
+        prog="scripts/verify clusters",
         description="Two hosts with real Linux kernels and cluster software, one at each site of an active/active pair."
         " Arrays, hosts, sites, the link and the witness fail, while numbered records are written.",
         epilog="exit status: 0 passed; 1 lost record, two writers or failed run; 2 invalid arguments",
@@ -111,13 +111,13 @@ def main() -> int:
     if options.directory is not None and options.directory.exists():
         parser.error(f"{options.directory} exists already")
     if os.geteuid() != 0:
-        print("scripts/clusters needs root: it makes network namespaces and TAP devices", file=sys.stderr)
+        print("scripts/verify clusters needs root: it makes network namespaces and TAP devices", file=sys.stderr)
         return 2
     with _directory(options.directory) as directory:
         try:
             return asyncio.run(_run(options, directory))
         except GuestFilesMissing as error:
-            print(f"scripts/clusters: cannot fetch the guests' packages: {error}", file=sys.stderr)
+            print(f"scripts/verify clusters: cannot fetch the guests' packages: {error}", file=sys.stderr)
             return 1
 
 

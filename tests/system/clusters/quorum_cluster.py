@@ -13,7 +13,7 @@ from pathlib import Path
 from target.testing.harness.waiting import wait_until
 from tests.support.pages import page
 from tests.system.clusters.cluster import GUEST_SCRIPTS, System
-from tests.system.clusters.records import Acknowledged, active, parse
+from tests.system.clusters.records import Acknowledged, Disruption, active, measure, parse, parse_starts
 from tests.system.clusters.sites import SITE_NAMES, SITES, ClusterSites
 from tests.system.linux.guest import Guest
 from tests.system.linux.guest_files import GuestFiles, run_tool
@@ -32,9 +32,12 @@ class EmptySites(ClusterSites):
 
     async def until_whole(self) -> None:
         async def is_healthy() -> bool:
-            return (await self.run(0, "health")).status == 0
+            for site in SITES:
+                if (await self.run(site, "health")).status != 0:
+                    return False
+            return True
 
-        await wait_until(is_healthy, within=RECOVERY_SECONDS, interval=POLL_SECONDS, what="HEALTHY")
+        await wait_until(is_healthy, within=RECOVERY_SECONDS, interval=POLL_SECONDS, what="HEALTHY at both sites")
 
 
 class SitesWithoutWitness(EmptySites):
@@ -96,8 +99,13 @@ class Node:
 
     def acknowledged(self) -> list[Acknowledged]:
         """Return the records whose fsync has succeeded on this node, in all its boots."""
+        return parse(self.service_log, self.site)
+
+    @property
+    def service_log(self) -> str:
+        """The log of the service in all boots."""
         logs = [share / "acknowledged" for share in self._shares]
-        return [record for log in logs if log.exists() for record in parse(log.read_text(), self.site)]
+        return "\n".join(log.read_text() for log in logs if log.exists())
 
 
 class QuorumCluster:
@@ -166,6 +174,12 @@ class QuorumCluster:
 
     def acknowledged(self) -> list[Acknowledged]:
         return [record for node in self.nodes for record in node.acknowledged()]
+
+    def measure_since(self, begin: float) -> Disruption:
+        """Return the service's outages and restarts since ``begin``, in seconds since the Unix epoch."""
+        end = time.time()
+        starts = [start for node in self.nodes for start in parse_starts(node.service_log)]
+        return measure(self.acknowledged(), starts, begin, end)
 
     async def until_writing(self, node: Node, *, seconds: float = 0) -> None:
         """Wait until ``node`` has written several records that are at least ``seconds`` later than this call."""

@@ -7,6 +7,8 @@ from dataclasses import dataclass
 
 _ACTIVE_SECONDS = 3.0
 """A host counts as active if it logged a record within this time."""
+_PAUSE_SECONDS = 1.0
+"""A longer time between two records counts as an outage. The writer waits for 0.2 s after each."""
 
 
 @dataclass(frozen=True)
@@ -18,10 +20,30 @@ class Acknowledged:
     host: int
 
 
+@dataclass(frozen=True)
+class Disruption:
+    """The effect of a fault and its repair on the service. A start on the other node counts as a restart."""
+
+    outage_seconds: tuple[float, ...]
+    restarts: int
+
+    def __str__(self) -> str:
+        text = f"{sum(self.outage_seconds):.1f} s without a committed record"
+        if len(self.outage_seconds) > 1:
+            parts = " + ".join(f"{seconds:.1f}" for seconds in self.outage_seconds)
+            text += f" ({parts})"
+        return f"{text}; restarts: {self.restarts}"
+
+
 def parse(log: str, host: int) -> list[Acknowledged]:
     """Parse a log written by ``guest/records.py``, ignoring error lines and truncated lines."""
     lines = re.findall(r"^(\d+) (\d+\.\d{3})$", log, re.MULTILINE)
     return [Acknowledged(int(number), float(time), host) for number, time in lines]
+
+
+def parse_starts(log: str) -> list[float]:
+    """Return the times at which the writer of this log has started."""
+    return [float(time) for time in re.findall(r"# (\d+\.\d{3}) started$", log, re.MULTILINE)]
 
 
 def active(records: Iterable[Acknowledged], at: float) -> set[int]:
@@ -31,8 +53,18 @@ def active(records: Iterable[Acknowledged], at: float) -> set[int]:
 
 def silence(records: Iterable[Acknowledged], begin: float, end: float) -> float:
     """Return the longest interval between ``begin`` and ``end`` without an acknowledged record, in seconds."""
+    return max(_list_intervals(records, begin, end))
+
+
+def measure(records: Iterable[Acknowledged], starts: Iterable[float], begin: float, end: float) -> Disruption:
+    """Return the outages and restarts between ``begin`` and ``end``."""
+    outages = tuple(seconds for seconds in _list_intervals(records, begin, end) if seconds > _PAUSE_SECONDS)
+    return Disruption(outages, restarts=sum(begin < start <= end for start in starts))
+
+
+def _list_intervals(records: Iterable[Acknowledged], begin: float, end: float) -> list[float]:
     times = sorted(record.time for record in records if begin < record.time < end)
-    return max(after - before for before, after in itertools.pairwise([begin, *times, end]))
+    return [after - before for before, after in itertools.pairwise([begin, *times, end])]
 
 
 def twice(records: Sequence[Acknowledged]) -> set[int]:

@@ -24,6 +24,7 @@ def linux_files(require_root: None, require_tool: Callable[[str], str]) -> Itera
         require_tool(tool)
     try:
         with guest_files() as files:
+            print(f"the guests' kernel: Linux {files.kernel_version}")
             yield files
     except GuestFilesMissing as error:
         pytest.fail(f"the guest's packages cannot be fetched: {error}", pytrace=False)

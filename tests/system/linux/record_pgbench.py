@@ -1,7 +1,7 @@
 """The recorder of the traces that ``scripts/bench --workloads`` replays: PostgreSQL under pgbench in a Linux guest.
 
-It is no test, so the system suite does not collect this file. Run it by name (8 minutes), and it replaces the files in
-``scripts/benchmark/traces``: ``sudo scripts/test --system tests/system/linux/record_pgbench.py``.
+It is no test, but uses pytest's fixtures. This command replaces the files in ``scripts/benchmark/traces`` (8 minutes):
+``sudo scripts/test --system -o python_functions=record_trace tests/system/linux/record_pgbench.py``.
 """
 
 import asyncio
@@ -36,7 +36,7 @@ def linux_files(require_root: None) -> Iterator[GuestFiles]:
 
 
 @pytest.mark.parametrize(("guest_number", "clients"), [(1, 1), (2, 8)])
-async def test_record(
+async def record_trace(
     guest_number: int, clients: int, linux_files: GuestFiles, network: Network, linux_directory: Path, tmp_path: Path
 ) -> None:
     async with AsyncExitStack() as stack:

@@ -1,4 +1,4 @@
-"""A short case of ``scripts/clusters``: ext4 on an active/active pair at both sites, with multipathd's defaults."""
+"""A short case of ``scripts/verify clusters``: ext4 on an active/active pair, with multipathd's defaults."""
 
 from pathlib import Path
 

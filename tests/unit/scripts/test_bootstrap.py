@@ -1,4 +1,4 @@
-"""The errors of ``scripts/lib/bootstrap.sh``. Its downloads need a network, so ``scripts/test-debian`` tests them."""
+"""The errors of ``scripts/lib/bootstrap.sh``. Its downloads need a network, so ``scripts/verify debian`` tests them."""
 
 import os
 import subprocess

@@ -1,5 +1,6 @@
 """``tests/conftest.py``: suite selection, missing requirements, and inherited signal dispositions."""
 
+import re
 import signal
 import subprocess
 import sys
@@ -8,7 +9,9 @@ from pathlib import Path
 import pytest
 
 from target.testing.harness.processes import ROOT
-from tests.support.sample import SHARES, select_sample
+from tests.levels import stages
+from tests.levels.sample import SHARES, select_sample
+from tests.levels.suites import PREFIXES, Suite
 
 SAMPLE = """
 import signal, subprocess, sys
@@ -58,19 +61,19 @@ def run_sample(directory: Path, *arguments: str) -> str:
     ).stdout
 
 
-def test_default_suite_leaves_out_system_tests_and_resets_signals(tmp_path: Path) -> None:
+def test_plain_run_leaves_out_system_tests_and_resets_signals(tmp_path: Path) -> None:
     assert "4 passed, 5 deselected in" in run_sample(tmp_path)
 
 
 def test_missing_requirement_fails_in_system_suite(tmp_path: Path) -> None:
-    output = run_sample(tmp_path, "--system")
+    output = run_sample(tmp_path, "--system", "--suite=system")
     assert "2 failed, 3 passed, 3 deselected, 1 error in" in output
-    assert "no-such-tool is missing; `scripts/test --system` prints" in output
+    assert "no-such-tool is missing; `sudo scripts/test --install` installs it" in output
 
 
 @pytest.mark.slow
 def test_selecting_only_system_tests_names_the_option(tmp_path: Path) -> None:
-    assert "the other suite runs with --system" in run_sample(tmp_path, "-k", "test_slow")
+    assert "run with --system" in run_sample(tmp_path, "-k", "test_slow")
 
 
 def test_sample_follows_the_most_specific_share() -> None:
@@ -90,21 +93,46 @@ def test_sample_follows_the_most_specific_share() -> None:
     assert select_sample([*sweep, *kept, *rest]) == {sweep[4], *kept}
 
 
-@pytest.mark.parametrize("key", SHARES)
-def test_share_names_existing_tests(key: str) -> None:
-    path, _, function = key.partition("::")
+@pytest.mark.parametrize("prefix", [*SHARES, *(prefix for prefixes in PREFIXES.values() for prefix in prefixes)])
+def test_listed_prefix_names_existing_tests(prefix: str) -> None:
+    path, *names = prefix.split("::")
     assert (ROOT / path).exists()
-    assert not function or f"def {function}" in (ROOT / path).read_text()
+    for name in names:
+        assert re.search(f"(class|def) {name}", (ROOT / path).read_text())
+
+
+def list_suites(*commands: str) -> list[str]:
+    """Return the suites that these commands run, including those of the two scripts that name their own."""
+    suites = []
+    for command in commands:
+        if command == "scripts/verify debian":
+            suites += list_suites(*(stage.command for stage in stages.TEST))
+        elif command == "scripts/release --trial":
+            suites += list_suites((ROOT / "scripts/packaging/release.py").read_text())
+        elif "--collect-only" not in command:
+            suites += re.findall(r"--suite[ =](\w+)", command)
+    return suites
+
+
+def test_each_suite_runs_once_in_the_release_check_or_is_a_campaign() -> None:
+    in_release = list_suites(*(stage.command for stage in stages.RELEASE))
+    (campaigns,) = re.findall(r"^ +(.*)\) run_suite", (ROOT / "scripts/verify").read_text(), re.MULTILINE)
+    assert sorted([*in_release, *campaigns.split(" | ")]) == sorted(Suite)
+
+
+def test_ci_runs_the_quick_tests_the_system_tests_and_a_failover() -> None:
+    assert set(list_suites(*(stage.command for stage in stages.CI))) == {Suite.QUICK, Suite.SYSTEM, Suite.FAILOVER}
 
 
 @pytest.mark.slow
-def test_sample_and_rest_together_are_the_default_suite_even_in_an_omitted_folder() -> None:
-    def collect(*options: str) -> set[str]:
+def test_suites_divide_a_folder_without_gap_or_overlap() -> None:
+    def collect(*options: str) -> list[str]:
         command = [sys.executable, "-m", "pytest", "-q", "--collect-only", "-p", "no:cacheprovider", "tests/drills"]
         output = subprocess.check_output([*command, *options], cwd=ROOT, text=True, timeout=120)
-        return {line for line in output.splitlines() if "::" in line}
+        return [line for line in output.splitlines() if "::" in line]
 
-    sample = collect("--sample")
-    rest = collect("--system", "--with-rest", "--omit=tests/drills")
-    assert sample and rest and sample.isdisjoint(rest)
-    assert sample | rest == collect()
+    quick = collect("--suite=quick")
+    system = collect("--system", "--suite=system")
+    models = collect("--system", "--suite=models")
+    assert quick and system and models
+    assert sorted([*quick, *system, *models]) == sorted(collect("--system"))

@@ -1,5 +1,6 @@
 """records.py FILE LOG: append numbered records to FILE, and "NUMBER TIME" to LOG after each fsync.
 
+LOG also gets "# TIME started" at each start, and "# TIME ERROR" after an I/O error.
 FILE is locked during each append, so that several hosts can share it on a cluster file system.
 """
 
@@ -17,6 +18,7 @@ def main() -> None:
     """Append records until an I/O error occurs, then log the error and exit."""
     path, log_path = sys.argv[1:]
     log = os.open(log_path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+    os.write(log, f"# {time.time():.3f} started\n".encode())
     try:
         file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND)
         while True:

@@ -1,4 +1,4 @@
-"""The reading of pasted dumps. tests/system/test_dump_programs.py and linux/device_profiles.py use real programs."""
+"""The reading of pasted dumps. tests/system/test_dump_programs.py and ``scripts/verify linux`` use real programs."""
 
 from collections.abc import Callable
 from itertools import permutations

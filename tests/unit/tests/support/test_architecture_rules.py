@@ -426,3 +426,18 @@ def test_public_docstring_without_its_error_is_reported(
 ) -> None:
     text = f"class Store:\n {class_docstring!r}\n def {name}(a):\n  {docstring!r}\n  {statement}"
     assert len(messages(rules.docstrings_name_errors, "target/a.py", text)) == count
+
+
+@pytest.mark.parametrize(
+    ("path", "text", "is_collected"),
+    [
+        ("tests/system/test_long.py", "async def test_fault(): ...", True),
+        ("tests/system/test_long.py", "class TestCluster:\n def test_fault(self): ...", True),
+        ("tests/system/long.py", "async def test_fault(): ...", False),
+        ("tests/system/long.py", "class TestCluster:\n def test_fault(self): ...", False),
+        ("tests/system/test_long.py", "class Cluster:\n def test_fault(self): ...", False),
+        ("scripts/test_long.py", "def test_fault(): ...", False),
+    ],
+)
+def test_test_that_pytest_does_not_collect_is_rejected(path: str, text: str, is_collected: bool) -> None:
+    assert len(messages(rules.every_test_is_collected, path, text)) == (0 if is_collected else 1)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.system.clusters.records import Acknowledged, active, missing, parse, silence, twice
+from tests.system.clusters.records import Acknowledged, active, measure, missing, parse, parse_starts, silence, twice
 
 
 def written(*records: tuple[int, float, int]) -> list[Acknowledged]:
@@ -24,6 +24,15 @@ def test_a_host_is_active_while_it_writes() -> None:
 @pytest.mark.parametrize(("begin", "end", "longest"), [(10.0, 18.0, 6.0), (0.0, 18.0, 11.0), (10.0, 40.0, 23.0)])
 def test_longest_silence_includes_the_start_and_end_of_the_interval(begin: float, end: float, longest: float) -> None:
     assert silence(written((0, 11.0, 0), (1, 17.0, 1)), begin, end) == longest
+
+
+def test_outage_and_restart_during_the_repair_count_too() -> None:
+    first = "# 1.000 started\n0 10.200\n# 10.400 Input/output error\n# 34.900 started\n3 35.400\n"
+    second = "# 30.000 started\n1 30.200\n2 30.400\n"
+    records = parse(first, 0) + parse(second, 1)
+
+    disruption = measure(records, parse_starts(first + second), 10.0, 35.5)
+    assert str(disruption) == "25.0 s without a committed record (20.0 + 5.0); restarts: 2"
 
 
 def test_record_acknowledged_to_two_hosts_is_detected() -> None:

@@ -1,7 +1,7 @@
-"""The sample of the default suite that ``scripts/test`` runs. ``scripts/test --system`` runs the rest.
+"""The sample of the fast tests that ``scripts/test`` runs as the suite QUICK. CI runs the others in the suite SYSTEM.
 
 The sample has nearly every unit test, and a scenario of each feature. It depends only on the names and the order of
-the tests, so both commands divide the suite in the same way. A run with pytest arguments is not sampled.
+the tests, so both levels divide them in the same way.
 """
 
 from collections import defaultdict
@@ -68,7 +68,7 @@ SHARES = {
 
 
 def select_sample(test_ids: Iterable[str]) -> set[str]:
-    """Return the sample of ``test_ids``, which are pytest's IDs of the default suite in the order of collection."""
+    """Return the sample of ``test_ids``, which are pytest's IDs of the fast tests in the order of collection."""
     functions: dict[str, list[str]] = defaultdict(list)
     for test_id in test_ids:
         functions[test_id.partition("[")[0]].append(test_id)

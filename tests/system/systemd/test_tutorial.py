@@ -1,10 +1,6 @@
 """Part 2 of the tutorial, as printed, on three fresh machines, while QEMU's initiator writes numbered records.
 
-It takes too long for the system suite, which does not collect this file. Run it by name:
-``sudo scripts/test --system -s tests/system/systemd/tutorial.py``.
-
-Each machine has a network namespace of its own, and the host is on the bridge between them. Only the installer runs in
-this machine's network, because it needs the package mirrors.
+To see each command, run ``sudo scripts/verify systemd -s -k tutorial``.
 """
 
 import asyncio

@@ -1,7 +1,6 @@
 """open-iscsi, iPXE and OVMF under the initiator checks. ``target/docs/compatibility.md`` explains each violation.
 
-These tests take minutes, so they run only if this file is named. They need qemu-system-x86 and mtools, and download
-the firmware from Debian testing.
+These tests download the firmware from Debian testing.
 """
 
 import asyncio

@@ -1,5 +1,5 @@
-# The checks that take too long for each push. `scripts/nightly --help` describes the stages.
-name: Nightly
+# The release check, each night and on request. `scripts/check-release --help` lists its stages.
+name: Release check
 
 on:
   schedule:
@@ -10,10 +10,10 @@ permissions:
   contents: read
 
 jobs:
-  stage:
-    name: scripts/nightly ${{ matrix.stage }}
+  check:
+    name: scripts/check-release
     runs-on: ubuntu-24.04
-    timeout-minutes: 150
+    timeout-minutes: 160
     # The stages need Debian's packages, and root for mounts, namespaces and loop devices.
     container:
       image: python:3.11-bookworm
@@ -23,12 +23,9 @@ jobs:
       GIT_CONFIG_COUNT: 1
       GIT_CONFIG_KEY_0: safe.directory
       GIT_CONFIG_VALUE_0: "*"
-    strategy:
-      fail-fast: false
-      matrix:
-        stage: [tests, pythons, lowest, simulation, drills, benchmark, release]
     steps:
       - uses: actions/checkout@v5
-      - if: matrix.stage == 'pythons'
-        uses: mamba-org/setup-micromamba@v2
-      - run: scripts/nightly ${{ matrix.stage }}
+        with:
+          fetch-depth: 0 # the upgrade tests take the previous release from the history
+      - uses: mamba-org/setup-micromamba@v2
+      - run: scripts/check-release

@@ -1,4 +1,6 @@
-"""Faults under the cluster of ``target/docs/pacemaker.md``. These tests run only if this file is named.
+"""Faults under the cluster of ``target/docs/pacemaker.md``.
+
+CI loses the owner's site, the release check adds the basic faults, and ``scripts/verify pacemaker`` runs all tests.
 
 The tests of a class share one cluster, and each ends when both nodes are members again and the sites are healthy. No
 test runs a command to repair Pacemaker.
@@ -23,7 +25,7 @@ from tests.system.clusters.quorum_cluster import (
     SitesWithoutWitness,
     nodes_with_storage,
 )
-from tests.system.clusters.records import missing, silence, twice
+from tests.system.clusters.records import Disruption, missing, twice
 
 pytestmark = [pytest.mark.system, pytest.mark.asyncio(loop_scope="module")]
 
@@ -47,11 +49,13 @@ SG_UNIT_ATTENTION = "6"
 
 Fault = Callable[[QuorumCluster, Node, Node], Awaitable[None]]
 """A function that injects a fault, checks which node continues, and ends the fault. It gets the owner and standby."""
+Report = Callable[[str, object], None]
+"""pytest's ``record_property``, whose names and values are printed at the end of the run."""
 
 
 @pytest_asyncio.fixture(scope="class", loop_scope="module")
 async def cluster(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+    require_root: None, request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncIterator[QuorumCluster]:
     async with nodes_with_storage(tmp_path_factory.mktemp("pcmk"), request.cls.sites) as started:
         yield started
@@ -266,8 +270,8 @@ async def maintain_standbys_array(cluster: QuorumCluster, owner: Node, standby: 
         await cluster.follow("Maintain or upgrade an array", as_node1=standby)
 
 
-async def check_fault(cluster: QuorumCluster, fault: Fault) -> None:
-    """Run a fault, check the cluster after its recovery, and print the times."""
+async def check_fault(cluster: QuorumCluster, fault: Fault, report: Report) -> Disruption:
+    """Run a fault, and check the cluster after its repair. Report and return the effect of both on the service."""
     await cluster.repair()  # an earlier test may have failed during its fault
     if not cluster.acknowledged():
         await cluster.set_up_cluster()
@@ -275,19 +279,15 @@ async def check_fault(cluster: QuorumCluster, fault: Fault) -> None:
 
     began = time.time()
     await fault(cluster, owner, standby)
-    ended = time.time()
-    moved = [record.time - began for record in standby.acknowledged() if record.time > began]
-
     owner, standby = await cluster.until_whole()
     await until_registered(cluster, owner)
+
+    disruption = cluster.measure_since(began)
+    report(fault.__name__, f"{disruption}; HEALTHY after {time.time() - began:.0f} s, on {owner.name}")
+
     await assert_fenced(cluster, standby)
     await assert_no_record_is_lost(cluster, owner)
-
-    records = cluster.acknowledged()
-    times = f"outage {silence(records, began, ended):.1f} s, then {silence(records, ended, time.time()):.1f} s"
-    if moved:
-        times += f"; moved after {moved[0]:.1f} s"
-    print(f"{fault.__name__}: {times}; {owner.name} has all {len(records)} records")
+    return disruption
 
 
 class TestWithWitness:
@@ -305,21 +305,33 @@ class TestWithWitness:
         output = await cluster.nodes[1].run(f"mount -o ro,noload {data} /srv/shop; ! {start} && umount /srv/shop")
         assert "unmount it" in output
 
+    async def test_loss_of_the_owners_site_restarts_the_service_once(
+        self, cluster: QuorumCluster, record_property: Report
+    ) -> None:
+        disruption = await check_fault(cluster, lose_owners_site, record_property)
+        assert disruption.restarts == 1
+
+    @pytest.mark.parametrize("fault", [kill_owners_array, cut_link, cut_heartbeat, thaw_owner_without_heartbeat])
+    async def test_basic_fault_loses_no_record(
+        self, cluster: QuorumCluster, fault: Fault, record_property: Report
+    ) -> None:
+        await check_fault(cluster, fault, record_property)
+
     @pytest.mark.parametrize(
         "fault",
         [
-            *[lose_owners_site] * 3,
+            *[lose_owners_site] * 2,
             move_service,  # the failback
-            *[stop_owners_array, kill_owners_array, freeze_owners_array],
+            *[stop_owners_array, freeze_owners_array],
             kill_shim,  # multipath then tries the path that has just returned
             *[boot_before_array, maintain_owners_array, maintain_standbys_array],
             *[stop_standbys_array, kill_standbys_array, freeze_standbys_array],
-            *[cut_link, lose_witness, lose_standbys_site],
-            *[cut_heartbeat, kill_owner, freeze_and_thaw_owner, stop_shim, thaw_owner_without_heartbeat],
+            *[lose_witness, lose_standbys_site],
+            *[kill_owner, freeze_and_thaw_owner, stop_shim],
         ],
     )
-    async def test_one_node_continues_and_no_record_is_lost(self, cluster: QuorumCluster, fault: Fault) -> None:
-        await check_fault(cluster, fault)
+    async def test_fault_loses_no_record(self, cluster: QuorumCluster, fault: Fault, record_property: Report) -> None:
+        await check_fault(cluster, fault, record_property)
 
 
 class TestWithoutWitness:
@@ -329,8 +341,8 @@ class TestWithoutWitness:
         "fault",
         [stop_owners_array, stop_standbys_array, kill_standbys_array, freeze_standbys_array, cut_link, force_takeover],
     )
-    async def test_one_node_continues_and_no_record_is_lost(self, cluster: QuorumCluster, fault: Fault) -> None:
-        await check_fault(cluster, fault)
+    async def test_fault_loses_no_record(self, cluster: QuorumCluster, fault: Fault, record_property: Report) -> None:
+        await check_fault(cluster, fault, record_property)
 
 
 class TestMutant:

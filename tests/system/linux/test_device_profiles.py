@@ -1,4 +1,4 @@
-"""A Linux guest compares real tgt, LIO and scsi_debug disks with the volumes that emulate them. Runs only if named.
+"""A Linux guest compares real tgt, LIO and scsi_debug disks with the volumes that emulate them.
 
 Each disk is emulated twice: from its shipped device profile, and from a capture with --keep-identifiers. With ``-s``,
 the test prints every difference. With PAIRVOL_LINUX_DIR, it leaves new captures in ``guest1/NAME.shipped.toml``.

@@ -3,8 +3,7 @@
 A table is dropped, and three backup intervals later the point before that is restored. Then both sites are lost, and
 the vault promotes its newest point. The vault has the default retention.
 
-It takes too long for the system suite, which does not collect this file. Run it by name:
-``sudo scripts/test --system -s tests/system/linux/postgresql_promotion.py``.
+To see its figures, run ``sudo scripts/verify linux -s -k postgresql``.
 """
 
 import asyncio

@@ -1,0 +1,57 @@
+"""The stages of each level, in an order that keeps two cores busy. ``tests/README.md`` describes the levels."""
+
+import os
+from dataclasses import replace
+
+from tests.levels.runner import Stage
+
+# Some tests wait for timeouts, so there are more workers than cores. Each takes 10 s to collect the tests.
+_WORKERS = min(len(os.sched_getaffinity(0)) + 1, 8)
+_QUICK_TESTS = "scripts/test -q --suite quick --ignore tests/test_architecture.py"  # scripts/check runs that file
+_SYSTEM_TESTS = "scripts/test --system -q --durations 10"
+_GUEST_TESTS = "scripts/test --system -v --no-header -o console_output_style=times"
+_CLUSTER_TESTS = f"{_GUEST_TESTS} --exitfirst --suite failover"
+_SIMULATE = "scripts/verify simulate --seed 0"  # fixed seeds, so that the result is repeatable
+
+TEST = (
+    Stage("check", "scripts/check"),
+    # Without this stage, all workers of a first run would compile the same tests at the same time.
+    Stage("compile", f"[ -d tests/unit/__pycache__ ] || {_QUICK_TESTS} --collect-only >/dev/null || true"),
+    Stage("tests", f"{_QUICK_TESTS} --numprocesses {_WORKERS} --dist worksteal", after=("compile",)),
+)
+
+_CLUSTER = Stage("cluster", _CLUSTER_TESTS, after=("install",))
+CI = (
+    Stage("install", "scripts/test --install"),
+    # The README's two commands, scripts/demo and scripts/test, as an ordinary user on a machine that has only Python.
+    Stage("readme", "scripts/verify debian", after=("install",)),
+    Stage("pages", "scripts/check-workflows && scripts/docs", after=("install",)),
+    _CLUSTER,
+    Stage(
+        "system",
+        f"{_SYSTEM_TESTS} --suite system --fork-server --numprocesses 3 --dist loadgroup",
+        after=("readme", "pages", "cluster"),
+    ),
+)
+
+RELEASE = (
+    *(stage for stage in CI if stage is not _CLUSTER),
+    # CI's fault and the others share one cluster.
+    replace(_CLUSTER, command=f"{_CLUSTER_TESTS} --suite faults"),
+    Stage("hosts", f"{_GUEST_TESTS} --suite hosts", after=("readme",)),
+    Stage("upgrade", f"{_SYSTEM_TESTS} --suite upgrade --fork-server", after=("system",)),
+    Stage("libiscsi", f"{_SYSTEM_TESTS} --suite libiscsi", after=("upgrade",)),
+    Stage("package", "scripts/release --trial", after=("system",)),
+    Stage("newest", "scripts/verify pythons --newest", after=("package",)),
+    Stage("lowest", "scripts/verify lowest", after=("newest",)),
+    # These two run under virtual time, so they can use the processor time that the other stages leave.
+    Stage("models", f"{_SYSTEM_TESTS} --suite models --fork-server", after=("install",), is_low_priority=True),
+    Stage(
+        "seeds",
+        f"{_SIMULATE} --seeds 500 && {_SIMULATE} --seeds 200 --backups && {_SIMULATE} --seeds 200 --quorum",
+        after=("install",),
+        is_low_priority=True,
+    ),
+    # Last, because it needs an idle machine.
+    Stage("benchmark", "scripts/bench --check", after=("hosts", "libiscsi", "lowest", "models", "seeds")),
+)

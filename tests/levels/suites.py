@@ -1,0 +1,76 @@
+"""The assignment of tests to suites. A stage of a level, or a campaign of ``scripts/verify``, runs each suite.
+
+A test that is fast and needs only Python is in QUICK if ``sample.py`` selects it, and otherwise in SYSTEM. Any other
+test is in SYSTEM unless ``PREFIXES`` lists it. CI therefore runs a new test by default.
+"""
+
+from enum import StrEnum, auto
+
+
+class Suite(StrEnum):
+    """A value of pytest's option ``--suite``."""
+
+    # scripts/test
+    QUICK = auto()
+
+    # .ci/run
+    SYSTEM = auto()
+    FAILOVER = auto()
+
+    # scripts/check-release
+    FAULTS = auto()
+    HOSTS = auto()
+    MODELS = auto()
+    UPGRADE = auto()
+    LIBISCSI = auto()
+    PACKAGE = auto()
+
+    # scripts/verify
+    AUTOMATION = auto()
+    CEPH = auto()
+    LINUX = auto()
+    PACEMAKER = auto()
+    SYSTEMD = auto()
+    TOOLS = auto()
+
+
+_CLUSTER = "tests/system/clusters/test_pacemaker_quorum.py::TestWithWitness"
+PREFIXES = {
+    Suite.FAILOVER: (f"{_CLUSTER}::test_loss_of_the_owners_site",),
+    Suite.FAULTS: (f"{_CLUSTER}::test_basic_fault",),
+    Suite.HOSTS: (
+        "tests/system/linux/test_initiator.py",
+        "tests/system/linux/test_two_sites.py",
+        "tests/system/systemd/test_units.py::test_data_survives_a_restart",
+        "tests/system/systemd/test_units.py::test_init_starts_the_service",
+        "tests/system/systemd/test_units.py::test_killed_array_is_restarted",
+        "tests/system/systemd/test_units.py::test_upgrade_keeps_the_service_running",
+        "tests/system/ceph/test_one_gateway.py::test_writes_unmap_and_resize",
+        "tests/system/ceph/test_two_gateways.py::test_the_standby_takes_over",
+        "tests/system/ceph/test_two_sites.py::test_add_grow_snapshot_restore_and_failover",
+    ),
+    Suite.MODELS: ("tests/drills/", "tests/model_check/", "tests/simulation/"),
+    Suite.UPGRADE: ("tests/upgrade/", "tests/integration/scripts/test_version.py"),
+    Suite.LIBISCSI: ("tests/integration/iscsi/test_libiscsi_suites.py",),
+    Suite.PACKAGE: ("tests/integration/scripts/test_wheel.py",),
+    Suite.AUTOMATION: ("tests/system/automation/",),
+    Suite.CEPH: ("tests/system/ceph/",),
+    Suite.LINUX: ("tests/system/linux/",),
+    Suite.PACEMAKER: ("tests/system/clusters/",),
+    Suite.SYSTEMD: ("tests/system/systemd/",),
+    Suite.TOOLS: ("tests/chaos/", "tests/matrix/", "tests/integration/scripts/test_bench_command.py"),
+}
+"""The starts of the IDs of each suite's system tests. A campaign includes the basic tests that a level also runs."""
+
+
+def find_suites(system_test_id: str) -> set[Suite]:
+    """Return the suites of a test that is slow, or needs root or other programs."""
+    listed = {suite for suite, prefixes in PREFIXES.items() if system_test_id.startswith(prefixes)}
+    return listed or {Suite.SYSTEM}
+
+
+def can_have_tests(suite: Suite, file: str) -> bool:
+    """Return whether ``file``, a path relative to the checkout, must be imported to collect ``suite``."""
+    if suite not in PREFIXES:
+        return True
+    return any(file.startswith(prefix.partition("::")[0]) for prefix in PREFIXES[suite])
