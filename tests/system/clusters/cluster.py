@@ -20,7 +20,7 @@ _PACEMAKER = ("corosync", "pacemaker", "pacemaker-cli-utils", "resource-agents",
 _STABLE_PACKAGES = (
     *(*GUEST_PACKAGES, *_PACEMAKER),
     *("fence-agents", "sbd", "dlm-controld", "gfs2-utils", "sanlock", "lvm2-lockd"),
-    *("systemd", "dbus", "crmsh", "libxml2-utils"),
+    *("systemd", "dbus", "libxml2-utils"),
 )
 GUEST_SCRIPTS = "../../clusters/guest"
 """Directory of the cluster scripts, relative to the guest agent's script directory."""

@@ -7,21 +7,32 @@ import sys
 import time
 import uuid
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 from target.testing.harness.waiting import wait_until
 from tests.support.pages import page
-from tests.system.clusters.cluster import GUEST_SCRIPTS, System
+from tests.system.clusters.cluster import GUEST_SCRIPTS
 from tests.system.clusters.records import Acknowledged, Disruption, active, measure, parse, parse_starts
 from tests.system.clusters.sites import SITE_NAMES, SITES, ClusterSites
 from tests.system.linux.guest import Guest
-from tests.system.linux.guest_files import GuestFiles, run_tool
+from tests.system.linux.guest_files import GuestFiles, guest_files, run_tool
 from tests.system.linux.guide_machines import PLACEHOLDERS, Command, list_commands, make_setup_script
 
 RECOVERY_SECONDS = 300.0
 POLL_SECONDS = 3.0
 """Interval between the polls that run a command in a guest."""
+_NODE_PACKAGES = (
+    # Those that the page names
+    *("open-iscsi", "multipath-tools", "pacemaker", "pacemaker-cli-utils", "resource-agents", "psmisc", "crmsh"),
+    # The base system, and the tools of the tests
+    *("systemd", "dbus", "udev", "kmod", "iproute2", "procps", "e2fsprogs", "sg3-utils", "libxml2-utils"),
+)
+
+
+def node_files() -> AbstractContextManager[GuestFiles]:
+    """Return a context with the files of a ``Node``, which are downloaded if needed."""
+    return guest_files(_NODE_PACKAGES, "pacemaker-node")
 
 
 class EmptySites(ClusterSites):
@@ -220,7 +231,7 @@ def _exchange_sites(command: Command) -> Command:
 async def nodes_with_storage(directory: Path, kind: type[EmptySites]) -> AsyncIterator[QuorumCluster]:
     """Yield a cluster whose nodes have their disks, but do not run Pacemaker yet."""
     async with AsyncExitStack() as stack:
-        files = stack.enter_context(System.STABLE.files())
+        files = stack.enter_context(node_files())
         sites = await kind.start(directory)
         stack.push_async_callback(sites.stop)
         cluster = QuorumCluster(sites, [Node(site, files, sites) for site in SITES])

@@ -7,8 +7,7 @@ from contextlib import AsyncExitStack
 import pytest
 import pytest_asyncio
 
-from tests.system.clusters.cluster import System
-from tests.system.clusters.quorum_cluster import EmptySites, Node
+from tests.system.clusters.quorum_cluster import EmptySites, Node, node_files
 from tests.system.clusters.sites import SITES, ClusterSites, address
 from tests.system.linux.guest import StepFailed
 from tests.system.linux.guide_machines import PLACEHOLDERS, list_commands, make_setup_script
@@ -29,7 +28,7 @@ async def sites(require_root: None, tmp_path_factory: pytest.TempPathFactory) ->
 @pytest_asyncio.fixture(loop_scope="session")
 async def node(sites: ClusterSites) -> AsyncIterator[Node]:
     async with AsyncExitStack() as stack:
-        node = Node(0, stack.enter_context(System.STABLE.files()), sites)
+        node = Node(0, stack.enter_context(node_files()), sites)
         stack.push_async_callback(node.kill)
         await node.install()
         await node.run("systemctl mask corosync pacemaker")

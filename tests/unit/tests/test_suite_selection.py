@@ -95,7 +95,7 @@ def test_sample_follows_the_most_specific_share() -> None:
 
 @pytest.mark.parametrize("prefix", [*SHARES, *(prefix for prefixes in PREFIXES.values() for prefix in prefixes)])
 def test_listed_prefix_names_existing_tests(prefix: str) -> None:
-    path, *names = prefix.split("::")
+    path, *names = prefix.partition("[")[0].split("::")
     assert (ROOT / path).exists()
     for name in names:
         assert re.search(f"(class|def) {name}", (ROOT / path).read_text())
