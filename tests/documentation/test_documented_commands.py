@@ -146,7 +146,9 @@ class Reader:
     def here(self, text: str) -> str:
         """Return ``text`` with the ports, directories and interpreter of this run."""
         text = text.replace("/tmp/", f"{self.directory}/")
-        text = _PORT.sub(lambda port: self.ports.setdefault(port[0], str(free_port())), text)
+        for shown in set(_PORT.findall(text)) - self.ports.keys():
+            self.ports[shown] = str(free_port())
+        text = _PORT.sub(lambda port: self.ports[port[0]], text)
         text = text.replace("scripts/demo", "pairvol demo")
         python = f"env PYTHONPATH={ROOT} {sys.executable}"  # as each launcher starts its module
         return _LAUNCHER.sub(lambda launcher: f"{python} -m {module_of(launcher[1])}", text)

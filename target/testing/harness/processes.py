@@ -8,7 +8,9 @@ import secrets
 import signal
 import socket
 import sys
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
@@ -22,9 +24,11 @@ READY_SECONDS = 60.0
 """Limit for the startup of a server on a busy machine."""
 _PR_SET_PDEATHSIG = 1
 _LINE_LIMIT = 65536
-_WORKERS = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", 1))
-_WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
-_allocated_ports: set[int] = set()
+_PORTS = range(12000, 32000)
+"""Below 32768, so that the kernel never assigns one to an outgoing connection."""
+_MAX_RESERVED_PORTS = 200
+"""More than any setup needs at once. Without a limit, a long campaign would run out of descriptors and ports."""
+_reservations: deque[int] = deque()  # the descriptors of UDP sockets, oldest first
 
 spawn: Callable[..., Awaitable[asyncio.subprocess.Process]] = asyncio.create_subprocess_exec
 """Starts each child process. The default test suite replaces it with a fork server."""
@@ -35,18 +39,27 @@ class ProcessFailed(PairvolError):
 
 
 def free_port() -> int:
-    """Return a loopback port that is free now and that this process has not returned before.
+    """Return a free TCP port on loopback, and reserve it against the calls of all processes. Raises PairvolError.
 
-    The port is below 32768, so the kernel never assigns it to an outgoing connection. Each pytest-xdist worker has its
-    own residue class of ports, because the port of a killed array looks free to the other workers.
+    A port also looks free before its server has started, and after a kill. The reservation lasts until this process
+    exits, or has reserved ``_MAX_RESERVED_PORTS`` newer ports.
     """
-    while True:
-        port = 12000 + _WORKERS * secrets.randbelow(20000 // _WORKERS) + _WORKER
-        if port not in _allocated_ports:
-            with socket.socket() as probe, contextlib.suppress(OSError):
-                probe.bind(("127.0.0.1", port))
-                _allocated_ports.add(port)
-                return port
+    start = secrets.randbelow(len(_PORTS))
+    for port in chain(_PORTS[start:], _PORTS[:start]):
+        with contextlib.suppress(OSError):
+            _reserve_port(port)
+            return port
+    raise PairvolError(f"no port from {_PORTS[0]} to {_PORTS[-1]} can be reserved on 127.0.0.1")
+
+
+def _reserve_port(port: int) -> None:
+    """Hold the UDP port of the same number as a lock, which the kernel releases at exit. Raises OSError."""
+    with socket.socket(type=socket.SOCK_DGRAM) as lock, socket.socket() as probe:
+        lock.bind(("127.0.0.1", port))  # first, or the probe could block the server of the port's holder
+        probe.bind(("127.0.0.1", port))
+        _reservations.append(lock.detach())
+    if len(_reservations) > _MAX_RESERVED_PORTS:
+        os.close(_reservations.popleft())
 
 
 def die_with_parent() -> None:
