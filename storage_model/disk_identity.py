@@ -18,7 +18,7 @@ MIGRATED_PREFIX = "disk."
 MIGRATED_REVISION = "PVOL"
 """The product revision of a disk with that prefix. No device name contains it, and ``multipath.conf`` can match it."""
 _NAA_PREFIX = "naa."
-"""The start of an identity that is only an NAA designator. Version 0.2.0 knows only this form."""
+"""The start of an identity that is only an NAA designator."""
 _MAX_ENCODED_LENGTH = 768
 _MAX_WWID_LENGTH = 127  # the limit of multipath-tools
 _MODEL_BYTES = 24

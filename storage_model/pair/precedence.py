@@ -14,7 +14,7 @@ from storage_model.pair.record import PairEpoch
 from storage_model.pair.states import PairState
 
 _UNKNOWN_TIME = 1
-"""The time of a forced operation of release 0.2.0, which recorded none."""
+"""The time of a forced operation whose record has none, because it dates from release 0.2.0."""
 
 
 class Precedence(NamedTuple):

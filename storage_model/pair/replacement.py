@@ -46,7 +46,7 @@ def with_empty_peer(record: PairRecord, serials: tuple[str, str], *, rebuild: bo
         superseded=peer_serial if committed.superseded == peer_serial and not may_have_failed_over else "",
         group="",
         is_forced=False,
-        rejects_rollback=False,  # the replacement may run 0.2.0, which cannot decode it
+        rejects_rollback=False,
         is_restored=False,  # an empty P-VOL would wait for the restore of an image
         is_half_copied=record.has_half_copy(serial),
         arbiter="",

@@ -152,7 +152,6 @@ class Refusal(Enum):
     HAS_HOSTS = (0x5, 0x8031, "hosts are using the volume that would become the secondary, and would lose it")
     WRONG_DIRECTION = (0x5, 0x8032, "an empty volume would overwrite one that has data or hosts")
     WRITABLE_SPLIT = (0x5, 0x8034, "a volume of the quorum disk's group is split with a writable secondary")
-    SUSPECT = (0x5, 0x8035, "the store of the replica to keep was missing, and has not been compared since")
     MISMATCHED = (0x5, 0x8036, "the resync would overwrite regions in which a verify has found different data")
     MAY_HAVE_DATA = (0x5, 0x8039, "the volume that would become the secondary is too large to check, and may have data")
     PEER_UNREACHABLE = (0x2, 0x8010, "{peer} is unreachable")

@@ -1,4 +1,4 @@
-"""The version of pairvol, such as ``0.3.0`` or ``0.3.0.dev0+20261228.g750b35c5e0a1``. [IO]
+"""The version of pairvol, such as ``0.4.0`` or ``0.4.0.dev0+20261228.g750b35c5e0a1``. [IO]
 
 Only a build by ``scripts/release`` has the plain number. Any other is a development version, which names the coming
 release and its own commit. Installers sort it before that release.
@@ -11,7 +11,9 @@ matters must therefore import it only when they need it. The build runs it witho
 import subprocess
 from pathlib import Path
 
-RELEASE = "0.3.0"
+RELEASE = "0.4.0"
+PREVIOUS_RELEASE = "0.3.0"
+"""The only release from which this one upgrades."""
 RELEASE_MARK = "release"
 """The word that ``scripts/release`` appends to the commit in ``commit.txt``."""
 COMMIT_FILE = Path(__file__).resolve().with_name("commit.txt")

@@ -34,7 +34,7 @@ class CopyReport(Payload, frozen=True):
     has_busy_hosts: bool = False
     """True if the S-VOL's array needs the running copy to yield to its hosts."""
     regions_done: Uint32 | None = None
-    """The number of regions that the running copy has brought in sync, without skipped holes. 0.2.0 sends none."""
+    """The number of regions that the running copy has brought in sync, without skipped holes."""
 
     def validate(self) -> None:
         force_setattr(self, "unreadable", check_extents(self.unreadable))

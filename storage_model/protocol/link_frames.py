@@ -232,8 +232,6 @@ class PeerStatusFlag(IntFlag):
     """The sender's disk had lost writes, but all affected regions have since been rewritten."""
     RECEIVER_WRITTEN = 256
     """The quarantined receiver had acknowledged writes that the sender lacks. Its own record of them may be lost."""
-    SUSPECT = 512
-    """Sent only by 0.2.0: the sender's store was missing, and it refuses to be the source of a resync."""
     DIRTY_MISMATCH = 1024
     """A region in which a verify has found different data is dirty at the sender."""
     UNSHARED_WWID = 2048
@@ -320,10 +318,7 @@ class Frame:
 
     @property
     def has_snapshots(self) -> bool:
-        """In the reply to an unmap or to HOLES: True if the sender copies old data to a snapshot before it changes.
-
-        With link format 7, it is always False in the reply to HOLES.
-        """
+        """In the reply to an unmap or to HOLES: True if the sender copies old data to a snapshot before it changes."""
         return self.offset_bytes == 1
 
     @property

@@ -200,7 +200,7 @@ class PairStatus:
     - ``unreadable``: the blocks that a copy has skipped. ``mismatches``: the regions that a verify found to differ.
     - ``copy_rate``: the limit on copies and verifies that this array drives, in bytes per second; 0 is unlimited.
     - ``bytes_per_second``: the speed of the running copy or verify, in bytes of the volume.
-    - ``reported_work``: see :attr:`work`. None if there is no such work, or if version 0.2.0 runs it.
+    - ``reported_work``: see :attr:`work`. None if there is no such work.
     - ``verify_busy_bytes``: the size of the regions that verify skipped because hosts kept writing to them.
     - ``suspended_at``: when a failure suspended replication, in Unix seconds; 0 if none did or the time is unknown.
     - ``is_isolated``: the array has dropped the link, because it cannot write to its state directory.

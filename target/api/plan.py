@@ -28,7 +28,7 @@ class Loss(Message, frozen=True):
     """
 
     kind: LossKind
-    object: str = "unnamed"  # by a site that runs 0.2.0
+    object: str = "unnamed"  # version 1 of the API has this default
     text: str = required("")
 
     @property

@@ -1,7 +1,6 @@
 """The result of the last verify of a pair, and the rule for when the next one is due. Times are in Unix seconds."""
 
 from collections.abc import Collection
-from dataclasses import replace
 from enum import StrEnum
 
 from storage_model.formats import Stored, Unsigned
@@ -44,10 +43,7 @@ class Verification(Stored, frozen=True):
     doubted_at: float | None = None
     """The time at which the local store was found unproven or was accepted unseen, until it is compared in full."""
     is_precaution: bool = False
-    """True if nothing suggests that the peer has better data. It is not sent, because 0.2.0 would reject it."""
-
-    def for_peer(self) -> "Verification":
-        return replace(self, is_precaution=False) if self.is_precaution else self
+    """True if nothing suggests that the peer has better data."""
 
 
 def is_verify_due(last: VerifyResult, doubts: Collection[float], every_seconds: int, now: float) -> bool:

@@ -9,7 +9,6 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import cached_property, partial
 
-from storage_model.disk_identity import MIGRATED_PREFIX
 from storage_model.pair.generation import Generation
 from storage_model.pair.record import SUSPENDED_STATES, with_quarantined
 from storage_model.pair.states import Arbiter, FenceLevel, PairRole
@@ -20,8 +19,6 @@ from storage_model.pair.timeouts import (
 )
 from storage_model.process.version import VERSION
 from storage_model.protocol.hello_frames import (
-    AUTO_FAILOVER_FEATURE,
-    DISK_IDENTITY_FEATURE,
     VERSIONS,
     AdvertisedPair,
     Hello,
@@ -559,17 +556,8 @@ class Peer:
     def _add_history(self, hello: Hello) -> Hello:
         """Return ``hello`` with the stored facts from which the peer decides whether to accept this array."""
         created = (name for name, control in self.controls.items() if control.replica.record.committed.wwid)
-
-        settings = [replica.record.settings for replica in self.replicas]
-        settings += [replica.record.prepared_settings for replica in self.replicas]
-        features = {
-            AUTO_FAILOVER_FEATURE: any(each is not None and each.has_auto_failover for each in settings),
-            DISK_IDENTITY_FEATURE: any(replica.wwid.startswith(MIGRATED_PREFIX) for replica in self.replicas),
-        }
-
         return replace(
             hello,
-            required_features=tuple(name for name, is_used in features.items() if is_used),
             created_pairs=(*created, *self.offline_pairs),
             is_blank=not self.offline_pairs and all(replica.record.is_blank for replica in self.replicas),
             retired_peers=self.replacement.retired_peers,

@@ -82,7 +82,7 @@ class VolumeSettings(CommonSettings, Stored, frozen=True):
     block: Unsigned = 512
 
     def __post_init__(self) -> None:
-        # msgspec omits a default only if it is the same object, and version 0.2.0 rejects the key.
+        # msgspec omits a default only if it is the same object, and equal settings must have the same encoding.
         if self.tuning == NO_TUNING:
             force_setattr(self, "tuning", NO_TUNING)
 

@@ -502,7 +502,7 @@ class HealthMonitor:
             disk,
             self._history.since(("disk", name), disk, now),
             is_current=offline is None,
-            verification=self._volumes.verifications.get(pair).for_peer(),
+            verification=self._volumes.verifications.get(pair),
             stale_hosts=tuple(self._volumes.list_refused_hosts(unit)),
             unfinished_command=self._find_unfinished_command(config),
             has_snapshots=has_snapshots,

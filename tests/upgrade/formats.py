@@ -96,10 +96,24 @@ def find_changes(frozen: Collection[str], current: dict[str, Fact], area: str) -
         if line.startswith(f"{area} ") and line not in old
         if not fact.is_optional and (fact.is_strict or fact.owner in owners)
     ]
-    # The state that this finding reported no longer exists. Any other missing kind may be a rename that breaks clients.
-    missing = [line for line in old - current.keys() if not line.endswith('.findings[].kind: value "suspect"')]
-    removed = [f"- {line}" for line in missing if not _has_default_grown(line, current)]
+    removed = [f"- {line}" for line in old - current.keys() if not _has_default_grown(line, current)]
     return sorted(removed + added, key=lambda line: line[2:])
+
+
+def find_unreadable(frozen: Collection[str], current: dict[str, Fact], area: str) -> set[str]:
+    """Return the declarations, as ``AREA OWNER[.FIELD]``, that may no longer accept data in the ``frozen`` format.
+
+    They were removed or changed, or are new fields without a default.
+    """
+    records = {line.partition(":")[0] for line in frozen if re.search(r": (closed )?object", line)}
+    unreadable = set()
+    for change in find_changes(frozen, current, area):
+        sign, line = change.split(" ", 1)
+        declaration = line.partition(":")[0]
+        is_required_field = declaration.partition(".")[0] in records and " = " not in line
+        if sign == "-" or is_required_field:
+            unreadable.add(declaration)
+    return unreadable
 
 
 def _has_default_grown(line: str, current: Collection[str]) -> bool:

@@ -1,16 +1,15 @@
-"""Freeze this checkout's formats, code and state in a new directory: ``python -m tests.upgrade.freeze``.
+"""Freeze the formats and sample state of the coming release: ``python -m tests.upgrade.freeze``.
 
-If the format numbers are already frozen, only the compatible additions are recorded, such as a new command.
+Run it once, when the release is prepared. A second run replaces the result of the first.
 """
 
 import argparse
-import ast
 import asyncio
 import datetime
 import itertools
+import json
 import shutil
 import sys
-import tarfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -22,12 +21,11 @@ from unittest.mock import patch
 import msgspec
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from storage_model.process.version import COMMIT, COMMIT_FILE, VERSION
+from storage_model.process.version import VERSION
 from target.backup.vault import settings as vault_settings
 from target.management.setup import commands, witness_service
 from target.management.setup.witness_access import resolve_token
 from target.network import certificates
-from target.testing.harness.processes import ROOT
 from tests.matrix.hosts import GOOD, VOLUME_BYTES
 from tests.upgrade.formats import NUMBERS, describe_formats, find_changes
 from tests.upgrade.frozen import (
@@ -36,8 +34,9 @@ from tests.upgrade.frozen import (
     CHAP,
     CHAP_HOST,
     CHAP_SECRET,
+    COMING_VERSION,
+    PREVIOUS_VERSION,
     QUORUM,
-    VERSIONS_DIRECTORY,
     WITNESS_PORT,
     Expected,
     FrozenVersion,
@@ -47,32 +46,7 @@ from tests.upgrade.frozen import (
 )
 from tests.upgrade.frozen_backups import populate_backups, source_and_vault
 
-_PACKAGES = ("initiator_shim", "storage_model", "target")
-_VERSIONS_WITH_CODE = 2
 _TAR_OPTIONS = "--create", "--gzip", "--sparse", "--sort=name", "--owner=0", "--group=0", "--numeric-owner"
-
-
-class _DocstringRemover(ast.NodeTransformer):
-    def visit_Expr(self, node: ast.Expr) -> ast.Expr:
-        """Empty a docstring. One that is left in place keeps ``__doc__`` a string, and its block a statement."""
-        return ast.Expr(ast.Constant("")) if isinstance(node.value, ast.Constant) else node
-
-
-def _copy_code(destination: Path) -> None:
-    """Copy the packages without comments and docstrings, to save space."""
-    for source in (path for package in _PACKAGES for path in (ROOT / package).rglob("*.py")):
-        (copy := destination / source.relative_to(ROOT)).parent.mkdir(parents=True, exist_ok=True)
-        copy.write_text(ast.unparse(_DocstringRemover().visit(ast.parse(source.read_text()))))
-    (destination / COMMIT_FILE.relative_to(ROOT)).write_text(COMMIT)
-
-
-def _pack_code(directory: Path, archive: Path) -> None:
-    with tarfile.open(archive, "w:xz", format=tarfile.GNU_FORMAT) as tar:
-        for path in sorted(filter(Path.is_file, directory.rglob("*"))):
-            member = tarfile.TarInfo(str(path.relative_to(directory)))
-            member.size = path.stat().st_size
-            with path.open("rb") as file:
-                tar.addfile(member, file)
 
 
 @contextmanager
@@ -147,22 +121,18 @@ def _render_formats() -> str:
 
 
 async def _freeze(version: FrozenVersion, scratch: Path) -> None:
-    _copy_code(code := scratch / "code")
-    _pack_code(code, version.code)
     async with installation_in(scratch) as sites:
-        sites.use_code(code)
         with _generating_test_keys():
             await _set_up(sites)
         expected = await _populate(sites)
     run_tar(scratch, *_TAR_OPTIONS, "--file", version.state, "berlin", "paris", "witness")
     version.expectations.write_text(msgspec.json.format(expected.encode(), indent=0) + "\n")
-    version.formats.write_text(_render_formats())
-    await _freeze_backups(version, scratch, code)
+    record_formats(version)
+    await _freeze_backups(version, scratch)
 
 
-async def _freeze_backups(version: FrozenVersion, scratch: Path, code: Path) -> None:
+async def _freeze_backups(version: FrozenVersion, scratch: Path) -> None:
     async with source_and_vault(scratch) as (rome, oslo):
-        rome.root = oslo.root = code
         with _generating_test_keys():
             await populate_backups(rome, oslo)
     run_tar(scratch, *_TAR_OPTIONS, "--file", version.backups, "rome", "oslo")
@@ -170,38 +140,38 @@ async def _freeze_backups(version: FrozenVersion, scratch: Path, code: Path) -> 
 
 def is_frozen(version: FrozenVersion) -> bool:
     """Return whether ``version`` exists and describes all formats of this checkout, including compatible additions."""
-    return version.formats.exists() and version.formats.read_text() == _render_formats()
+    return version.formats.exists() and version.formats.read_text() == _render_formats() and version.numbers == NUMBERS
 
 
-def record_additions(version: FrozenVersion) -> None:
-    """Add the compatible changes to the description of ``version``. Exit, and change nothing, if there are others."""
-    frozen = version.formats.read_text().splitlines()
-    if changed := [area for area in NUMBERS if find_changes(frozen, describe_formats(), area)]:
-        fix = "raise the format number or, if that version was never published, add --again"
-        sys.exit(f"incompatible change of {', '.join(changed)}; {fix}")
+def record_formats(version: FrozenVersion) -> None:
+    """Write the formats of this checkout, and their numbers, to the directory of ``version``."""
     version.formats.write_text(_render_formats())
+    version.numbers_file.write_text(json.dumps(NUMBERS) + "\n")
+
+
+def check_numbers(previous: FrozenVersion) -> None:
+    """Exit if a format has changed incompatibly since ``previous``, but has kept its number."""
+    frozen = previous.formats.read_text().splitlines()
+    for area, number in previous.numbers.items():
+        if number == NUMBERS[area] and find_changes(frozen, describe_formats(), area):
+            sys.exit(f"incompatible change of {area}; raise its format number")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.upgrade.freeze", description=__doc__)
-    parser.add_argument("--into", type=Path, default=VERSIONS_DIRECTORY, help="default: tests/upgrade/versions")
+    parser.add_argument("--into", type=Path, default=COMING_VERSION.path, help="default: %(default)s")
     parser.add_argument("--check", action="store_true", help="change nothing, and exit with 1 unless all is frozen")
-    parser.add_argument("--again", action="store_true", help="replace the current version, which must be unreleased")
     options = parser.parse_args()
-    directory = options.into
-    version = FrozenVersion.of(NUMBERS, directory)
+
+    version = FrozenVersion(options.into)
     if options.check:
         sys.exit(0 if is_frozen(version) else 1)
-    if version.path.exists() and not options.again:
-        record_additions(version)
-        print(f"{version.path} exists; {version.formats.name} is now up to date")
-        return
+
+    check_numbers(PREVIOUS_VERSION)
     with TemporaryDirectory() as scratch:
         (made := Path(scratch, "frozen")).mkdir()
         asyncio.run(_freeze(FrozenVersion(made), Path(scratch)))
         shutil.copytree(made, version.path, dirs_exist_ok=True)
-    for older in FrozenVersion.list_all(directory)[:-_VERSIONS_WITH_CODE]:
-        older.code.unlink(missing_ok=True)
     print(f"froze {VERSION} in {version.path}")
 
 

@@ -5,7 +5,6 @@ exactly as the frozen version has left them.
 """
 
 import errno
-import re
 import shlex
 import socket
 import subprocess
@@ -19,9 +18,10 @@ from pathlib import Path
 from initiator_shim.initiator.chap import ChapCredentials
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites, run_module
 from scripts.harness.witness import WitnessProcess
-from storage_model.formats import Stored
+from storage_model.formats import Stored, decode_json
 from storage_model.options.secret import Secret
 from storage_model.pair.states import PairRole
+from storage_model.process.version import PREVIOUS_RELEASE, RELEASE
 from target.api.health_report import Health, Kind, Level
 from target.testing.harness.processes import ProcessFailed, ProcessResult
 from target.testing.harness.waiting import wait_until
@@ -61,25 +61,25 @@ class Expected(Stored, frozen=True):
 
 @dataclass(frozen=True)
 class FrozenVersion:
-    """A directory whose name has the format numbers, such as ``state7-link7-witness1-ceph2-vault1-api1``."""
+    """The directory with the formats and the sample state of one release. Its name is the release, such as 0.3.0."""
 
     path: Path
 
     @classmethod
-    def of(cls, numbers: dict[str, int], directory: Path = VERSIONS_DIRECTORY) -> "FrozenVersion":
-        return cls(directory / "-".join(f"{area}{number}" for area, number in numbers.items()))
-
-    @classmethod
-    def list_all(cls, directory: Path = VERSIONS_DIRECTORY) -> list["FrozenVersion"]:
-        """Return the frozen versions, oldest first. The repository has none before the first release."""
-        return sorted(map(cls, directory.glob("state*")), key=lambda each: list(each.numbers.values()))
+    def of(cls, release: str) -> "FrozenVersion":
+        return cls(VERSIONS_DIRECTORY / release)
 
     def __str__(self) -> str:
         return self.path.name
 
     @property
+    def numbers_file(self) -> Path:
+        return self.path / "numbers.json"
+
+    @property
     def numbers(self) -> dict[str, int]:
-        return {area: int(number) for area, number in re.findall(r"([a-z]+)(\d+)", self.path.name)}
+        """The format number of each area."""
+        return decode_json(dict[str, int], self.numbers_file.read_text())
 
     @property
     def formats(self) -> Path:
@@ -94,15 +94,18 @@ class FrozenVersion:
         return self.path / "backups.tar.gz"
 
     @property
-    def code(self) -> Path:
-        return self.path / "code.tar.xz"
-
-    @property
     def expectations(self) -> Path:
         return self.path / "expected.json"
 
     def load_expected(self) -> Expected:
         return Expected.decode(self.expectations.read_text())
+
+
+PREVIOUS_VERSION = FrozenVersion.of(PREVIOUS_RELEASE)
+COMING_VERSION = FrozenVersion.of(RELEASE)
+"""The directory that ``tests.upgrade.freeze`` creates. It does not exist until the release is prepared."""
+SUPPORTED_VERSIONS = [PREVIOUS_VERSION, COMING_VERSION] if COMING_VERSION.path.exists() else [PREVIOUS_VERSION]
+"""The versions whose state this checkout opens directly."""
 
 
 def run_tar(directory: Path, *arguments: str | Path) -> None:

@@ -11,7 +11,7 @@ from target.backup.vault.setup import init_vault
 from target.testing.harness.waiting import wait_until
 from tests.support.backups import RARELY, using
 from tests.support.hand_written_sites import write_cdb
-from tests.upgrade.frozen import WITNESS_PORT, installation_in
+from tests.upgrade.frozen import WITNESS_PORT, FrozenVersion, installation_in, run_tar
 
 FIRST, SECOND = (b"".join(bytes([each]) * REGION_BYTES for each in fill) for fill in ((1, 2, 3, 0), (1, 4, 0, 5)))
 """The data of the volume ``db`` in its two recovery points. The scheduled snapshot has the first."""
@@ -31,6 +31,11 @@ async def source_and_vault(directory: Path) -> AsyncIterator[tuple[ManagedSite, 
         finally:
             for site in both:
                 await site.stop()
+
+
+def unpack_backups(version: FrozenVersion, directory: Path) -> None:
+    """Put the state directories of rome and oslo in place."""
+    run_tar(directory, "--extract", "--no-same-owner", "--file", version.backups)
 
 
 async def write(site: ManagedSite, data: bytes) -> None:

@@ -1,7 +1,4 @@
-"""A stored or wire format changes only together with its format number and a new frozen version.
-
-Until the first version is frozen, formats may change freely.
-"""
+"""A stored or wire format changes only together with its number, which takes at most one step per release."""
 
 from pathlib import Path
 
@@ -9,14 +6,15 @@ import msgspec
 import pytest
 
 from storage_model.formats import Message, Stored, Uint16
+from storage_model.protocol.hello_frames import VERSIONS
 from target.backup.model.policy import Policy
 from target.backup.model.records import DamageRecord, Manifest
+from target.state import metadata_store
 from tests.upgrade.fact import Fact
-from tests.upgrade.formats import NUMBERS, describe_formats, describe_record, find_changes
-from tests.upgrade.freeze import is_frozen, record_additions
-from tests.upgrade.frozen import FrozenVersion
+from tests.upgrade.formats import NUMBERS, describe_formats, describe_record, find_changes, find_unreadable
+from tests.upgrade.freeze import check_numbers, is_frozen, record_formats
+from tests.upgrade.frozen import PREVIOUS_VERSION, SUPPORTED_VERSIONS, FrozenVersion
 
-FREEZE = "run python -m tests.upgrade.freeze, and commit the new directory"
 STEPS = {
     "state": "append the migration to _MIGRATIONS in target/state/metadata_store.py",
     "link": "append a number to VERSIONS in storage_model/protocol/hello_frames.py, and keep speaking the previous one",
@@ -25,23 +23,42 @@ STEPS = {
     "vault": "raise FORMAT_VERSION in target/backup/model/records.py, and keep reading the previous files",
     "api": "raise API_VERSION in target/api/protocol.py, and keep serving the previous paths",
 }
-
-
-def test_current_format_numbers_are_frozen_if_any_version_is() -> None:
-    frozen = FrozenVersion.list_all()
-    assert not frozen or FrozenVersion.of(NUMBERS) in frozen, f"a format number has changed: {FREEZE}"
+HANDLED_CHANGES = {
+    "link PeerStatusFlag.SUSPECT": "0.3.0 never sends it",
+}
+"""The declarations that no longer accept all data of the previous release, and the reason why that is safe."""
 
 
 @pytest.mark.parametrize("area", NUMBERS)
-def test_format_is_unchanged_since_its_number_was_frozen(area: str) -> None:
-    for version in (each for each in FrozenVersion.list_all() if each.numbers.get(area) == NUMBERS[area]):
-        if changes := find_changes(version.formats.read_text().splitlines(), describe_formats(), area):
+def test_format_number_is_at_most_one_step_from_the_previous_release(area: str) -> None:
+    steps = NUMBERS[area] - PREVIOUS_VERSION.numbers[area]
+    assert steps in (0, 1), "all changes of one release share one step"
+
+
+def test_oldest_supported_formats_are_those_of_the_previous_release() -> None:
+    assert PREVIOUS_VERSION.numbers["link"] == min(VERSIONS)
+    assert PREVIOUS_VERSION.numbers["state"] == metadata_store._OLDEST_SCHEMA
+
+
+@pytest.mark.parametrize("version", SUPPORTED_VERSIONS, ids=str)
+def test_format_is_unchanged_since_its_number_was_frozen(version: FrozenVersion) -> None:
+    frozen = version.formats.read_text().splitlines()
+    for area, number in version.numbers.items():
+        changes = find_changes(frozen, describe_formats(), area)
+        if changes and number == NUMBERS[area]:
+            step = STEPS[area] if version == PREVIOUS_VERSION else "run python -m tests.upgrade.freeze again"
             advice = (
-                f"To change the format: {STEPS[area]}; then {FREEZE}.",
+                f"To change the format: {step}.",
                 f"If only a name in the source has changed, and no byte, edit those lines in {version.formats}.",
                 'See "Format changes" in storage_model/README.md.',
             )
-            pytest.fail("\n".join((f"{area} format {NUMBERS[area]} has changed:", *changes, *advice)), pytrace=False)
+            pytest.fail("\n".join((f"{area} format {number} has changed:", *changes, *advice)), pytrace=False)
+
+
+def test_data_of_the_previous_release_stays_readable_under_a_new_number() -> None:
+    frozen = PREVIOUS_VERSION.formats.read_text().splitlines()
+    unreadable = {each for area in NUMBERS for each in find_unreadable(frozen, describe_formats(), area)}
+    assert unreadable == set(HANDLED_CHANGES), 'see "Format changes" in storage_model/README.md'
 
 
 @pytest.mark.parametrize("area", NUMBERS)
@@ -71,16 +88,18 @@ def test_new_command_is_frozen_only_after_it_was_recorded(tmp_path: Path) -> Non
     assert not is_frozen(version)
     version.formats.write_text("".join(f"{line}\n" for line in describe_formats() if "/v1/volume/add" not in line))
     assert not is_frozen(version)
-    record_additions(version)
+    record_formats(version)
     assert is_frozen(version)
 
 
-def test_removed_command_is_not_recorded(tmp_path: Path) -> None:
-    version = FrozenVersion(tmp_path)
-    version.formats.write_text(frozen := "\n".join([*describe_formats(), "api /v1/volume/shrink: changes"]))
+def test_removed_command_cannot_be_frozen_under_the_same_number(tmp_path: Path) -> None:
+    previous = FrozenVersion(tmp_path)
+    record_formats(previous)
+    check_numbers(previous)
+
+    previous.formats.write_text("\n".join([*describe_formats(), "api /v1/volume/shrink: changes"]))
     with pytest.raises(SystemExit, match="incompatible change of api;"):
-        record_additions(version)
-    assert version.formats.read_text() == frozen
+        check_numbers(previous)
 
 
 def declare(base: type, **fields: object) -> dict:
@@ -116,3 +135,17 @@ def test_default_of_an_api_object_may_only_gain_fields(default: str, is_compatib
     current = {f"api {fact.owner}{fact.text}": fact}
     changes = find_changes(['api /v1/sample.result: object = {"a": []}'], current, "api")
     assert (not changes) == is_compatible
+
+
+@pytest.mark.parametrize("base", [Message, Stored])
+@pytest.mark.parametrize(
+    ("fields", "unreadable"),
+    [
+        ({"size": int, "new": (str, "")}, set()),
+        ({"size": int, "new": str}, {"link Sample.new"}),
+        ({"size": Uint16}, {"link Sample.size"}),
+        ({}, {"link Sample.size"}),
+    ],
+)
+def test_only_a_new_field_with_a_default_keeps_old_data_readable(base: type, fields: dict, unreadable: set) -> None:
+    assert find_unreadable(declare(base, size=int), declare(base, **fields), "link") == unreadable

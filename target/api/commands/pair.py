@@ -42,7 +42,7 @@ class ReplicaUsage(Message, frozen=True):
     stale_hosts: tuple[str, ...] = ()
     """The hosts that are rejected until ``host reattach``."""
     has_suspect_snapshots: bool = False
-    """Like ``is_suspect``, this is set only by 0.2.0, and remains because version 1 of the API has it."""
+    """Like ``is_suspect``, this is never set, and remains because version 1 of the API has it."""
     mismatch_snapshot_problem: str = ""
     """The reason, other than space, why a repair could not keep the replica's data in a snapshot."""
 

@@ -40,7 +40,7 @@ class _VaultSettings(CommonSettings, frozen=True, kw_only=True):
     group: _Name | None = None  # type: ignore[assignment]  # None in place of ""
     fence: _FenceLevel = "never"  # type: ignore[assignment]  # without "auto"
     has_auto_failover: bool = False
-    """True if an active/passive volume has that setting. A vault of version 0.2.0 keeps only ``fence``."""
+    """True if an active/passive volume has that setting."""
 
 
 class VolumeShape(_VaultSettings, Message, frozen=True):
@@ -56,7 +56,7 @@ class VolumeShape(_VaultSettings, Message, frozen=True):
         del values["lun"]
         values["group"] = settings.group or None
         if settings.fence is Fence.AUTO:
-            # An older vault falls back to the level at which a takeover loses no write either.
+            # The vault's format lacks that value, so store the level at which a takeover loses no write either.
             values |= {"fence": Fence.DATA, "has_auto_failover": True}
         return cls(name, **values)
 

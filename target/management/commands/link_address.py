@@ -300,7 +300,7 @@ async def set_listen(context: Context, request: _AddressRequest) -> str:
 
     # The join listener follows in the background, and health would report its old address until then.
     await wait_until(lambda: not context.array.sockets.list_unavailable(Purpose.LINK), CONNECT_WAIT_SECONDS)
-    return str(old.link_address)  # for the undo of a peer that runs 0.2.0
+    return str(old.link_address)  # unused, but link protocol 8 requires this result
 
 
 @step("link.set_peer")
@@ -314,4 +314,4 @@ async def set_peer(context: Context, request: _AddressRequest) -> str:
     await context.change_record(
         lambda record: record.with_peer(lambda other: replace(other, address=address, second_address=second))
     )
-    return str(previous)  # for the undo of a peer that runs 0.2.0
+    return str(previous)  # unused, but link protocol 8 requires this result

@@ -63,7 +63,6 @@ _DEFAULT_HINTS = {
     Refusal.BUSY: "; retry",
     Refusal.RESTORING: "; see pairvol status",
     Refusal.WRITABLE_SPLIT: "; see pairvol health",
-    Refusal.SUSPECT: "; see pairvol health",
     Refusal.MISMATCHED: "; see pairvol health",
     Refusal.HAS_DATA: "; to discard that data, add --overwrite",
     Refusal.MAY_HAVE_DATA: "; if it has none that you need, add --overwrite",

@@ -153,7 +153,7 @@ class JoinRequest(Message, frozen=True):
     sent_at: int
     """The time on the site's clock, in seconds since the epoch."""
     link_protocol: int = 7
-    """The site's newest version of the link protocol. Version 0.2.0 omits it."""
+    """The site's newest version of the link protocol. A site that omits it is refused as too old."""
 
     def validate(self) -> None:
         bytes.fromhex(self.secret)

@@ -35,7 +35,7 @@ log = logging.getLogger("pairvol.pair")
 ReadRegister = Callable[[str], Awaitable[str | None]]
 
 _UNFORCED = "unforced "
-"""Release 0.2.0 takes each entry that starts with a serial number for a forced operation."""
+"""The prefix of an entry without a forced operation. It is part of the format of the logs at the witness."""
 _WRITTEN = " written"
 
 

@@ -32,7 +32,7 @@ DAY = 86400
 URL = "https://192.0.2.9:2379"
 DB = VolumeFacts("db", 0, 100 * GIB, "db")
 LINK = LinkFacts("berlin", "30096", is_up=True)
-WITNESS = WitnessFacts(is_needed=True, is_usable=True, endpoints=(EndpointFacts(URL, ""),))
+WITNESS = WitnessFacts(is_needed=True, is_configured=True, is_usable=True, endpoints=(EndpointFacts(URL, ""),))
 PARIS = SiteFacts("paris", "30095", (DB,), LINK, WITNESS)
 BERLIN = SiteFacts("berlin", "30096", (DB,), LinkFacts("paris", "30095", is_up=True), WITNESS)
 MIRRORED = replace(

@@ -109,11 +109,11 @@ async def test_holes_are_skipped_only_while_the_peer_has_its_snapshot(pair: Pair
     assert unmapped == [0, *ALL]
 
 
-async def test_older_peer_with_a_snapshot_still_gets_short_unmaps(pair: Pair) -> None:
+async def test_peer_with_a_snapshot_that_its_holes_did_not_report_still_gets_short_unmaps(pair: Pair) -> None:
     await take_snapshot(pair.b)
     volume = pair.b.replica.volume
     with (
-        patch.object(holes, "has_snapshots", return_value=False),  # as with link format 7
+        patch.object(holes, "has_snapshots", return_value=False),  # as if it were taken after that reply
         patch.object(volume, "unmap", wraps=volume.unmap) as unmap,
     ):
         await discard(pair.a)

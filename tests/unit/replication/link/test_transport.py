@@ -15,7 +15,7 @@ from storage_model.pair.timeouts import (
     PEER_TIMEOUT_SECONDS,
     PING_INTERVAL_SECONDS,
 )
-from storage_model.protocol.hello_frames import MAX_HELLO_LENGTH, AdvertisedPair, Hello, PairsUpdate
+from storage_model.protocol.hello_frames import MAX_HELLO_LENGTH, VERSIONS, AdvertisedPair, Hello, PairsUpdate
 from storage_model.protocol.link_frames import HEADER_LENGTH, Answer, Frame, FrameStream, FrameType
 from storage_model.volume import MediumFailure
 from target.replication.link import protocol
@@ -102,8 +102,8 @@ def test_frames_that_come_with_the_hello_are_not_lost() -> None:
 
 
 NO_VERSION = (
-    "no common version of the link protocol: the refused array supports {}, the refusing one [7, 8]; install the"
-    " same release of pairvol at both sites"
+    "no common version of the link protocol: the refused array supports {}, "
+    f"the refusing one {list(VERSIONS)}; install the same release of pairvol at both sites"
 )
 
 

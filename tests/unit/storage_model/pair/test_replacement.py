@@ -53,6 +53,6 @@ def test_split_pair_stays_split_and_an_armed_quorum_disk_is_armed_again() -> Non
     assert next_epoch(after, rebuild, other_serial=B, quorum=True, p_vol_written=True).should_arm
 
 
-def test_earlier_forced_resync_leaves_no_key_that_an_older_replacement_rejects() -> None:
+def test_replacement_clears_the_rollback_condition_of_an_earlier_forced_resync() -> None:
     forced = replace(P_VOL, committed=replace(EPOCH, is_forced=True, rejects_rollback=True))
     assert "rejects_rollback" not in with_empty_peer(forced, (A, B), rebuild=True).committed.encode()

@@ -1,0 +1,218 @@
+"""The release before the previous one is refused, but its state works once the previous release has taken it over."""
+
+import os
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from scripts.harness.managed_sites import ManagedSite, run_module
+from storage_model.process.version import PREVIOUS_RELEASE
+from target.api.health_report import Finding, Kind
+from target.state.metadata_store import METADATA_FILE
+from target.testing.harness.processes import ROOT
+from target.testing.harness.waiting import wait_until
+from tests.upgrade.frozen import (
+    Expected,
+    FrozenVersion,
+    UpgradeSites,
+)
+from tests.upgrade.frozen_backups import source_and_vault, unpack_backups
+from tests.upgrade.history import export_release, run_script
+from tests.upgrade.scenarios import check_backups_continue, check_rolling_upgrade, check_state_is_served
+
+# One pytest-xdist worker runs all tests, because they share the fixed ports.
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("upgrade")]
+
+RETIRED_RELEASE = "0.2.0"
+RETIRED_VERSION = FrozenVersion.of(RETIRED_RELEASE)
+_SET_RARE_FIELDS = """
+import sqlite3, sys
+from dataclasses import replace
+from storage_model.pair.record import PairRecord
+
+with sqlite3.connect(sys.argv[1]) as database:
+    (text,) = database.execute("SELECT record FROM pair WHERE name = 'ap'").fetchone()
+    record = PairRecord.decode(text)
+    epoch = replace(record.committed, overruled_epoch=1, accepts_suspect=True)
+    record = replace(record, committed=epoch, peer_takeover_epoch=1, is_suspect=True)
+    database.execute("UPDATE pair SET record = ? WHERE name = 'ap'", (record.encode(),))
+database.close()
+"""
+"""A script for the retired release, which sets the fields that only a forced takeover or a missing store leaves."""
+_CONVERT = """
+import asyncio, pathlib, sqlite3, sys
+from storage_model.process.version import VERSION
+from storage_model.protocol.hello_frames import VERSIONS
+from storage_model.release import Release
+from target.state.metadata_store import MetadataStore
+
+(peer,) = sqlite3.connect(sys.argv[1]).execute("SELECT serial FROM peer").fetchone()
+with MetadataStore(pathlib.Path(sys.argv[1]), "", given=False) as store:
+    asyncio.run(store.save_peer_release(peer, Release(VERSION, VERSIONS)))
+"""
+"""A script that converts the metadata and notes the upgraded peer. As for an offline volume, it saves no record."""
+
+
+@pytest.fixture(scope="module")
+def retired_code(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return export_release(RETIRED_RELEASE, tmp_path_factory.mktemp("retired"))
+
+
+def unpack_with_rare_fields(sites: UpgradeSites, retired_code: Path) -> Expected:
+    expected = sites.unpack(RETIRED_VERSION)
+    for site in sites.both:
+        run_script(retired_code, _SET_RARE_FIELDS, site.state / METADATA_FILE)
+    return expected
+
+
+def dump_metadata(site: ManagedSite) -> str:
+    with closing(sqlite3.connect(site.state / METADATA_FILE)) as database:
+        return "\n".join(database.iterdump())
+
+
+def read_files(directory: Path) -> dict[Path, object]:
+    """Return the content, the mtime and the extended attributes of each file."""
+    files: dict[Path, object] = {}
+    for path in filter(Path.is_file, directory.rglob("*")):
+        attributes = {name: os.getxattr(path, name) for name in os.listxattr(path)}
+        files[path] = path.read_bytes(), path.stat().st_mtime_ns, attributes
+    return files
+
+
+async def check_is_refused_untouched(site: ManagedSite) -> None:
+    token = ManagedSite(site.directory, f"peer-of-{site.site}").init()
+    before = read_files(site.state)
+
+    results = [
+        await run_module("target", "serve", f"--state-dir={site.state}"),
+        await run_module("target", "config", "check", f"--state-dir={site.state}"),
+        await site.pairvol("init"),
+        await site.pairvol("init", "--vault"),
+        await site.pairvol("join", token),
+    ]
+
+    for done in results:
+        assert done.status == 2 and done.error.count("\n") == 1
+        assert f"nothing was changed; run pairvol {PREVIOUS_RELEASE} on it first" in done.error
+    assert read_files(site.state) == before
+
+
+async def take_over(site: ManagedSite, previous_code: Path) -> None:
+    """Start and stop the previous release, as the refusal advises. The next start runs this checkout."""
+    site.root = previous_code
+    await site.start()
+    await site.stop()
+    site.root = ROOT
+
+
+async def test_state_is_refused_until_the_previous_release_has_run(sites: UpgradeSites, previous_code: Path) -> None:
+    expected = sites.unpack(RETIRED_VERSION)
+    await check_is_refused_untouched(sites.berlin)
+
+    sites.use_code(previous_code)
+    await sites.start()
+    await sites.run(sites.berlin, "pair wait aa -t 30")
+    await sites.stop()
+
+    sites.use_code(ROOT)
+    await check_state_is_served(sites, expected)
+
+
+async def test_state_of_a_crashed_array_is_refused_untouched(sites: UpgradeSites, retired_code: Path) -> None:
+    sites.unpack(RETIRED_VERSION)
+    sites.use_code(retired_code)
+    await sites.berlin.start()
+    await sites.berlin.kill()
+    assert (sites.berlin.state / f"{METADATA_FILE}-wal").stat().st_size > 0
+
+    await check_is_refused_untouched(sites.berlin)
+
+
+async def test_backups_are_refused_until_the_previous_release_has_run(previous_code: Path, tmp_path: Path) -> None:
+    unpack_backups(RETIRED_VERSION, tmp_path)
+    async with source_and_vault(tmp_path) as (rome, oslo):
+        await check_is_refused_untouched(oslo)
+        await take_over(oslo, previous_code)
+        await take_over(rome, previous_code)
+
+    await check_backups_continue(tmp_path)
+
+
+async def test_records_that_the_previous_release_never_saved_are_served(
+    sites: UpgradeSites, retired_code: Path, previous_code: Path
+) -> None:
+    expected = unpack_with_rare_fields(sites, retired_code)
+    for site in sites.both:
+        run_script(previous_code, _CONVERT, site.state / METADATA_FILE)
+        for field in ("overruled_epoch", "peer_takeover_epoch", "is_suspect", "is_closed"):
+            assert f'"{field}"' in dump_metadata(site)
+
+    await check_state_is_served(sites, expected)
+
+
+async def test_rolling_upgrade_of_inherited_state_loses_no_write(
+    sites: UpgradeSites, retired_code: Path, previous_code: Path
+) -> None:
+    expected = unpack_with_rare_fields(sites, retired_code)
+    await check_rolling_upgrade(sites, expected, previous_code, ("paris", "berlin"))
+
+
+async def test_inherited_cluster_gets_automatic_failover_only_by_command(
+    sites: UpgradeSites, retired_code: Path, previous_code: Path
+) -> None:
+    """The group has two quorum disks and two fence levels, which commands no longer allow."""
+    berlin, paris = sites.both
+
+    async def list_fences() -> list[str]:
+        volumes = (await paris.manage("volume list"))["volumes"]
+        return [each["fence"] for each in volumes if each["group"] == "shop"]
+
+    sites.unpack(RETIRED_VERSION)
+    sites.use_code(retired_code)
+    await sites.start()
+    for volume in ("db 1M --active-passive", "q1 1M --quorum", "q2 1M --quorum"):
+        await sites.run(berlin, f"volume add {volume} --group shop")
+
+    for code in (previous_code, ROOT):
+        await sites.stop()
+        sites.use_code(code)
+        await sites.start()
+        await sites.run(berlin, "pair wait shop -t 30")
+    assert await list_fences() == ["never", "data", "data"]
+
+    changed = await sites.run(berlin, "volume set shop --auto-failover --accept redundancy:shop")
+    assert "protected:" in changed.output
+    assert await list_fences() == ["auto"] * 3
+    await sites.run(berlin, "volume set q2 --group other")
+
+
+@pytest.mark.parametrize(("newer", "older"), [("berlin", "paris"), ("paris", "berlin")])
+async def test_peer_is_refused_until_it_runs_the_previous_release(
+    sites: UpgradeSites, retired_code: Path, previous_code: Path, newer: str, older: str
+) -> None:
+    async def find_refusals() -> list[Finding]:
+        health = await sites[newer].fetch_health()
+        return [each for each in health.findings if each.kind is Kind.INCOMPATIBLE]
+
+    sites.unpack(RETIRED_VERSION)
+    await take_over(sites[newer], previous_code)
+    checked = await run_module("target", "config", "check", f"--state-dir={sites[newer].state}")
+    assert checked.status == 2
+    assert f"would cut off {older}, which last ran {RETIRED_RELEASE}" in checked.error
+    assert f"first upgrade both sites to {PREVIOUS_RELEASE}" in checked.error
+
+    # The operator ignores that error.
+    sites[older].root = retired_code
+    for program in sites.programs:
+        await program.start()
+    await wait_until(lambda: all("no common version" in site.log for site in sites.both), what="the refused handshake")
+    (finding,) = await wait_until(find_refusals, what="the finding")
+    assert finding.text.startswith(f"cannot connect: it last ran {RETIRED_RELEASE}")
+    assert finding.detail == f"upgrade {older} to the version of {newer}, one release at a time"
+
+    await sites[older].stop()
+    sites[older].root = previous_code
+    await sites[older].start()
+    await sites.linked()
