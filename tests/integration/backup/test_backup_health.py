@@ -3,7 +3,7 @@
 import asyncio
 import json
 import re
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -13,10 +13,8 @@ from storage_model.errors import UserError
 from target.api.health_report import Health, Kind
 from target.management.execution.context import FIRST_CONNECTION_SECONDS
 from target.testing.harness.processes import running
-from target.testing.harness.waiting import wait_until
 from tests.support.backups import (
     RARELY,
-    SECONDS,
     SIZE_BYTES,
     SitesWithVault,
     find_volume,
@@ -25,6 +23,7 @@ from tests.support.backups import (
     running_installation,
     scribble,
 )
+from tests.support.health_waits import has_exactly, has_no_findings, wait_for_health
 
 pytestmark = pytest.mark.slow
 
@@ -35,29 +34,18 @@ async def installation(tmp_path: Path) -> AsyncIterator[SitesWithVault]:
         yield started
 
 
-async def wait_for_health(site: ManagedSite, is_wanted: Callable[[Health], object]) -> Health:
-    async def find() -> list[Health]:
-        return list(filter(is_wanted, [Health.from_json(json.loads((await site.cli("health", "--json")).output))]))
-
-    return (await wait_until(find, within=SECONDS, what=f"the health of {site.site}"))[0]
-
-
-async def wait_for_findings(site: ManagedSite, *kinds: Kind) -> Health:
-    return await wait_for_health(site, lambda health: tuple(each.kind for each in health.findings) == kinds)
-
-
 async def follow_advice(health: Health, site: ManagedSite) -> None:
     for finding in health.findings:
         done = await site.cli(*finding.fixes[0].command.split()[1:])
         assert done.status == 0, done.error
-    await wait_for_findings(site)
+    await wait_for_health(site, has_no_findings)
 
 
 async def test_all_sites_show_progress_and_age_and_failures_clear(installation: SitesWithVault) -> None:
     berlin = installation.sites.berlin
     paris = installation.sites.paris
     oslo = installation.oslo
-    await wait_for_findings(oslo)
+    await wait_for_health(oslo, has_no_findings)
     await scribble(berlin, "db", 0, SIZE_BYTES)
     await berlin.manage("backup add", name="shop", token=installation.token, every="300d", rate="64K")
     await wait_for_health(paris, lambda health: any("of 8.0 MiB" in each.progress_text for each in health.schedules))
@@ -75,19 +63,19 @@ async def test_all_sites_show_progress_and_age_and_failures_clear(installation: 
     with pytest.raises(UserError) as outage:
         await berlin.manage("backup run", name="shop")
     assert (await berlin.cli("backup", "list")).output.count(str(outage.value)) == 1
-    await wait_for_findings(paris, Kind.SCHEDULE_FAILED)
+    await wait_for_health(paris, has_exactly(Kind.SCHEDULE_FAILED))
     await oslo.start()
-    await wait_for_findings(berlin)
+    await wait_for_health(berlin, has_no_findings)
 
     await berlin.manage("snapshot schedule", name="shop", every=RARELY, keep=1)
     await wait_for_health(berlin, lambda health: len(health.schedules) > 1 and health.schedules[1].age_seconds)
     for name in ("db", "log"):
         await berlin.manage("volume set", name=name, mode="local", force=True)
     await berlin.manage("volume set", name="log", group="log", force=True)  # as the last member, it kept the group
-    await follow_advice(await wait_for_findings(paris, Kind.CONFLICT, Kind.CONFLICT), paris)
+    await follow_advice(await wait_for_health(paris, has_exactly(Kind.CONFLICT, Kind.CONFLICT)), paris)
     async with asyncio.timeout(FIRST_CONNECTION_SECONDS):  # a vault must not wait for a second site
         await oslo.manage("backup remove", name="shop")
-    assert not (await wait_for_findings(oslo)).schedules
+    assert not (await wait_for_health(oslo, has_no_findings)).schedules
 
 
 async def test_damage_is_reported_until_the_source_has_repaired_it(installation: SitesWithVault) -> None:
@@ -105,8 +93,8 @@ async def test_damage_is_reported_until_the_source_has_repaired_it(installation:
     await oslo.kill()
     await oslo.start()
 
-    await follow_advice(await wait_for_findings(oslo, Kind.BACKUP_DAMAGED), berlin)
-    await wait_for_findings(oslo)
+    await follow_advice(await wait_for_health(oslo, has_exactly(Kind.BACKUP_DAMAGED)), berlin)
+    await wait_for_health(oslo, has_no_findings)
     await berlin.manage("backup restore", name="shop", point=first["point"], new_name="copy")
     assert await read_all(berlin, "copy-db", "copy-log") == data
 
@@ -146,11 +134,11 @@ async def test_promoted_volumes_are_at_risk_until_the_operator_declines_a_backup
     assert "pairvol site token" in output and "pairvol backup add" in output
     await oslo.kill()
     await oslo.start()
-    (finding,) = (await wait_for_findings(oslo, Kind.BACKUP_MISSING)).findings
+    (finding,) = (await wait_for_health(oslo, has_exactly(Kind.BACKUP_MISSING))).findings
     assert finding.volumes == ("db", "log")
     for fix in finding.fixes[1::2]:
         assert (await oslo.cli(*fix.command.split()[1:])).status == 0
-    await wait_for_findings(oslo)
+    await wait_for_health(oslo, has_no_findings)
 
 
 async def test_promoted_vault_returns_to_two_protected_sites(installation: SitesWithVault, tmp_path: Path) -> None:
@@ -186,10 +174,10 @@ async def test_promoted_vault_returns_to_two_protected_sites(installation: Sites
         assert (bergen.state / "drill.img").read_bytes() == data[0]
         commands = await run(host_add)
         assert wwid in commands and bergen.settings["portal"] in commands
-        await wait_for_findings(bergen, Kind.BACKUP_MISSING)
+        await wait_for_health(bergen, has_exactly(Kind.BACKUP_MISSING))
         await run(f"backup add shop {token} --every {RARELY}")
         await bergen.manage("backup run", name="shop")
-        await wait_for_findings(oslo)
+        await wait_for_health(oslo, has_no_findings)
 
         await oslo.kill()
         await wait_for_health(bergen, lambda health: [each.site for each in health.schedules] == ["bergen"])

@@ -26,6 +26,7 @@ from tests.support.backups import (
     scribble,
     small_file_system,
 )
+from tests.support.health_waits import has_finding, wait_for_health
 
 pytestmark = pytest.mark.slow
 
@@ -50,16 +51,6 @@ async def wait_for_copies(site: ManagedSite, *marks: str) -> None:
         return tuple(each["pending"] for each in rows) == marks and len([*site.state.glob("copy-*.img")]) == len(marks)
 
     await wait_until(has_them, within=SECONDS, what=f"copies with the marks {marks}")
-
-
-async def wait_for_finding(site: ManagedSite, kind: Kind, detail: str = "") -> None:
-    """Wait for a finding whose detail contains ``detail``."""
-
-    async def find() -> bool:
-        findings = (await site.manage("health"))["findings"]
-        return any(each["kind"] == kind and detail in each["detail"] for each in findings)
-
-    await wait_until(find, within=SECONDS, what=f"{kind} {detail}")
 
 
 async def test_interrupted_restore_resumes_unless_it_is_cancelled(installation: SitesWithVault) -> None:
@@ -90,7 +81,7 @@ async def test_interrupted_restore_resumes_unless_it_is_cancelled(installation: 
     restore = await start_slow_restore()
     await asyncio.gather(berlin.kill(), oslo.kill(), restore, return_exceptions=True)
     await berlin.start()
-    await wait_for_finding(berlin, Kind.RESTORE_UNFINISHED)
+    await wait_for_health(berlin, has_finding(Kind.RESTORE_UNFINISHED))
     await wait_for_copies(berlin, "restore", "restore")
     link.bytes_per_second = 1 << 30
     await oslo.start()
@@ -154,7 +145,7 @@ async def test_vault_without_room_serves_a_point_and_copies_it_later(
     await oslo.kill()
     await oslo.start()
     assert await read_all(oslo, "big", "drill") == written + backed_up
-    await wait_for_finding(oslo, Kind.NOT_FLATTENED, "no room")
+    await wait_for_health(oslo, has_finding(Kind.NOT_FLATTENED, "no room"))
     with pytest.raises(UserError, match="becomes unusable"):
         await oslo.manage("volume remove", name="drill")
 
@@ -239,7 +230,7 @@ async def test_damaged_region_is_unreadable_until_zeros_are_accepted(installatio
         file.write(bytes([data[0] ^ 1]))
 
     await oslo.manage("backup promote", name="shop")
-    await wait_for_finding(oslo, Kind.NOT_FLATTENED, "MEDIUM ERROR for 64.0 KiB")
+    await wait_for_health(oslo, has_finding(Kind.NOT_FLATTENED, "MEDIUM ERROR for 64.0 KiB"))
     with pytest.raises(AssertionError, match=r"CHECK_CONDITION|status=2"):
         await read_all(oslo, "db")
     with pytest.raises(UserError, match="hosts get MEDIUM ERROR"):

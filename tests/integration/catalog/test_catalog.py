@@ -16,6 +16,7 @@ from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 from storage_model.errors import UserError
 from storage_model.pair.states import PairRole
+from target.api.health_report import Health, Kind
 from target.api.protocol import JsonObject
 from target.catalog.catalog import Removal
 from target.catalog.versions import CatalogVersion
@@ -23,6 +24,7 @@ from target.configuration.volumes import Pending
 from target.testing.harness.processes import ChildProcess
 from target.testing.harness.waiting import wait_until
 from tests.support.hand_written_sites import write_cdb
+from tests.support.health_waits import has_finding, is_healthy, wait_for_health
 from tests.support.site_records import store_pending
 
 pytestmark = pytest.mark.slow
@@ -67,10 +69,6 @@ async def until_equal(sites: ManagedSites) -> None:
     await wait_until(are_equal, within=TIMEOUT_SECONDS, what="the same volumes and hosts at both sites")
 
 
-async def is_healthy(site: ManagedSite) -> bool:
-    return (await site.manage("health"))["level"] == "healthy"
-
-
 async def test_site_that_is_restored_from_a_backup_catches_up_with_all_commands(sites: ManagedSites) -> None:
     berlin = sites.berlin
     paris = sites.paris
@@ -81,7 +79,7 @@ async def test_site_that_is_restored_from_a_backup_catches_up_with_all_commands(
     await paris.stop()
     shutil.copytree(paris.state, backup, ignore=shutil.ignore_patterns("*.sock"))
     await paris.start()
-    await wait_until(partial(is_healthy, berlin), within=TIMEOUT_SECONDS)
+    await wait_for_health(berlin, is_healthy)
     await berlin.manage("host remove", name=RETIRED)
     await berlin.manage("volume remove", name="old", erase=True)
     await paris.manage("volume set", name="kept", mode="local", force=True)
@@ -101,7 +99,7 @@ async def test_site_that_is_restored_from_a_backup_catches_up_with_all_commands(
     await wait_until(has_caught_up, within=TIMEOUT_SECONDS)
     assert await list_hosts(paris) == {HOST: ["db", "logs"]} and (paris.state / "old.img").exists()
     await berlin.cli("pair", "resync", "shop", "--from", "berlin", "--force", "--wait")
-    await wait_until(partial(is_healthy, berlin), within=TIMEOUT_SECONDS)
+    await wait_for_health(berlin, is_healthy)
     for name in ("db.img", "logs.img"):
         assert (paris.state / name).read_bytes() == (berlin.state / name).read_bytes()
     assert (paris.state / "logs.img").read_bytes().startswith(DATA)
@@ -147,7 +145,7 @@ async def test_replacement_site_gets_the_size_to_which_the_survivor_has_grown(si
     berlin = sites.new_machine("berlin")
     await berlin.join(token)
     await berlin.start()
-    await wait_until(partial(is_healthy, paris), within=TIMEOUT_SECONDS)
+    await wait_for_health(paris, is_healthy)
     assert (await berlin.status(0)).size_bytes == 8 << 20
     assert (berlin.state / "db.img").read_bytes() == DATA.ljust(8 << 20, b"\0")
 
@@ -165,7 +163,7 @@ async def test_survivor_stops_replicating_and_the_returning_site_keeps_only_its_
     await paris.start()
 
     async def is_removed() -> bool:
-        return not await describe(paris) and await is_healthy(paris)
+        return not await describe(paris) and is_healthy(await paris.fetch_health())
 
     await wait_until(is_removed, within=TIMEOUT_SECONDS)
     assert await describe(berlin, "wwid") == before and (paris.state / "db.img").read_bytes().startswith(DATA)
@@ -204,7 +202,7 @@ async def test_failover_cancels_a_volume_set_that_would_keep_the_stale_replica(
 
     await wait_until(is_served, within=TIMEOUT_SECONDS)
     await berlin.start()
-    await wait_until(partial(is_healthy, berlin), within=TIMEOUT_SECONDS)
+    await wait_for_health(berlin, is_healthy)
     assert await is_served() and await describe(berlin, "wwid", "mode", "pending") == before
 
 
@@ -220,7 +218,7 @@ async def test_failure_at_the_peer_takes_the_volume_back_and_health_reports_a_pe
     assert not [file for site in (berlin, paris) for file in site.state.glob("logs*")]
     with pytest.raises(UserError, match="hosts at paris: cannot write"):
         await berlin.manage("host add", name=HOST, volumes=["db"])
-    assert "a change is pending at paris" in (await paris.manage("health"))["headline"]
+    await wait_for_health(paris, lambda health: "a change is pending at paris" in health.format_headline())
     obstacle.rmdir()
     await until_equal(sites)
     assert await list_hosts(paris) == {HOST: ["db"]} and await describe(paris) == {"db": ()}
@@ -259,14 +257,11 @@ async def test_health_reports_an_overridden_setting_until_the_advised_command_is
     await paris.manage("host add", name=HOST, addresses=["192.0.2.2"], force=True)
     await berlin.start()
 
-    async def find_finding(site: ManagedSite) -> JsonObject | None:
-        return next((each for each in (await site.manage("health"))["findings"] if each["kind"] == "overridden"), None)
-
     for site in (berlin, paris):
-        finding = await wait_until(partial(find_finding, site), within=TIMEOUT_SECONDS)
-    assert finding is not None and "192.0.2.1" in finding["detail"]
-    assert (await paris.cli(*finding["fixes"][0]["command"].split()[1:])).status == 0
-    await wait_until(partial(is_healthy, berlin), within=TIMEOUT_SECONDS)
+        health = await wait_for_health(site, has_finding(Kind.OVERRIDDEN, "192.0.2.1"))
+    command = list_fixes(health)["overridden"][0]
+    assert (await paris.cli(*command.split()[1:])).status == 0
+    await wait_for_health(berlin, is_healthy)
 
 
 async def test_imported_disk_keeps_its_wwid_at_both_sites_and_after_a_restart(sites: ManagedSites) -> None:
@@ -310,11 +305,7 @@ async def test_removal_that_one_site_has_completed_cannot_be_cancelled(sites: Ma
     await sites.linked()
     with pytest.raises(UserError, match="an earlier command for volume db has not completed"):
         await berlin.manage("volume add", name="db", size="4MiB", **SHOP)
-
-    async def find_commands() -> list[str] | None:
-        return (await list_fixes(paris)).get("not_applied")
-
-    (command,) = await wait_until(find_commands, within=TIMEOUT_SECONDS) or []
+    (command,) = await wait_for_fixes(paris, Kind.NOT_APPLIED)
     assert command.startswith("pairvol volume remove db --accept snapshots:db --advice ")
     await paris.manage("volume remove", name="db", accept=["snapshots:db"], advice=command.split()[-1])
     assert not await describe(paris) and await describe(berlin, "mode") == {"db": ("local",)}
@@ -332,7 +323,7 @@ async def test_removal_deletes_the_snapshots_of_the_peer_only_with_force(sites: 
     with pytest.raises(UserError, match="volume db loses its snapshots at paris: monday"):
         await sites.berlin.manage("volume remove", name="db", erase=True)
     await sites.berlin.manage("volume remove", name="db", erase=True, force=True)
-    assert not list(sites.paris.state.glob("db.img*")) and await is_healthy(sites.paris)
+    assert not list(sites.paris.state.glob("db.img*")) and is_healthy(await sites.paris.fetch_health())
 
 
 async def test_removal_from_a_hung_disk_is_refused_until_the_advised_replacement(
@@ -444,9 +435,13 @@ async def test_new_copy_needs_space_for_the_snapshots_of_the_s_vol(sites: Manage
     assert (need["site"], Path(need["path"]).name) == ("paris", "db.img.snapshots")
 
 
-async def list_fixes(site: ManagedSite) -> dict[str, list[str]]:
-    findings = (await site.manage("health"))["findings"]
-    return {each["kind"]: [fix["command"] for fix in each["fixes"]] for each in findings}
+def list_fixes(health: Health) -> dict[str, list[str]]:
+    return {each.kind: [fix.command for fix in each.fixes] for each in health.findings}
+
+
+async def wait_for_fixes(site: ManagedSite, kind: Kind) -> list[str]:
+    health = await wait_for_health(site, lambda health: list_fixes(health).get(kind))
+    return list_fixes(health)[kind]
 
 
 async def promote_paris_while_berlin_is_down(sites: ManagedSites, lun: int) -> None:
@@ -461,11 +456,7 @@ async def promote_paris_while_berlin_is_down(sites: ManagedSites, lun: int) -> N
     await wait_until(is_promoted, within=TIMEOUT_SECONDS)
     await write(sites.paris, lun)
     await sites.berlin.start()
-
-    async def is_undecided() -> bool:
-        return "not_applied" in await list_fixes(sites.berlin)
-
-    await wait_until(is_undecided, within=TIMEOUT_SECONDS)
+    await wait_for_health(sites.berlin, has_finding(Kind.NOT_APPLIED))
 
 
 @pytest.mark.parametrize("is_kept", [True, False], ids=["kept", "removed"])
@@ -485,12 +476,9 @@ async def test_removal_waits_for_a_decision_at_a_site_that_has_served_alone(tmp_
         await write(berlin, 0)
         await berlin.manage("volume remove", name="logs", force=True)
         await promote_paris_while_berlin_is_down(sites, lun)
-
-        async def is_fenced() -> bool:
-            return {"rolled_back", "split_brain"} <= (await list_fixes(berlin)).keys()
-
-        await wait_until(is_fenced, within=TIMEOUT_SECONDS)
-        fixes = await list_fixes(berlin)
+        kinds = Kind.ROLLED_BACK, Kind.SPLIT_BRAIN, Kind.NOT_APPLIED
+        health = await wait_for_health(berlin, *map(has_finding, kinds))
+        fixes = list_fixes(health)
         assert not (fixes["rolled_back"] or fixes.keys() & {"one_site_only", "only_replica"})
         await write(paris, lun)
         with pytest.raises(UserError, match="loses any writes that paris has acknowledged alone"):
@@ -500,11 +488,7 @@ async def test_removal_waits_for_a_decision_at_a_site_that_has_served_alone(tmp_
         assert (await describe(paris, "mode", "pending")).get("logs") == (("local", "") if is_kept else None)
         for command in fixes["split_brain"][0].split(" && "):
             assert (await berlin.cli(*command.split()[1:])).status == 0
-
-        async def is_in_sync() -> bool:
-            return (await list_fixes(berlin)).keys() <= {"snapshot_invalid"}
-
-        await wait_until(is_in_sync, within=TIMEOUT_SECONDS)
+        await wait_for_health(berlin, lambda health: list_fixes(health).keys() <= {"snapshot_invalid"})
         assert all((paris.state / name).read_bytes().startswith(DATA) for name in ("db.img", "logs.img"))
 
 
@@ -519,9 +503,9 @@ async def test_confirmed_removal_leaves_the_local_volume_of_the_peer_with_its_ho
     assert await describe(paris, "pending") == {"db": ("remove",)}
     with pytest.raises(UserError, match="the other site has kept volume db"):
         await paris.manage("volume set", name="db", mode="local", force=True)
-    (command,) = (await list_fixes(paris))["not_applied"]
+    (command,) = await wait_for_fixes(paris, Kind.NOT_APPLIED)
     assert (await paris.cli(*command.split()[1:])).status == 0
-    await wait_until(partial(is_healthy, berlin), within=TIMEOUT_SECONDS)
+    await wait_for_health(berlin, is_healthy)
     assert await list_hosts(berlin) == {HOST: ["db"]} and not await describe(paris)
 
 

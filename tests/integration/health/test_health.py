@@ -5,6 +5,7 @@ import json
 import os
 import re
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -13,10 +14,10 @@ from scripts.harness.configuration import PairSpec
 from scripts.harness.managed_sites import ManagedSite
 from scripts.harness.witness import WitnessProcess
 from target.testing.harness.processes import free_port, running
-from target.testing.harness.waiting import wait_until
 from tests.support.array_process import running_array
 from tests.support.cli import cli
 from tests.support.hand_written_sites import HandWrittenSites, write_cdb
+from tests.support.health_waits import wait_for_output
 from tests.support.link_certificates import Authority
 from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
 from tests.support.management import manage
@@ -25,16 +26,7 @@ pytestmark = pytest.mark.slow
 
 
 async def until_health(port: int, exit_status: int, *patterns: str) -> None:
-    seen = [(0, "", "")]
-
-    async def is_reported() -> bool:
-        seen[0] = status, output, _ = await cli(port, "health")
-        return status == exit_status and all(re.search(pattern, output) for pattern in patterns)
-
-    try:
-        await wait_until(is_reported, within=60, what=f"exit status {exit_status} and {patterns}")
-    finally:
-        print(seen[0][1])
+    await wait_for_output(partial(cli, port, "health"), *patterns, status=exit_status)
 
 
 async def test_health_follows_the_loss_of_the_witness_and_of_a_site(tmp_path: Path) -> None:
@@ -46,9 +38,8 @@ async def test_health_follows_the_loss_of_the_witness_and_of_a_site(tmp_path: Pa
         async with arrays:
             await arrays.create()
             await until_health(paris.port, 0, "^HEALTHY")
-            _, output, _ = await cli(paris.port, "status")
-            row = r"^db +0 +4.0 MiB +[\d.]+ \w*B +active/active +shop +berlin +paris, berlin +in sync"
-            assert re.search(row, output, re.MULTILINE), output
+            row = r"(?m)^db +0 +4.0 MiB +[\d.]+ \w*B +active/active +shop +berlin +paris, berlin +in sync"
+            await wait_for_output(partial(cli, paris.port, "status"), row)
 
             await witness.kill()
             await until_health(paris.port, 1, "^AT RISK", r"witness +127.0.0.1:\d+ .* since ", "seen from berlin")

@@ -3,7 +3,7 @@
 import re
 import signal
 from collections.abc import AsyncIterator
-from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -13,10 +13,8 @@ from initiator_shim.initiator.transport import IscsiSession
 from scripts.harness.managed_sites import TIMEOUT_SECONDS
 from storage_model.pair.states import PairRole
 from storage_model.standards.scsi_task import ScsiStatus, TaskFunction
-from target.api.health_report import Health
-from target.testing.harness.waiting import WaitTimeout, wait_until
 from tests.support.hand_written_sites import BLOCK, read_cdb, write_cdb
-from tests.support.health import format_health
+from tests.support.health_waits import format_report, has_text, wait_for_health, wait_for_output
 from tests.support.pages import page
 from tests.support.quorum_sites import QUORUM_LUN, QuorumSites, quorum_sites, send
 from tests.support.shims import RELEASE_6, RESERVE_6
@@ -25,7 +23,6 @@ DATA_LUN = 1
 GROUP = "--group cluster"
 OTHER_SITE = {"berlin": "paris", "paris": "berlin"}
 NODE2_AT_RISK = "AT RISK: quorum: node2 cannot take over"
-_HEALTH_SECONDS = 40.0
 _REGISTER_AND_IGNORE = bytes.fromhex("5f 06 00 00 00 00 00 00 18 00")
 _CLEAR = bytes.fromhex("5f 03 00 00 00 00 00 00 18 00")
 
@@ -39,18 +36,9 @@ async def cluster(tmp_path: Path) -> AsyncIterator[QuorumSites]:
 
 async def until_health(cluster: QuorumSites, site: str, pattern: str) -> re.Match[str]:
     """Wait until the output of ``pairvol health`` has ``pattern``, and return the match."""
-    output = ""
-
-    async def search() -> re.Match[str] | None:
-        nonlocal output
-        health = Health.from_json(await cluster.sites[site].manage("health"))
-        output = "".join(f"{line}\n" for line in format_health(health))
-        return re.search(pattern, output)
-
-    with suppress(WaitTimeout):
-        await wait_until(search, within=_HEALTH_SECONDS, interval=0.1)
-    match = re.search(pattern, output)
-    assert match is not None, f"{pattern!r} is missing at {site}:\n{output}"
+    health = await wait_for_health(cluster.sites[site], has_text(pattern))
+    match = re.search(pattern, format_report(health))
+    assert match is not None
     return match
 
 
@@ -96,7 +84,8 @@ async def test_standby_is_reported_until_it_could_take_over_or_the_cluster_stops
     host = await cluster.add_host("node2", "paris", GROUP)
     await host.shim.stop()
     await until_health(cluster, "paris", "^HEALTHY.*\n  Quorum disk quorum: armed, no owner\n$")
-    assert "node2  paris  standby  no: its shim is not connected to paris\n" in await cluster.run("status", "paris")
+    row = "node2  paris  standby  no: its shim is not connected to paris\n"
+    await wait_for_output(partial(cluster.sites.paris.cli, "status"), row, status=0)
 
     owner = await start_owner(cluster)
     await until_health(cluster, "berlin", f"^{NODE2_AT_RISK}: its shim is not connected to paris")

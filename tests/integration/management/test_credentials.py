@@ -8,17 +8,14 @@ import pytest
 
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 from storage_model.errors import UserError
+from target.api.advice_binding import list_commands
 from target.testing.harness.waiting import wait_until
 from tests.support.credentials import can_read, list_credentials
+from tests.support.health_waits import has_advice, wait_for_health
 
 pytestmark = pytest.mark.slow
 
 HOST = "iqn.2026-11.org.example:node1"
-
-
-async def list_advice(site: ManagedSite, prefix: str = "") -> list[str]:
-    fixes = (fix["command"] for finding in (await site.manage("health"))["findings"] for fix in finding["fixes"])
-    return [command for command in fixes if command.startswith(f"pairvol {prefix}")]
 
 
 async def test_revoked_token_is_refused(tmp_path: Path) -> None:
@@ -96,8 +93,8 @@ async def test_backup_from_before_a_rekey_is_held_until_the_advice_has_repaired_
         await restored.start()
         assert not await can_read(restored)
         # Health knows the cause only after the array has fetched the greeting of its peer.
-        await wait_until(partial(list_advice, restored, "site set --trust"), within=TIMEOUT_SECONDS)
-        (advice,) = await list_advice(restored)
+        health = await wait_for_health(restored, has_advice("site set --trust"))
+        (advice,) = list_commands(health)
         with pytest.raises(UserError, match="has seen a later state of this array"):
             await restored.manage("site replace", name=current_site)
         with pytest.raises(UserError, match="does not present that certificate"):
@@ -107,6 +104,7 @@ async def test_backup_from_before_a_rekey_is_held_until_the_advice_has_repaired_
         await sites.linked()
         assert not await can_read(restored)
         assert revoked.isdisjoint(credential["detail"] for credential in await list_credentials(current, "link"))
-        resync, *_ = await wait_until(partial(list_advice, current, "pair resync"), within=TIMEOUT_SECONDS)
+        health = await wait_for_health(current, has_advice("pair resync"))
+        resync = next(each for each in list_commands(health) if each.startswith("pairvol pair resync"))
         assert (await current.cli(*resync.split()[1:], "--wait")).status == 0
         assert await can_read(restored) and "QUARANTINED -> UP_TO_DATE" not in restored.log

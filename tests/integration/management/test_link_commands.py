@@ -27,6 +27,7 @@ from target.state.site_files import SiteFiles
 from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.hand_written_sites import BLOCK, SERIALS, HandWrittenSites, write_cdb
+from tests.support.health_waits import lacks_finding, wait_for_health
 from tests.support.link_certificates import Authority
 from tests.support.management import local_cli, manage
 
@@ -138,13 +139,9 @@ async def test_commands_do_not_disturb_hosts(tmp_path: Path, witnesses: tuple[Wi
 async def test_expired_certificates_connect_and_can_be_renewed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(certificates, "LIFETIME", timedelta(days=-3650))  # for init and join, but not for the arrays
     async with ManagedSites(tmp_path, has_witness=False) as sites:
-
-        async def is_renewed() -> bool:
-            return all(each.kind is not Kind.CERTIFICATE for each in (await sites.berlin.fetch_health()).findings)
-
-        assert not await is_renewed()
+        assert Kind.CERTIFICATE in [each.kind for each in (await sites.berlin.fetch_health()).findings]
         await sites.berlin.manage("site rekey link")
-        await wait_until(is_renewed, within=30, interval=0.2, what="the new certificates")
+        await wait_for_health(sites.berlin, lacks_finding(Kind.CERTIFICATE))
 
 
 async def test_rekey_revokes_the_old_credentials(tmp_path: Path) -> None:

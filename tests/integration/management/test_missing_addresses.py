@@ -12,10 +12,10 @@ import pytest
 
 from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from storage_model.options.address import Address
-from target.api.health_report import Kind, Level
+from target.api.health_report import Health, Kind, Level
 from target.state.site_files import SiteFiles
 from target.testing.harness.processes import ProcessFailed, free_port
-from target.testing.harness.waiting import wait_until
+from tests.support.health_waits import is_healthy, wait_for_health
 
 pytestmark = pytest.mark.slow
 
@@ -37,13 +37,6 @@ def store_former_addresses(site: ManagedSite, *, has_peer_moved: bool = True) ->
     api = record.api and replace(record.api, listen=former(record.api.listen))
     web_address = record.web_address and former(record.web_address)
     files.save_record(replace(record, setup=setup, api=api, web_address=web_address))
-
-
-async def until_healthy(site: ManagedSite) -> None:
-    async def is_healthy() -> bool:
-        return (await site.fetch_health()).level is Level.HEALTHY
-
-    await wait_until(is_healthy, within=60, interval=0.2, what=f"the health of {site.site}")
 
 
 async def test_both_sites_start_without_any_address_and_the_advice_reconnects_them(tmp_path: Path) -> None:
@@ -69,7 +62,7 @@ async def test_both_sites_start_without_any_address_and_the_advice_reconnects_th
 
         assert list(await asyncio.gather(*map(follow_advice, both))) == [4, 2]
         await sites.berlin.manage("site set --link-address", name="paris", address="127.0.0.1")
-        await until_healthy(sites.berlin)
+        await wait_for_health(sites.berlin, is_healthy)
 
 
 async def test_site_waits_for_a_port_but_a_copy_of_a_running_site_does_not_start(tmp_path: Path) -> None:
@@ -84,7 +77,7 @@ async def test_site_waits_for_a_port_but_a_copy_of_a_running_site_does_not_start
             cleanup.push_async_callback((await site.start()).stop)
             (finding,) = (await site.fetch_health()).findings
             assert finding.describe().startswith(f"cannot listen on its portal {portal}; Address already in use; stop")
-        await until_healthy(site)
+        await wait_for_health(site, is_healthy)
         socket.create_connection(portal).close()
 
         with pytest.raises(ProcessFailed, match="cannot listen: Address already in use"):
@@ -99,10 +92,9 @@ async def test_copy_on_another_machine_contacts_neither_the_peer_nor_the_witness
         store_former_addresses(copy, has_peer_moved=False)
         cleanup.push_async_callback((await copy.start()).stop)
 
-        async def is_isolated() -> bool:
-            findings = (await copy.fetch_health()).findings
-            return sum("not contacted until" in each.describe() for each in findings) == 2
+        def is_isolated(health: Health) -> bool:
+            return sum("not contacted until" in each.describe() for each in health.findings) == 2
 
-        await wait_until(is_isolated, within=30, interval=0.2, what="the findings on the peer and the witness")
+        await wait_for_health(copy, is_isolated)
         assert "replaced by a new connection" not in sites.paris.log
-        await until_healthy(sites.paris)
+        await wait_for_health(sites.paris, is_healthy)

@@ -18,6 +18,7 @@ from storage_model.protocol.pair_status import StatusFlag, VerifyState
 from target.testing.harness.processes import ProcessResult
 from target.testing.harness.waiting import wait_until
 from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites
+from tests.support.health_waits import has_advice, wait_for_health
 from tests.support.management import local_cli, manage
 
 pytestmark = pytest.mark.slow
@@ -285,11 +286,7 @@ async def test_resync_rebuilds_a_peer_that_has_lost_its_state(sites: Sites, surv
     shutil.rmtree(sites.at(lost).state)
     await sites.at(lost).start()
     line = f"resync db --from {survivor} --accept data:db"
-
-    async def is_advised() -> bool:
-        return f"pairvol pair {line}" in str(await manage(sites.at(survivor).state, "health"))
-
-    await wait_until(is_advised, what="the advice to rebuild")
+    await wait_for_health(sites.at(survivor), has_advice(f"pair {line}"))
     await sites.refuse(survivor, f"resync db --from {lost} --force")
     assert (await sites.refuse(survivor, line.removesuffix(" --accept data:db"))).count(NEEDS_CONFIRMATION) == 1
     assert f"would resync db from {survivor} to {lost}" in await sites.plan(survivor, line)

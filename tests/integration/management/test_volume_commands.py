@@ -28,6 +28,7 @@ from tests.support.hand_written_sites import (
     HandWrittenSites,
     until_protected,
 )
+from tests.support.health_waits import format_report, wait_for_health
 from tests.support.management import local_cli, manage
 from tests.support.pair_reservations import REGISTER, equal_tables
 from tests.support.site_records import mark_pending, store_pending
@@ -199,7 +200,7 @@ async def test_unfinished_addition_is_hidden_and_reported_until_the_peer_is_back
         return (await a.read(0, 0)).data_in == DATA
 
     await wait_until(is_served, within=60, what="the end of the addition")
-    assert "has not finished" not in (await local_cli(a.state, "health")).output
+    await wait_for_health(a, lambda health: "has not finished" not in format_report(health))
 
 
 @pytest.mark.slow

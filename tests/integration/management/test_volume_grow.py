@@ -27,6 +27,7 @@ from tests.support.hand_written_sites import (
     PairOfManagedVolumes,
     until_protected,
 )
+from tests.support.health_waits import has_text, is_healthy, wait_for_health
 from tests.support.loop_device import LOOP_BYTES, AttachLoop
 from tests.support.management import local_cli, manage
 from tests.support.pair_reload import write
@@ -106,21 +107,12 @@ async def test_survivor_grows_alone_and_keeps_serving_until_the_returning_site_h
         await a.start()
         assert await capacity(a) == 12 * MIB
         arrays.cable.restore()
-
-        async def has_advice() -> bool:
-            health = (await local_cli(a.state, "health")).output
-            return "has the space" in health and "a change is pending" in health
-
-        await wait_until(has_advice, within=60, what="the advice")
+        await wait_for_health(a, has_text("has the space"), has_text("a change is pending"))
         await write(a, 0, last, DATA)
         with image.open("ab") as file:
             file.write(b"old!" * MIB)
         subprocess.run([require_tool("losetup"), "--set-capacity", device], check=True)
-
-        async def is_healthy() -> bool:
-            return (await manage(a.state, "health"))["level"] == "healthy"
-
-        await wait_until(is_healthy, within=60, what="the resync")
+        await wait_for_health(a, is_healthy)
         assert await capacity(b) == 12 * MIB and image.read_bytes() == a.file("db") == bytes(last * BLOCK) + DATA
 
 
@@ -231,14 +223,11 @@ async def test_hand_written_pair_grows_only_by_the_advised_edits(tmp_path: Path)
             array.config.write_text(array.config.read_text().replace('"4MiB"', '"8MiB"'))
             await manage(array.state, "config reload")
 
-        async def has_advice() -> bool:
-            return "raise the size in its configuration file" in str(await manage(a.state, "health"))
-
         async def has_grown() -> bool:
             return await capacity(a) == await capacity(b) == 8 * MIB
 
         await raise_size(a)
-        await wait_until(has_advice, within=60, what="the advice")
+        await wait_for_health(a, has_text("raise the size in its configuration file"))
         assert await capacity(a) == 4 * MIB
         await raise_size(b)
         await wait_until(has_grown, within=60, what="the growth")

@@ -15,7 +15,7 @@ from storage_model.errors import PairvolError, UserError
 from storage_model.pair.states import Arbiter, PairState
 from storage_model.protocol.pair_cdb import PairOption, PairOut
 from storage_model.standards.scsi_task import ScsiStatus
-from target.api.health_report import Fix, Health, Level
+from target.api.health_report import Fix, Health
 from target.api.protocol import JsonObject
 from target.testing.harness.waiting import wait_until
 from tests.support.hand_written_sites import (
@@ -26,6 +26,7 @@ from tests.support.hand_written_sites import (
     PairOfManagedVolumes,
     sense_of,
 )
+from tests.support.health_waits import is_healthy, wait_for_health
 from tests.support.loop_device import PAGE, freezable_disk, frozen  # noqa: F401 - a fixture
 from tests.support.management import local_cli, manage
 from tests.support.pair_reservations import equal_tables, read_wwid, register_and_reserve
@@ -272,12 +273,12 @@ async def test_repeated_command_completes_after_a_kill(managed: HandWrittenSites
 
 
 async def wait_for_advice(array: ArrayUnderTest, command: str = "volume move") -> Fix:
-    async def find() -> Fix | None:
-        findings = Health.from_json(await manage(array.state, "health")).findings
+    def find(health: Health) -> Fix | None:
+        findings = health.findings
         fixes = (fix for finding in findings for fix in finding.fixes if fix.command.startswith(f"pairvol {command}"))
         return next((fix for fix in fixes if "is connected" not in fix.condition), None)
 
-    fix = await wait_until(find, within=60, what=f"the advice to run {command}")
+    fix = find(await wait_for_health(array, find))
     assert fix is not None
     return fix
 
@@ -286,12 +287,8 @@ async def follow_advice(arrays: HandWrittenSites, fix: Fix) -> None:
     """Run the advised command as it is printed, and wait until both sites are healthy."""
     done = await local_cli(arrays.a.state, *fix.command.split()[1:])
     assert done.status == 0, done
-
-    async def is_healthy() -> bool:
-        reports = [Health.from_json(await manage(array.state, "health")) for array in (arrays.a, arrays.b)]
-        return all(report.level is Level.HEALTHY for report in reports)
-
-    await wait_until(is_healthy, within=60, what="the health of both sites")
+    for array in (arrays.a, arrays.b):
+        await wait_for_health(array, is_healthy)
 
 
 @pytest.mark.slow

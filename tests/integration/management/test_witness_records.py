@@ -3,7 +3,6 @@
 import shutil
 from collections.abc import AsyncIterator
 from contextlib import closing
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -12,12 +11,14 @@ from initiator_shim.initiator.command_executor import execute_with_ua_retry
 from scripts.harness.managed_sites import TIMEOUT_SECONDS, ManagedSite, ManagedSites
 from storage_model.pair.tiebreak import takeover_logs
 from storage_model.protocol.pair_status import StatusFlag
+from target.api.health_report import Kind
 from target.configuration.witness import parse_witness
 from target.replication.witness.etcd import Etcd
 from target.state.metadata_store import METADATA_FILE, MetadataStore
 from target.testing.harness.waiting import wait_until
 from tests.support.credentials import can_read, list_credentials
 from tests.support.hand_written_sites import write_cdb
+from tests.support.health_waits import has_finding, lacks_finding, wait_for_health
 
 pytestmark = pytest.mark.slow
 
@@ -150,12 +151,8 @@ async def test_forged_revocation_removes_no_host_and_is_reported_until_the_witne
     old = await witness.read(key) or ""
     await witness.compare_and_swap(key, old or None, '{"horizon":999} ' + old.rpartition(" ")[2])
     await berlin.start()
-
-    async def is_reported(expected: bool) -> bool:
-        return ("witness_false_record" in str(await berlin.manage("health"))) is expected
-
-    await wait_until(partial(is_reported, True), within=TIMEOUT_SECONDS, interval=0.2)
+    await wait_for_health(berlin, has_finding(Kind.WITNESS_FALSE_RECORD))
     assert await list_credentials(berlin, "host")
     await sites.linked()
     assert not (await berlin.cli("witness", "set", sites.witness.direct_url)).status
-    await wait_until(partial(is_reported, False), within=TIMEOUT_SECONDS, interval=0.2)
+    await wait_for_health(berlin, lacks_finding(Kind.WITNESS_FALSE_RECORD))

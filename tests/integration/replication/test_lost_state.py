@@ -2,6 +2,7 @@
 
 import asyncio
 import shutil
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -15,6 +16,7 @@ from target.emulator.faults.proxy import CutMode
 from target.testing.harness.waiting import wait_until
 from tests.support.cli import cli
 from tests.support.hand_written_sites import BLOCK, ArrayUnderTest, HandWrittenSites, sense_of
+from tests.support.health_waits import wait_for_output
 from tests.support.pair_reload import PAIR, VOLUME, both_linked, reload
 from tests.support.pair_reservations import equal_tables, read_wwid, register_and_reserve
 
@@ -61,11 +63,7 @@ async def test_resync_rebuilds_a_lost_site_and_keeps_the_reservation(tmp_path: P
         shutil.rmtree(lost.state)
         await lost.start()
         assert sense_of(await lost.read(0, 7)) == NEEDS_OPERATOR
-
-        async def is_advised() -> bool:
-            return " ".join(("pairvol", *resync)) in (await cli(survivor.port, "status"))[1]
-
-        await wait_until(is_advised, what="the command in the status")
+        await wait_for_output(partial(cli, survivor.port, "status"), " ".join(("pairvol", *resync)))
         assert (await cli(survivor.port, *resync, "--wait"))[0] == 0
         await arrays.mirroring()
         assert (await lost.read(0, 7)).data_in == RECORD, "a session that never read the interim WWID continues"
@@ -84,20 +82,12 @@ async def test_superseded_survivor_needs_incomplete_and_does_not_retire_the_peer
         await b.write(0, 7, RECORD)
         await arrays.restore_link()
 
-        async def has_status(text: str) -> bool:
-            return text in (await cli(a.port, "status"))[1]
-
-        await wait_until(
-            lambda: has_status("pairvol pair resync data --from 30096 --accept data:data"),
-            what="the advice after the handshake",
-        )
+        run_status = partial(cli, a.port, "status")
+        await wait_for_output(run_status, "pairvol pair resync data --from 30096 --accept data:data")
         await b.stop()
         unmounted = b.state.rename(tmp_path / "unmounted")
         await b.start()
-        await wait_until(
-            lambda: has_status("pairvol pair resync data --from 30095 --incomplete --accept data:data"),
-            what="the advice to rebuild",
-        )
+        await wait_for_output(run_status, "pairvol pair resync data --from 30095 --incomplete --accept data:data")
         status, _, error = await cli(a.port, "pair", "resync", "data", "--from", "30095", "--force")
         assert status == 2 and "--incomplete" in error
         await b.stop()

@@ -4,13 +4,14 @@ import re
 import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from target.management.setup.witness_service import WitnessDirectory
 from target.testing.harness.processes import ChildProcess
-from target.testing.harness.waiting import wait_until
+from tests.support.health_waits import wait_for_output
 from tests.system.linux.guide_machines import PLACEHOLDERS, ArrayMachine, Command, GuideMachines, list_commands
 
 pytestmark = pytest.mark.slow
@@ -40,12 +41,7 @@ class GuideReader(GuideMachines):
             await self.run(command)
 
     async def until_health(self, site: str, phrase: str) -> None:
-        async def check_report() -> bool:
-            _, report = await self.arrays[site].run("pairvol health")
-            assert phrase in report, report
-            return True
-
-        await wait_until(check_report, within=90, interval=0.5, what=phrase, retry_on=(AssertionError,))
+        await wait_for_output(partial(self.arrays[site].run, "pairvol health"), re.escape(phrase))
 
     async def run_io(self, site: str, lun: int, operation: str) -> None:
         """Run a command of qemu-io as node1, which logs in without CHAP."""

@@ -1,8 +1,10 @@
 """Witness status as shown to an operator: the tiebreak result, and the reason why a witness is unusable."""
 
+import re
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 
 import aiohttp
@@ -21,6 +23,7 @@ from target.testing.harness.processes import free_port
 from target.testing.harness.waiting import wait_until
 from tests.support.cli import cli
 from tests.support.hand_written_sites import ArrayUnderTest, HandWrittenSites
+from tests.support.health_waits import wait_for_output
 
 FORCED_TAKEOVER = "cci", "horctakeover", "data0", "--force", "--yes-i-know", "data0"
 
@@ -42,10 +45,7 @@ async def active_active(
 
 
 async def until_status_contains(array: ArrayUnderTest, text: str) -> None:
-    async def is_shown() -> bool:
-        return text in (await cli(array.port, "status"))[1]
-
-    await wait_until(is_shown, within=30, what=text)
+    await wait_for_output(partial(cli, array.port, "status"), re.escape(text))
 
 
 @pytest.mark.slow
