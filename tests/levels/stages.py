@@ -29,7 +29,7 @@ CI = (
     _CLUSTER,
     Stage(
         "system",
-        f"{_SYSTEM_TESTS} --suite system --fork-server --numprocesses 3 --dist loadgroup",
+        f"{_SYSTEM_TESTS} --suite system --fork-server --numprocesses 4 --dist loadgroup",
         after=("readme", "pages", "cluster"),
     ),
 )

@@ -16,6 +16,7 @@ from scripts.harness.managed_sites import ManagedSite, ManagedSites
 from target.testing.harness.processes import running
 from target.testing.harness.waiting import wait_until
 from tests.matrix.hosts import GOOD, REGIONS, ZEROS, Contents, Host
+from tests.support.health_waits import wait_for_output
 from tests.system.ceph.small_ceph import SmallCeph
 
 MIB = 1 << 20
@@ -104,10 +105,7 @@ class PoolSites(ManagedSites):
         await self.verify(site)
 
     async def wait_until_healthy(self) -> None:
-        async def is_healthy() -> bool:
-            return (await self.cli("berlin", "health")).status == 0
-
-        await wait_until(is_healthy, within=60, what="HEALTHY")
+        await wait_for_output(lambda: self.cli("berlin", "health"), status=0)
 
 
 @pytest.fixture
@@ -233,7 +231,7 @@ async def test_removed_image_is_not_recreated_and_is_rebuilt_from_the_peer(pools
     await pools.paris.start()
     await pools.linked()
     assert pools.list_images("paris") == {}
-    assert "volume move db --site paris" in (await pools.cli("paris", "health")).output
+    await wait_for_output(lambda: pools.cli("paris", "health"), "volume move db --site paris")
     await pools.run("volume move db --site paris")
     await pools.verify("paris")
 

@@ -276,6 +276,7 @@ async def check_fault(cluster: QuorumCluster, fault: Fault, report: Report) -> D
     if not cluster.acknowledged():
         await cluster.set_up_cluster()
     owner, standby = await cluster.until_whole()
+    await assert_fenced(cluster, standby)
 
     began = time.time()
     await fault(cluster, owner, standby)
