@@ -21,7 +21,7 @@ import pytest
 
 from target.testing.harness import processes
 from tests.levels.sample import select_sample
-from tests.levels.suites import Suite, can_have_tests, find_suites
+from tests.levels.suites import PREFIXES, Suite, can_have_tests, find_suites
 from tests.support.campaigns import SAMPLE_PERCENT
 from tests.support.fork_server import ForkServer
 from tests.support.loop_device import AttachLoop, loop_devices
@@ -38,7 +38,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--system", action="store_true", help="add the slow tests and those that need programs or root")
     parser.addoption("--fork-server", action="store_true", help="with --system, start pairvol from the fork server")
     parser.addoption(
-        "--suite", action="append", default=[], type=Suite, choices=list(Suite), help="run only this suite"
+        "--suite", action="append", default=[], choices=[suite.value for suite in Suite], help="run only this suite"
     )
 
 
@@ -91,6 +91,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     selected = set(items if config.getoption("system") else fast_tests)
 
     if suites := set(config.getoption("suite")):
+        if config.args_source is pytest.Config.ArgsSource.TESTPATHS:
+            _check_prefixes(suites, items)
         sample = select_sample(item.nodeid for item in fast_tests)
         selected = {item for item in selected if suites & _find_suites(item, sample)}
 
@@ -99,6 +101,14 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if config.getoption("system"):
         for item in items:
             _assign_worker_group(item)
+
+
+def _check_prefixes(suites: set[Suite], items: list[pytest.Item]) -> None:
+    """Raise UsageError if a suite lists a test that does not exist. A renamed test would silently leave its level."""
+    for suite in suites:
+        for prefix in PREFIXES.get(suite, ()):
+            if not any(item.nodeid.startswith(prefix) for item in items):
+                raise pytest.UsageError(f"suite {suite}: no test starts with {prefix}; correct tests/levels/suites.py")
 
 
 def _find_suites(item: pytest.Item, sample: set[str]) -> set[Suite]:
@@ -145,7 +155,7 @@ def _is_system_test(item: pytest.Item) -> bool:
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
     """Print the figures that tests have recorded, and name the option if only system tests were found."""
-    for report in terminalreporter.getreports("passed"):
+    for report in (*terminalreporter.getreports("passed"), *terminalreporter.getreports("failed")):
         for name, value in report.user_properties:
             terminalreporter.write_line(f"{name}: {value}")
 

@@ -27,6 +27,8 @@ class Stage:
     command: str
     after: tuple[str, ...] = ()
     is_low_priority: bool = False
+    is_prerequisite: bool = False
+    """If such a stage fails, no other stage starts."""
 
 
 @dataclass(frozen=True)
@@ -87,7 +89,9 @@ class Runner:
         # A stage that is not selected waits too, so that the stages before and after it keep their order.
         for name in stage.after:
             await self._ended[name].wait()
-        if stage.name in self._selected:
+
+        is_blocked = any(other.is_prerequisite and other.name in self.failed for other in self._stages)
+        if stage.name in self._selected and not is_blocked:
             await self._run_stage(stage)
         self._ended[stage.name].set()
 

@@ -22,7 +22,7 @@ TEST = (
 
 _CLUSTER = Stage("cluster", _CLUSTER_TESTS, after=("install",))
 CI = (
-    Stage("install", "scripts/test --install"),
+    Stage("install", "scripts/test --install", is_prerequisite=True),
     # The README's two commands, scripts/demo and scripts/test, as an ordinary user on a machine that has only Python.
     Stage("readme", "scripts/verify debian", after=("install",)),
     Stage("pages", "scripts/check-workflows && scripts/docs", after=("install",)),

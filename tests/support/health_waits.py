@@ -16,7 +16,7 @@ from target.testing.harness.waiting import WaitTimeout, wait_until
 from tests.support.health import format_health
 from tests.support.management import manage
 
-_TIMEOUT_SECONDS = 120.0
+_TIMEOUT_SECONDS = 60.0
 _POLL_SECONDS = 0.1
 
 Report = TypeVar("Report")
@@ -30,7 +30,7 @@ class Site(Protocol):
     state: Path
 
 
-async def wait_for_health(site: Site, *conditions: Condition) -> Health:
+async def wait_for_health(site: Site, *conditions: Condition, within: float = _TIMEOUT_SECONDS) -> Health:
     """Return the first report of ``site`` that meets all ``conditions``, which are checked in order."""
 
     async def fetch() -> Health:
@@ -39,11 +39,16 @@ async def wait_for_health(site: Site, *conditions: Condition) -> Health:
     def is_expected(health: Health) -> bool:
         return all(condition(health) for condition in conditions)
 
-    return await _wait_for_report(fetch, is_expected, format_report, f"the expected health of {site.state.name}")
+    return await _wait_for_report(
+        fetch, is_expected, format_report, f"the expected health of {site.state.name}", within
+    )
 
 
 async def wait_for_output(
-    run: Callable[[], Awaitable[CommandResult]], *patterns: str, status: int | None = None
+    run: Callable[[], Awaitable[CommandResult]],
+    *patterns: str,
+    status: int | None = None,
+    within: float = _TIMEOUT_SECONDS,
 ) -> None:
     """Repeat a query such as ``pairvol status`` until it prints all ``patterns``. ``status`` is its exit status."""
 
@@ -54,7 +59,7 @@ async def wait_for_output(
     def describe(result: CommandResult) -> str:
         return f"exit status {result[0]}\n" + "".join(result[1:])
 
-    await _wait_for_report(run, is_expected, describe, f"an output with {patterns}")
+    await _wait_for_report(run, is_expected, describe, f"an output with {patterns}", within)
 
 
 async def _wait_for_report(
@@ -62,6 +67,7 @@ async def _wait_for_report(
     is_expected: Callable[[Report], bool],
     describe: Callable[[Report], str],
     what: str,
+    within: float,
 ) -> Report:
     reports: list[Report] = []
 
@@ -70,7 +76,7 @@ async def _wait_for_report(
         return is_expected(reports[-1])
 
     try:
-        await wait_until(poll, within=_TIMEOUT_SECONDS, interval=_POLL_SECONDS, what=what)
+        await wait_until(poll, within=within, interval=_POLL_SECONDS, what=what)
     except WaitTimeout as error:
         error.add_note(f"The last report:\n{describe(reports[-1])}")
         raise

@@ -17,9 +17,10 @@ from tests.system.linux.guest_files import GuestFilesMissing, cached, debian_mir
 BASE_PACKAGES = ("python3", "ca-certificates")
 """As on a default installation, Python has neither pip nor ensurepip."""
 BUILD_TIMEOUT_SECONDS = 600
+NOT_SOURCE = (".git", ".venv*", ".*_cache", ".hypothesis", "__pycache__", ".site*", "dist")
+"""The names that a copy of the checkout omits. Another stage may be changing these files."""
 _STAGES = ("Retrieving InRelease", "Unpacking required", "Unpacking the base", "Configuring the base", "installed")
 _SOURCE = Path(__file__).resolve().parents[2]
-_NOT_SOURCE = (".git", ".venv*", ".*_cache", ".hypothesis", "__pycache__")
 _CA_BUNDLE = "etc/ssl/certs/ca-certificates.crt"
 _PIP_FILES = ("/etc/xdg/pip/pip.conf", "/etc/pip.conf", "~/.pip/pip.conf", "~/.config/pip/pip.conf")
 _PIP_NETWORK_KEYS = ("index-url", "proxy", "trusted-host", "timeout", "default-timeout", "retries", "cert")
@@ -47,7 +48,7 @@ def debian_root(
 def copy_root(template: Path, root: Path, hostname: str) -> None:
     """Create ``root`` from ``template``, with pairvol's files in /source and the host's route to its mirrors."""
     subprocess.run(["cp", "--archive", template, root], check=True)
-    shutil.copytree(_SOURCE, root / "source", symlinks=True, ignore=shutil.ignore_patterns(*_NOT_SOURCE))
+    shutil.copytree(_SOURCE, root / "source", symlinks=True, ignore=shutil.ignore_patterns(*NOT_SOURCE))
     pip = _read_pip_network_settings()
     certificates = Path(pip.get("cert", f"/{_CA_BUNDLE}")).read_text()
     pip["cert"] = f"/{_CA_BUNDLE}"

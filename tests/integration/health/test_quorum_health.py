@@ -36,7 +36,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[QuorumSites]:
 
 async def until_health(cluster: QuorumSites, site: str, pattern: str) -> re.Match[str]:
     """Wait until the output of ``pairvol health`` has ``pattern``, and return the match."""
-    health = await wait_for_health(cluster.sites[site], has_text(pattern))
+    health = await wait_for_health(cluster.sites[site], has_text(pattern), within=40)
     match = re.search(pattern, format_report(health))
     assert match is not None
     return match

@@ -15,6 +15,7 @@ import pytest
 from scripts.packaging.release import export_commit
 from storage_model.process.version import COMMIT_FILE, RELEASE
 from target.testing.harness.processes import ROOT
+from tests.system.debian_root import NOT_SOURCE
 
 pytestmark = pytest.mark.slow
 
@@ -41,7 +42,7 @@ def find_version(directory: Path) -> str:
 @pytest.fixture
 def clone(tmp_path: Path, require_tool: Callable[[str], str]) -> tuple[Path, str]:
     """A shallow clone without tags of a copy of this source, and its version."""
-    ignored = shutil.ignore_patterns(".git", ".venv*", ".*_cache", ".hypothesis", "__pycache__", "*.xz")
+    ignored = shutil.ignore_patterns(*NOT_SOURCE, "*.xz")
     origin = shutil.copytree(ROOT, tmp_path / "origin", ignore=ignored, symlinks=True)
     (origin / COMMIT_FILE.relative_to(ROOT)).write_text("$Format:%cs %H$\n")  # this source may be an archive
     run(origin, require_tool("git"), "init")

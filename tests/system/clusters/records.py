@@ -46,6 +46,11 @@ def parse_starts(log: str) -> list[float]:
     return [float(time) for time in re.findall(r"# (\d+\.\d{3}) started$", log, re.MULTILINE)]
 
 
+def parse_errors(log: str) -> list[str]:
+    """Return the I/O errors that the writer of this log has had."""
+    return [event for event in re.findall(r"# \S+ (.*)\n", log) if event != "started"]
+
+
 def active(records: Iterable[Acknowledged], at: float) -> set[int]:
     """Return the hosts that were writing at time ``at``."""
     return {record.host for record in records if at - _ACTIVE_SECONDS < record.time <= at}

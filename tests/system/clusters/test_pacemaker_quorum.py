@@ -310,6 +310,7 @@ class TestWithWitness:
         self, cluster: QuorumCluster, record_property: Report
     ) -> None:
         disruption = await check_fault(cluster, lose_owners_site, record_property)
+        assert disruption.outage_seconds
         assert disruption.restarts == 1
 
     @pytest.mark.parametrize("fault", [kill_owners_array, cut_link, cut_heartbeat, thaw_owner_without_heartbeat])

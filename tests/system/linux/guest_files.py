@@ -145,7 +145,7 @@ def debian_mirror() -> str:
     chosen = ("Created-By: Packages", "Origin: Debian", "Label: Debian")
     query = ("apt-get", "indextargets", "--format", "$(REPO_URI)", *chosen)
     if not run_tool(*query).strip():  # a container image has no package lists
-        run_tool(*_APT, "update")
+        _update_lists(_APT)
     mirrors = run_tool(*query).split()
     if not mirrors:
         raise GuestFilesMissing("apt's sources name no mirror of Debian")
@@ -183,8 +183,17 @@ def _run_with_fresh_lists(apt: Sequence[str], *arguments: str, cwd: Path | None 
     try:
         return run_tool(*apt, *arguments, cwd=cwd)
     except GuestFilesMissing:
-        run_tool(*apt, "update")
+        _update_lists(apt)
         return run_tool(*apt, *arguments, cwd=cwd)
+
+
+def _update_lists(apt: Sequence[str]) -> None:
+    """Update the package lists, one process at a time, because apt does not wait for its lock on them."""
+    directory = cache_directory("apt")
+    directory.mkdir(parents=True, exist_ok=True)
+    with (directory / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        run_tool(*apt, "update")
 
 
 def run_tool(*command: str, cwd: Path | None = None) -> str:

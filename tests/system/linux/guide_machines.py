@@ -14,7 +14,7 @@ from target.testing.harness.arrays import ArrayProgram
 from target.testing.harness.processes import ROOT, ChildProcess
 from target.testing.harness.waiting import wait_until
 from tests.support.pages import is_printed, page
-from tests.system.clusters.records import Acknowledged, parse
+from tests.system.clusters.records import Acknowledged, parse, parse_errors
 from tests.system.linux.guest import Guest, Step
 from tests.system.linux.guest_files import GuestFiles
 from tests.system.linux.network import Namespace, Network
@@ -169,7 +169,7 @@ class HostMachine:
         """Return the records whose fsync has succeeded. Raises AssertionError if the writer had an I/O error."""
         path = self.share / "acknowledged"
         log = path.read_text() if path.exists() else ""
-        assert "#" not in log, f"{self.guest.name} had an I/O error: {log.splitlines()[-1]}"
+        assert not parse_errors(log), f"{self.guest.name} had an I/O error: {parse_errors(log)}"
         return parse(log, self.guest.number - 1)
 
     async def until_next_record(self) -> None:

@@ -1,6 +1,6 @@
 """The error handling of Linux under injected faults, and a comparison with scsi_debug.
 
-``target/docs/faults.md`` publishes the results. Docstrings are printed as step titles.
+``target/docs/faults.md`` publishes the results.
 """
 
 import json

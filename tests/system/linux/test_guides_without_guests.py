@@ -41,7 +41,7 @@ class GuideReader(GuideMachines):
             await self.run(command)
 
     async def until_health(self, site: str, phrase: str) -> None:
-        await wait_for_output(partial(self.arrays[site].run, "pairvol health"), re.escape(phrase))
+        await wait_for_output(partial(self.arrays[site].run, "pairvol health"), re.escape(phrase), within=90)
 
     async def run_io(self, site: str, lun: int, operation: str) -> None:
         """Run a command of qemu-io as node1, which logs in without CHAP."""

@@ -1,4 +1,4 @@
-"""The Linux initiator and common administration tools against one array. Docstrings are printed as step titles."""
+"""The Linux initiator and common administration tools against one array."""
 
 import asyncio
 from collections.abc import Callable, Coroutine

@@ -1,4 +1,4 @@
-"""The Linux initiator through a shim on the same host. Docstrings are printed as step titles."""
+"""The Linux initiator through a shim on the same host."""
 
 from collections.abc import AsyncIterator
 

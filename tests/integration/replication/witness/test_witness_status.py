@@ -45,7 +45,7 @@ async def active_active(
 
 
 async def until_status_contains(array: ArrayUnderTest, text: str) -> None:
-    await wait_for_output(partial(cli, array.port, "status"), re.escape(text))
+    await wait_for_output(partial(cli, array.port, "status"), re.escape(text), within=30)
 
 
 @pytest.mark.slow

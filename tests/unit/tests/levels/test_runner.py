@@ -30,6 +30,11 @@ def test_failed_stage_fails_the_level_and_later_stages_still_run(capsys: pytest.
     assert re.search(r"\nfirst +0:\d\d +0:\d\d  FAILED\nsecond +0:\d\d +0:\d\d  passed\nlevel: FAILED", output)
 
 
+def test_no_stage_starts_after_a_failed_prerequisite(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(Stage("install", "false", is_prerequisite=True), Stage("later", "true", after=("install",))) == 1
+    assert "later" not in capsys.readouterr().out
+
+
 def test_stages_keep_their_order_if_the_one_between_them_is_not_selected(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

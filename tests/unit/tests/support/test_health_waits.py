@@ -20,8 +20,7 @@ async def test_wait_ends_only_when_one_report_meets_all_conditions(monkeypatch: 
 
 
 @pytest.mark.parametrize(("pattern", "status"), [("HEALTHY", 1), ("AT RISK", 0)])
-async def test_timeout_shows_the_last_report(pattern: str, status: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(health_waits, "_TIMEOUT_SECONDS", 0.0)
+async def test_timeout_shows_the_last_report(pattern: str, status: int) -> None:
     run = AsyncMock(return_value=(1, "AT RISK: paris: no answer"))
     with pytest.raises(WaitTimeout, match="exit status 1\nAT RISK: paris: no answer"):
-        await wait_for_output(run, pattern, status=status)
+        await wait_for_output(run, pattern, status=status, within=0)

@@ -2,7 +2,17 @@
 
 import pytest
 
-from tests.system.clusters.records import Acknowledged, active, measure, missing, parse, parse_starts, silence, twice
+from tests.system.clusters.records import (
+    Acknowledged,
+    active,
+    measure,
+    missing,
+    parse,
+    parse_errors,
+    parse_starts,
+    silence,
+    twice,
+)
 
 
 def written(*records: tuple[int, float, int]) -> list[Acknowledged]:
@@ -12,6 +22,10 @@ def written(*records: tuple[int, float, int]) -> list[Acknowledged]:
 def test_truncated_last_line_of_a_killed_host_is_ignored() -> None:
     log = "0 10.000\n1 10.100\n# 10.200 Input/output error\n2 10.3"
     assert parse(log, 1) == written((0, 10.0, 1), (1, 10.1, 1))
+
+
+def test_start_of_the_writer_is_no_error() -> None:
+    assert parse_errors("# 1.000 started\n0 1.200\n# 1.400 Input/output error\n") == ["Input/output error"]
 
 
 def test_a_host_is_active_while_it_writes() -> None:
