@@ -297,6 +297,17 @@ async def test_flushes_wait_for_an_early_flush_and_get_its_result(volume, disk, 
     assert disk.syncs[-1] is early
 
 
+async def test_write_after_an_early_flush_gets_a_flush_of_its_own(volume, disk):
+    early = await start_early_flush(volume, disk)
+    await volume.write(0, PAGE)
+
+    flush = submit(volume)
+    disk.open()
+
+    assert await flush is None
+    assert disk.syncs[-1] is not early
+
+
 async def test_early_flush_does_not_count_for_a_later_write(volume, disk):
     early = await start_early_flush(volume, disk)
     flush, own = await start_commit(volume, disk)

@@ -92,6 +92,7 @@ async def test_owner_keeps_the_volume_only_if_it_renews_after_a_reset(
     owner, other = sites(pair, names)
     assert await reserve(owner)
     await reset(pair, getattr(pair, reset_at), function)
+    assert timers, "the reset must start the defence timer"
     assert not await reserve(other) and await reserve(owner)
     timers.pop().set()
     await pair.quiet()

@@ -36,6 +36,7 @@ async def test_peer_continues_after_planned_stop_without_the_witness(stopping: s
         if arbiter == "p-vol":
             await pair.until_p_vol_is_arbiter()
         assert await leaving.control.group.hand_over()
+        assert staying.replica.record.committed.p_serial == staying.replica.identity.serial
         await leaving.crash()
         assert await read(staying, 1) == "old" and await write(staying, 1, "new")
         pair.witness.set_reachable_from(pair.a, pair.b)

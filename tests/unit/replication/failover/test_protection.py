@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from storage_model.pair.protection import Protection
-from storage_model.pair.states import PairState, PairVerb
+from storage_model.pair.states import Arbiter, PairState, PairVerb
 from target.replication.failover import arbiter_selection
 from target.replication.failover.arbiter_selection import ArbiterSelection
 from target.replication.failover.monitor import assess_protection
@@ -35,6 +35,16 @@ async def test_each_missing_condition_ends_the_protection(pair: ActiveActive) ->
     assert assess(pair.a) is Protection.NOT_IN_SYNC
     pair.wire.cut()
     assert assess(pair.a) is Protection.DISCONNECTED
+
+
+async def test_status_of_a_disconnected_pair_is_not_protected(pair: ActiveActive) -> None:
+    await pair.quiet()
+
+    pair.wire.cut()
+
+    status = pair.a.control.status()
+    assert status.arbiter is Arbiter.WITNESS
+    assert status.protection is not Protection.PROTECTED
 
 
 async def test_pair_is_reported_only_together_with_its_arbiter(monkeypatch: pytest.MonkeyPatch) -> None:

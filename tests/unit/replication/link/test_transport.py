@@ -418,6 +418,14 @@ async def test_offline_array_keeps_the_link_down_until_it_is_online_again(
         await asyncio.gather(a.up.wait(), b.up.wait())
 
 
+async def test_link_is_down_as_soon_as_the_array_is_offline() -> None:
+    """Otherwise the array could still confirm a suspension that it cannot save."""
+    async with two_ends() as (a, _, _):
+        a.transport.set_offline("its state directory has failed")
+
+        assert not a.transport.is_up
+
+
 async def test_handler_that_fails_breaks_its_own_connection_only(caplog: pytest.LogCaptureFixture) -> None:
     async with two_ends() as (a, b, _):
         with pytest.raises(LinkDown, match="internal error"):

@@ -179,11 +179,13 @@ async def test_returning_source_is_a_split_brain_although_its_bitmap_is_clean(
 
 
 async def test_restarted_resync_keeps_the_first_image(interrupted: Sites) -> None:
+    first_images = snapshot_numbers(interrupted.b)
     await interrupted.b.restart()
     await fill(interrupted.a, "newer")
     await interrupted.connect()
     await interrupted.interrupt(interrupted.a, PairVerb.RECOVER, good_side=Side.P_VOL)
     assert "newer" in contents(interrupted.b)
+    assert snapshot_numbers(interrupted.b) == first_images
     await interrupted.take_over(interrupted.b)
     assert contents(interrupted.b) == {"old"}
 

@@ -64,6 +64,15 @@ async def test_register_keeps_the_first_value() -> None:
     assert values == [ARRAYS[0]] * 3
 
 
+def test_each_new_register_has_a_new_name() -> None:
+    """A register is written once, so a second tiebreak on it would elect the winner of the first."""
+    array = Array(Store())
+    names = iter(("first", "second"))
+    registers = WitnessRegisters(array.witness, array.counters, array, SiteNames(), lambda: next(names), asyncio.sleep)
+
+    assert registers.new_register() != registers.new_register()
+
+
 async def test_witness_is_unusable_until_the_arrays_have_connected() -> None:
     array = Array(Store(PEER))
     array.is_linked = False
